@@ -21,7 +21,7 @@ from magnetar.placement.cluster_view import preferred_broker
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import broker_pb2, common_pb2
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, Cluster, ProduceClient, batch, eventually
-from testing.consume_world import EARLIEST, LATEST, ConsumeClient
+from testing.consume_world import EARLIEST, LATEST, QUEUE, ConsumeClient
 from testing.layout_watch import LayoutWatch
 
 NOT_OWNER = common_pb2.ERROR_REASON_NOT_OWNER
@@ -507,6 +507,27 @@ async def test_a_reader_at_a_broker_that_was_replaced_during_its_session_gets_no
         assert a.ownership.session is not None
         await reader.send_reader(shard, start=EARLIEST)
         assert (await reader.error()).error.reason in (UNAVAILABLE, NOT_OWNER)
+
+
+async def test_a_consumer_that_has_seen_a_later_seek_opens_at_the_owner_and_not_at_a_replaced_broker(
+    pair: Pair, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The replaced one would deliver from the old position. An owner knows fewer seeks, too, after a restore."""
+    a, b, shard = pair.a, pair.b, pair.of_a
+    async with ConsumeClient(connect(a)) as old, ConsumeClient(connect(b)) as new:
+        await old.open(shard)
+        monkeypatch.setattr(a.served, "release_claimed", Gate(a.served.release_claimed))
+        await b.ownership.seize(shard)
+        await served_by(b, shard)
+        opening = broker_pb2.OpenSubscription(
+            handle=2, topic=TOPIC, shard_id=shard, subscription="audit", type=QUEUE, positions=1
+        )
+        await new.send(open=[opening])
+        assert (await new.until_opened()).positions == 0
+        await old.send(open=[opening])
+        await old.until(lambda: bool(old.opened) or any(error.handle == 2 for error in old.errors))
+        assert not old.opened
+        assert {error.error.reason for error in old.errors} == {NOT_OWNER}
 
 
 async def test_acknowledgements_at_a_replaced_broker_are_refused_also_if_it_has_no_open_segment(

@@ -333,6 +333,7 @@ class SubscriptionFeed(Feed):
             followed=self._followed,
             stands_by=self.opened_once and not self._is_active,
             subscription_id=self._subscription_id,
+            positions=self._positions,
         )
         room = _name(opening.held, self._progress.held(), HELD_MESSAGES_MAX)
         now_s = self._loop.time()

@@ -265,7 +265,7 @@ class ConsumeRequest(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., open: _Optional[_Iterable[_Union[OpenSubscription, _Mapping]]] = ..., open_readers: _Optional[_Iterable[_Union[OpenReader, _Mapping]]] = ..., credits: _Optional[_Iterable[_Union[Credit, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., nacks: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ..., seeks: _Optional[_Iterable[_Union[Seek, _Mapping]]] = ..., close: _Optional[_Iterable[_Union[CloseConsumer, _Mapping]]] = ...) -> None: ...
 
 class OpenSubscription(_message.Message):
-    __slots__ = ("handle", "topic", "shard_id", "subscription", "type", "key_ordered", "start", "consumer", "held", "followed", "nacked", "stands_by", "subscription_id")
+    __slots__ = ("handle", "topic", "shard_id", "subscription", "type", "key_ordered", "start", "consumer", "held", "followed", "nacked", "stands_by", "subscription_id", "positions")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -279,6 +279,7 @@ class OpenSubscription(_message.Message):
     NACKED_FIELD_NUMBER: _ClassVar[int]
     STANDS_BY_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_ID_FIELD_NUMBER: _ClassVar[int]
+    POSITIONS_FIELD_NUMBER: _ClassVar[int]
     handle: int
     topic: str
     shard_id: int
@@ -292,7 +293,8 @@ class OpenSubscription(_message.Message):
     nacked: _containers.RepeatedCompositeFieldContainer[ReturnedMessages]
     stands_by: bool
     subscription_id: int
-    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., key_ordered: bool = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., consumer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., followed: _Optional[int] = ..., nacked: _Optional[_Iterable[_Union[ReturnedMessages, _Mapping]]] = ..., stands_by: bool = ..., subscription_id: _Optional[int] = ...) -> None: ...
+    positions: int
+    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., key_ordered: bool = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., consumer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., followed: _Optional[int] = ..., nacked: _Optional[_Iterable[_Union[ReturnedMessages, _Mapping]]] = ..., stands_by: bool = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ...) -> None: ...
 
 class ReturnedMessages(_message.Message):
     __slots__ = ("ranges", "delay_ms", "uncounted")

@@ -450,6 +450,10 @@ class ConsumeSession:
             return  # Its client has closed it, and may have deleted the subscription: nothing would use a new one.
         start = start_position_from_message(request.start)
         subscription = await shard.subscription(name, kind, start, create=True, former=request.subscription_id)
+        if request.positions > subscription.positions:
+            # The consumer has seen a seek that this broker has not. A former owner would deliver from the old position.
+            # The present one knows fewer seeks after a restore, or if its predecessor did not store the last one.
+            await shard.confirm_owner()
         await subscription.until_turn(request.consumer, stands_by=request.stands_by)
         # The shard may have moved meanwhile, or the subscription been deleted, which ends only attached consumers.
         shard.check_served()

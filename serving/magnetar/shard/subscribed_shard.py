@@ -227,20 +227,25 @@ class SubscribedShard:
         return await self.log.offset_at(start.time_us)
 
     async def check_end(self) -> None:
-        """Call this before reporting the end of the log as the latest position.
+        """Call this before reporting the end of the log as the latest position. Raises as `confirm_owner`."""
+        if not self.is_sealed:  # Else the end is final.
+            await self.confirm_owner()
+
+    async def confirm_owner(self) -> None:
+        """Returns if no other broker had taken the shard over before this call.
 
         This broker may have been replaced, also during its session: its shards can be claimed while it is silent.
-        Bookies know it if a ledger is open, and else the metadata store. The end of a sealed shard is final.
-        Raises Refused: NOT_OWNER, UNAVAILABLE if neither confirms that no other broker had taken over.
+        Bookies know it if a ledger is open, and else the metadata store.
+        Raises Refused: NOT_OWNER, UNAVAILABLE if neither confirms it.
         """
-        if self.is_sealed or await self.log.standing() is Standing.MINE:
+        if await self.log.standing() is Standing.MINE:
             return
         if self._has_session():  # Else the store is silent, and the caller would wait.
             with suppress(MetadataError):
                 await self.check_owned()
                 return
         raise unavailable(
-            f"this broker cannot confirm the end of the log: try again or ask another one shard=`{self.shard_id}`",
+            f"this broker cannot confirm that it owns the shard: try again or ask another one shard=`{self.shard_id}`",
             retry_after_ms=RETRY_AFTER_MS,
         )
 

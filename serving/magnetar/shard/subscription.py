@@ -237,7 +237,7 @@ class Subscription:
             layout_epoch=self.layout_epoch,
             seeks=self._cursor.seeks,
             subscription_id=self.subscription_id,
-            positions=self._positions,
+            positions=self.positions,
             is_new=self.is_new,
             start_offset=self._log.start_offset,
         )
@@ -360,7 +360,7 @@ class Subscription:
                 f"a queue has no cumulative acknowledgements: acknowledge ranges subscription=`{self.name}`"
             )
         is_old = seeks is not None and seeks < self._cursor.seeks
-        if self._seeks or is_old or (positions is not None and positions < self._positions):
+        if self._seeks or is_old or (positions is not None and positions < self.positions):
             floor, ranges = 0, ()
         with self._log_errors_refused():
             durable = self._log.ack(self.name, floor=floor, ranges=ranges)
@@ -387,7 +387,7 @@ class Subscription:
                 "messages cannot be delayed while the cluster may go back to an older version: raise its level first "
                 "with `magnetar cluster level --raise`"
             )
-        if positions is not None and positions < self._positions:
+        if positions is not None and positions < self.positions:
             given = GivenBack(())  # The seek delivers them again, and they may be under way.
         consumer = self._ids[port]
         with self._log_errors_refused():
@@ -404,7 +404,7 @@ class Subscription:
     # --- position ---
 
     @property
-    def _positions(self) -> int:
+    def positions(self) -> int:
         """How often the cursor was sought, and the log lost its end. Offsets are used again then: otherwise consumers
         would take new messages for those that they had."""
         return self._cursor.positions + self._log.record.lost_ends
@@ -429,7 +429,7 @@ class Subscription:
                 self.restart()
                 for port in self._ids:
                     if port is not by:
-                        port.sought(self._core.cursor_epoch, self._cursor.seeks, self._positions)
+                        port.sought(self._core.cursor_epoch, self._cursor.seeks, self.positions)
                 self._add_seeks(-1)
         return self._attached()
 
