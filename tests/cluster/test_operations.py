@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 from cluster.network import Network
+from docs.manual import CLUSTER_SESSIONS, text_of
 
 pytestmark = pytest.mark.together
 
-DOCS = Path(__file__).resolve().parents[2] / "docs"
 SESSION_S = 570
 PROCESSES_OF_ITS_OWN = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
 """The end of the first of them ends all others."""
@@ -36,9 +36,9 @@ def network() -> Iterator[Network]:
 
 
 @pytest.mark.timeout(SESSION_S + 30)
-@pytest.mark.parametrize("page", ["operations.md", "secure-cluster.md", "backup.md"])
-def test_every_command_of_the_page_works_as_it_is_written(page: str, network: Network, tmp_path: Path) -> None:
-    blocks: list[str] = re.findall(r"^```sh\n(.*?)^```$", (DOCS / page).read_text(), re.MULTILINE | re.DOTALL)
+@pytest.mark.parametrize("pages", CLUSTER_SESSIONS, ids=lambda pages: pages[0])
+def test_every_command_works_as_it_is_written(pages: tuple[str, ...], network: Network, tmp_path: Path) -> None:
+    blocks: list[str] = re.findall(r"^```sh\n(.*?)^```$", text_of(pages), re.MULTILINE | re.DOTALL)
     network.add("host")
     script = tmp_path / "session.sh"
     # -v shows each command before it runs: the last one shown is the one that failed.

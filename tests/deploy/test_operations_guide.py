@@ -1,12 +1,12 @@
-"""What docs/operations.md names exists: verbs, options, settings and metrics. (`tests/cluster` runs its commands.)"""
+"""What the operators' pages name exists: verbs, options, settings and metrics. (`tests/cluster` runs its commands.)"""
 
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import Any
 
 import pytest
+from docs.manual import OPERATIONS, text_of
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.metrics import BookieMetrics
@@ -19,8 +19,7 @@ from magnetar.roles.process import SETTINGS
 from magnetar.shard.metrics import BrokerMetrics
 from testing.command_tree import command_tree
 
-DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
-GUIDE = (DEPLOY.parent / "docs/operations.md").read_text()
+GUIDE = text_of(OPERATIONS)
 BLOCKS = "".join(re.findall(r"^```sh\n(.*?)^```$", GUIDE, re.MULTILINE | re.DOTALL)).replace("\\\n", " ")
 COMMANDS = sorted(
     set(re.findall(r"\bmagnetar ([a-z][^|<>&;)\n]*)", BLOCKS))

@@ -8,8 +8,13 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-RUN_ELSEWHERE = dict.fromkeys(("operations.md", "secure-cluster.md", "backup.md"), "tests/cluster/test_operations.py")
-"""Pages whose commands need ports, networks and processes of their own."""
+OPERATIONS = (
+    "operations.md", "upgrade.md", "monitoring.md", "metadata-outages.md", "bookies.md", "backup-messages.md",
+    "rebalance.md",
+)  # fmt: skip
+CLUSTER_SESSIONS = (OPERATIONS, ("secure-cluster.md",), ("backup.md",))
+"""Pages whose commands need ports, networks and processes of their own: `tests/cluster/test_operations.py` runs them."""
+RUN_ELSEWHERE = {page for session in CLUSTER_SESSIONS for page in session}
 
 BLOCK = re.compile(r"^(<!-- not run: [^\n]+ -->\n)?```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SAVED_AS = re.compile(r"`([\w.]+\.py)`[^`\n]*:\n+$")
@@ -28,6 +33,10 @@ class Block:
     line: int
     is_run: bool
     saved_as: str
+
+
+def text_of(pages: tuple[str, ...]) -> str:
+    return "".join((ROOT / "docs" / page).read_text() for page in pages)
 
 
 def blocks_of(page: Path) -> list[Block]:
