@@ -15,7 +15,7 @@ import grpc.aio
 import pytest
 from prometheus_client import CollectorRegistry
 
-from magnetar.broker.admin_access import LISTED_AFTER_END_US
+from magnetar.broker.admin_access import LISTED_AFTER_END_US, AccessAdmin
 from magnetar.broker.broker import Broker
 from magnetar.client import EARLIEST, DeadLetter, NotAuthenticated, NotAuthorized, OrderRefused, connect
 from magnetar.kafka.apis import KafkaConnection
@@ -369,6 +369,31 @@ async def test_the_last_operator_stays_while_access_is_enforced(operator: Person
     await other.token("eve")
     await other.grant("token:eve", "*/*/*", pb.ACTION_OPERATE)
     assert await other.grant("token:root", "", revoke=True) == []
+
+
+@pytest.mark.parametrize("revoked", ["grant", "token"])
+async def test_of_two_operators_who_revoke_each_other_at_once_one_stays(
+    operator: Person, revoked: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    [root] = (await operator.ask("ListTokens")).tokens
+    created = await operator.token("eve")
+    await operator.grant("token:eve", "*/*/*", pb.ACTION_OPERATE)
+    eve, check = operator.with_token(created.secret), AccessAdmin._check_operated
+
+    async def overtaken(*arguments):
+        checked = await check(*arguments)
+        monkeypatch.setattr(AccessAdmin, "_check_operated", check)
+        await eve.ask("RevokeToken", token_id=root.token_id)
+        return checked
+
+    def revoke_eve(by: Person):
+        if revoked == "grant":
+            return by.grant("token:eve", "", revoke=True)
+        return by.ask("RevokeToken", token_id=created.token.token_id)
+
+    monkeypatch.setattr(AccessAdmin, "_check_operated", overtaken)
+    assert "try again" in (await refused(revoke_eve(operator))).message
+    assert "no one could administer" in (await refused(revoke_eve(eve))).message
 
 
 async def test_who_publishes_without_a_token_creates_no_topic(operator: Person, broker: Broker, ca: Path) -> None:

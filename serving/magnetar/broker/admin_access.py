@@ -6,7 +6,7 @@ within a second.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from urllib.parse import quote
 
@@ -34,7 +34,17 @@ from magnetar.metadata.deletion import deleting
 from magnetar.metadata.keyspace import Keyspace
 from magnetar.metadata.levels import ACCESS, VIEW
 from magnetar.metadata.records import BrokerRegistration
-from magnetar.metadata.store import Delete, MetadataStore, MetadataUnavailable, Operation, Put, absent, unchanged
+from magnetar.metadata.store import (
+    Compare,
+    Delete,
+    KeyValue,
+    MetadataStore,
+    MetadataUnavailable,
+    Operation,
+    Put,
+    absent,
+    unchanged,
+)
 from magnetar.node.gate import ANONYMOUS, Resource, Rule
 from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse
 from magnetar.shard.access import (
@@ -103,10 +113,11 @@ class AccessAdmin:
             ):
                 raise order_refused(f"view cannot be granted yet: {obstacle}")
             changed, change = [wanted], _with(wanted, context.caller.principal, self._now_us())
+        operator_stays: list[Compare] = []
         if request.revoke and Action.OPERATE in (wanted.actions or Action):
-            await self._check_operated(wanted.principal, map(self._key, changed))
+            operator_stays = await self._check_operated(wanted.principal, map(self._key, changed))
         for grant in changed:
-            after = await self._change(grant, change, dry_run=request.dry_run)
+            after = await self._change(grant, change, operator_stays, dry_run=request.dry_run)
             stored.pop(_identity(grant), None)
             if after is not None:
                 stored[_identity(grant)] = after
@@ -122,7 +133,12 @@ class AccessAdmin:
         return self._keyspace.grant(_encoded(grant.principal), grant.topics, grant.subscriptions)
 
     async def _change(
-        self, grant: GrantRecord, change: Callable[[GrantRecord | None], GrantRecord | None], *, dry_run: bool
+        self,
+        grant: GrantRecord,
+        change: Callable[[GrantRecord | None], GrantRecord | None],
+        compares: Sequence[Compare],
+        *,
+        dry_run: bool,
     ) -> GrantRecord | None:
         """What is stored afterwards. Raises Refused, MetadataUnavailable."""
         key = self._key(grant)
@@ -135,7 +151,7 @@ class AccessAdmin:
             write: Operation = Delete(key) if after is None else Put(key, encode_grant(after))
             still = unchanged(key, 0 if found is None else found.mod_revision)
             try:
-                result = await self._store.txn([still], [write])
+                result = await self._store.txn([still, *compares], [write])
             except MetadataUnavailable:
                 continue  # It may have taken effect: the grant is read again.
             if result.succeeded:
@@ -215,37 +231,49 @@ class AccessAdmin:
         if obstacle or mode is AccessMode.OBSERVE:
             return [obstacle] if obstacle else []
         obstacles = await read_plain_links(self._store, self._keyspace)
-        if is_locked_out(self._operators(self._grants(), self._view.known_tokens()), await self._brokers()):
+        operators = [grant.principal for grant, _ in self._operators(self._grants(), self._view.known_tokens())]
+        if is_locked_out(operators, await self._brokers()):
             obstacles.append(
                 "no one could administer the cluster afterwards: give it a port with TLS, tls_listen, and "
                 f"a token with a grant of operate on '{ALL_TOPICS}'"
             )
         return obstacles
 
-    async def _check_operated(self, principal: str, revoked: Iterable[str]) -> None:
-        """Of a revocation of these records. Raises Refused if access is enforced, and no one could administer the
-        cluster afterwards."""
+    async def _check_operated(self, principal: str, revoked: Iterable[str]) -> list[Compare]:
+        """Checks a revocation of these records. Raises Refused if access is enforced, and no one could administer the
+        cluster afterwards.
+
+        Returns what the revocation has to compare: the records of one operator who stays. Otherwise two operators
+        could revoke each other's rights at the same time.
+        """
         may_operate = any(Action.OPERATE in grant.actions for grant in self._view.grants_of(principal))
-        if not self._view.is_enforced or not may_operate:
-            return
+        if not self._view.is_enforced or not may_operate or not is_locked_out([], brokers := await self._brokers()):
+            return []
         # Read from the store: another broker may have created the next token a moment ago.
-        stored = {item.key: item.value async for item in listing.items(self._store, self._keyspace.access_prefix())}
-        before = self._operators_in(stored)
+        stored = {item.key: item async for item in listing.items(self._store, self._keyspace.access_prefix())}
+        before = self._records_of_operators(stored.values())
         for key in revoked:
             stored.pop(key, None)
-        left = self._operators_in(stored)
-        if left != before and is_locked_out(left, await self._brokers()):
+        left = self._records_of_operators(stored.values())
+        for operator, records in left.items():
+            if not is_locked_out([operator], brokers):
+                return [unchanged(record.key, record.mod_revision) for record in records]
+        if left.keys() != before.keys():
             raise order_refused(
                 "no one could administer the cluster afterwards: first create another token that has a grant of "
                 f"operate on '{ALL_TOPICS}'"
             )
+        return []
 
-    def _operators_in(self, stored: Mapping[str, bytes]) -> list[str]:
-        grants, tokens = self._keyspace.grants_prefix(), self._keyspace.tokens_prefix()
-        return self._operators(
-            [decode_known_rights(value) for key, value in stored.items() if key.startswith(grants)],
-            [decode_token(value) for key, value in stored.items() if key.startswith(tokens)],
-        )
+    def _records_of_operators(self, stored: Collection[KeyValue]) -> dict[str, list[KeyValue]]:
+        """For each operator a grant that makes it one, and a valid token if it needs one."""
+        grants_prefix, tokens_prefix = self._keyspace.grants_prefix(), self._keyspace.tokens_prefix()
+        grants = {decode_known_rights(item.value): item for item in stored if item.key.startswith(grants_prefix)}
+        tokens = {decode_token(item.value): item for item in stored if item.key.startswith(tokens_prefix)}
+        return {
+            grant.principal: [grants[grant]] if token is None else [grants[grant], tokens[token]]
+            for grant, token in self._operators(grants, tokens)
+        }
 
     async def _brokers(self) -> list[BrokerRegistration]:
         prefix = self._keyspace.brokers_prefix()
@@ -254,10 +282,13 @@ class AccessAdmin:
     def _grants(self) -> list[GrantRecord]:
         return [grant for _, grant in self._view.known_grants()]
 
-    def _operators(self, grants: Iterable[GrantRecord], tokens: Iterable[TokenRecord]) -> list[str]:
-        valid = {token.principal for token in tokens if token.expires_us > self._now_us()}
+    def _operators(
+        self, grants: Iterable[GrantRecord], tokens: Iterable[TokenRecord]
+    ) -> list[tuple[GrantRecord, TokenRecord | None]]:
+        """The grants of operate that can be used, each with a valid token if its principal needs one."""
+        valid = {token.principal: token for token in tokens if token.expires_us > self._now_us()}
         return [
-            grant.principal
+            (grant, valid.get(grant.principal))
             for grant in grants
             if Action.OPERATE in grant.actions
             if grant.principal in valid or not grant.principal.startswith("token:")
@@ -295,10 +326,12 @@ class AccessAdmin:
             raise order_refused(
                 f"there is no such token: choose an id of `magnetar access token list` token_id=`{request.token_id}`"
             )
-        await self._check_operated(decode_token(found.value).principal, [key])
+        operator_stays = await self._check_operated(decode_token(found.value).principal, [key])
         if not request.dry_run:
             async with deleting(self._store, key):
-                written = await self._store.txn([], [Delete(key)])
+                written = await self._store.txn(operator_stays, [Delete(key)])
+                if not written.succeeded:
+                    raise too_many_changes("token", request.token_id)
                 await self._view.applied(written.revision)
         return pb.RevokeTokenResponse(token=token_to_message(decode_token(found.value))).SerializeToString()
 
