@@ -9,10 +9,12 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import pyarrow.parquet
 import pytest
@@ -495,6 +497,22 @@ async def test_a_pipeline_with_open_windows_that_has_handled_all_rows_waits_for_
         assert (found.state, found.lag_messages, found.waiting_for) == ("running", 0, ())
         instance.stop()
         await running
+
+
+async def test_rows_that_are_ahead_of_the_clock_are_reported_once_and_close_no_window(client, monkeypatch):
+    pipeline, lines, behind_s = Pipeline("ahead"), [], 3600
+    pipeline.stream("ahead-in", name="clicks", time="at", late="0 seconds")
+    pipeline.sql("SELECT count(*) AS rows FROM clicks", every="1 second", to="ahead-out")
+    async with client.producer("ahead-in") as producer:
+        await producer.send_many([b'{"at": %d}' % (time.time() - ago_s) for ago_s in (20, 10)])
+    with monkeypatch.context() as wrong:
+        clock = SimpleNamespace(**vars(time) | {"time_ns": lambda: time.time_ns() - behind_s * 10**9})
+        wrong.setattr(steps, "time", clock)
+        await finish(client, pipeline, report=lines.append)
+    assert len([line for line in lines if "ahead of this machine's clock" in line]) == 1
+    assert (await describe_pipeline(client, "ahead")).event_time is None
+    await finish(client, pipeline)
+    assert [message.payload for message in await read(client, "ahead-out")] == [b'{"rows":1}']
 
 
 async def test_a_position_for_the_first_start_is_answered_at_later_ones(client):

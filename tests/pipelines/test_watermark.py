@@ -60,6 +60,22 @@ def test_a_date_in_the_future_closes_no_window():
     assert reached(found) == 0
 
 
+def test_publish_times_that_stand_still_in_the_future_make_no_row_late():
+    """A broker's clock was an hour ahead for a moment. The other shard has the right time."""
+    found = marks(shards=2)
+    see(found, 3705, published=3705)
+    for shard in (0, 1):
+        found.at_end("clicks", shard, 0.0)
+    found.clock_us = 200 * SECOND_US
+    found.close(found.reached(100.0))
+    assert (found.closed_us, found.ahead_us) == (180 * SECOND_US, 3505 * SECOND_US)
+    assert see(found, 3705, offset=1, published=3705) + see(found, 200, shard=1, published=200) == [180, 180]
+    found.clock_us = 3730 * SECOND_US
+    for shard in (0, 1):
+        found.at_end("clicks", shard, 100.0)
+    assert reached(found, 3630.0) == 3720
+
+
 def test_a_row_is_late_for_a_window_that_has_closed():
     found = marks()
     found.at_end("clicks", 0, 0.0)

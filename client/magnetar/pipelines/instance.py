@@ -45,6 +45,9 @@ TRIM_S = 30.0
 DEAD_LETTERS_S = 60.0
 """Between two lines about dead letters."""
 
+AHEAD_S = 60.0
+"""Rows that are further ahead of this machine's clock are reported."""
+
 T = TypeVar("T")
 
 
@@ -59,7 +62,7 @@ class PipelineInstance:
         self._stack = stack
         self._log = PipelineLog(of.client, of.pipeline.name, of.waiting.progressed)
         self._publishing: Publishing
-        self._has_failed = False
+        self._has_failed = self._rows_are_ahead = False
         self._steps: StepsOfRun
         self._sources: PipelineSources
         self._committed_at = self._acked_at = self._trimmed_at = time.monotonic()
@@ -234,6 +237,7 @@ class PipelineInstance:
             return
         # Not the present time: while slow steps worked, a shard that was at its end may have got rows.
         self._steps.received(self._sources.looked_at)
+        self._report_clock()
         while not self._of.stopping and await self._in_thread(self._steps.close_windows, self._sources.ends_known_at):
             await self._commit()
             await self._publishing.publish()
@@ -263,6 +267,18 @@ class PipelineInstance:
     async def _store(self) -> None:
         with self._waiting.on("a commit is stored"):
             await self._log.commit()
+
+    def _report_clock(self) -> None:
+        """Once, until the clocks have agreed again."""
+        ahead_s = self._steps.ahead_s
+        if ahead_s >= AHEAD_S and not self._rows_are_ahead:
+            self._rows_are_ahead = True
+            self._of.report(
+                f"rows were published {ahead_s:,.0f} s ahead of this machine's clock, and their windows wait for it: "
+                "check this clock and those of the brokers"
+            )
+        elif not ahead_s:
+            self._rows_are_ahead = False
 
     def _report_dead_letters(self, pause_s: float) -> None:
         of, now = self._of, time.monotonic()

@@ -14,7 +14,7 @@ from magnetar.client import Message, MessageId
 from magnetar.client.ancestors import ancestors_of
 from magnetar.client.positions import ReceivedShard
 from magnetar.pipelines.commit import StateRow
-from magnetar.pipelines.event_time import closed_at
+from magnetar.pipelines.event_time import SECOND_US, closed_at
 from magnetar.pipelines.functions import FunctionState, InputRow, StepFailed, StepResult, call
 from magnetar.pipelines.pipeline import EachStep, Pipeline
 from magnetar.pipelines.result_columns import ResultColumns
@@ -290,9 +290,15 @@ class StepsOfRun:
     def received(self, now_s: float) -> None:
         """All that was received when `layout` was called has been handled."""
         for step in self.queries.windows if self.queries else ():
+            step.marks.clock_us = time.time_ns() // 1000
             for topic, shards in self._received.items():
                 for shard, one in shards.items():
                     step.received(topic, shard, at_end=one.at_end, finished=one.finished, now_s=now_s)
+
+    @property
+    def ahead_s(self) -> float:
+        """How far rows of windows are ahead of this machine's clock."""
+        return max((step.marks.ahead_us for step in self.queries.windows), default=0) / SECOND_US if self.queries else 0
 
     @property
     def has_open_windows(self) -> bool:

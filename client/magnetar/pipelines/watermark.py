@@ -14,6 +14,9 @@ with a wrong date closes no window.
    these would be kept without end.
 5. A sealed shard counts until it was read to its end and the shards that continue it are known. These begin with its
    watermark, or with the lowest one if they continue several. Else a window could close between the two.
+6. No window closes before its limit has come by this machine's clock. Publish times never fall: after a broker's clock
+   was ahead for a moment, those of its shards stand still in the future. Without this rule the window of that time
+   would close, and all rows until then would be late.
 
     marks = StepWatermarks(WindowSize(MINUTE, MINUTE), {"clicks": StreamTime()})
     marks.layout("clicks", {7: ()})                       # shard -> its parents; again whenever that changes
@@ -106,6 +109,8 @@ class StepWatermarks:
         self._around, self._around_since = NEVER, 0.0
         """The first time in a stream around them, and since when the one that is cut has been silent beside it."""
         self._shards: dict[str, dict[int, ShardTime]] = {stream: {} for stream in inputs}
+        self.clock_us = -NEVER
+        """The time by this machine's clock. Until it is set, it holds back no window."""
 
     # --- shards ---
 
@@ -224,9 +229,15 @@ class StepWatermarks:
 
     # --- windows ---
 
+    @property
+    def ahead_us(self) -> int:
+        """How far the rows are ahead of this machine's clock."""
+        return max(0, self._newest - self.clock_us)
+
     def reached(self, now_s: float) -> int:
         """Windows that end up to here can close. now_s: of a monotonic clock."""
-        waited: list[int] = []
+        slowest = max(time.delay_us for time in self.inputs.values())
+        waited = [self.clock_us - slowest]
         is_silent, idle_since = True, 0.0
         for stream, shards in self._shards.items():
             counting, time = self._counting(shards), self.inputs[stream]
@@ -243,7 +254,6 @@ class StepWatermarks:
             if newest == NEVER and self._around != NEVER:
                 self._around_since = self._around_since or now_s
                 newest, idle_since = self._around, self._around_since
-            slowest = max(time.delay_us for time in self.inputs.values())
             waited.append(newest + int((now_s - idle_since) * SECOND_US) - slowest)
         limit = min(waited)
         return max(self.closed_us, self.size.closed_before(limit))
