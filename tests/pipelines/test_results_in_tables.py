@@ -20,6 +20,7 @@ from magnetar.pipelines.functions import StepFailed
 from magnetar.pipelines.publishing import Publishing
 from magnetar.pipelines.runner import PipelineRun
 from magnetar.pipelines.sinks import SinkAway, SinkRefused
+from magnetar.pipelines.upkeep import describe_pipeline
 from testing.forked_standalone import standalone
 
 PATIENCE_S = 60.0
@@ -118,11 +119,42 @@ async def test_a_target_that_is_away_is_waited_for_with_one_line(client, tmp_pat
             line = await lines.get()
         assert line.startswith(f"waiting for duckdb:{file}/x: ")
         assert "\n" not in line
+        listed = await describe_pipeline(client, "away")
+        assert (listed.state, listed.lag_messages) == ("running", 10)
+        assert [reason.partition(": ")[0] for reason in listed.waiting_for] == [f"duckdb:{file}/x"]
         other.stdin.close()
         other.wait()
     await running
     assert read(file, "SELECT count(*), sum(n) FROM x") == [(10, 45)]
     assert not [line for line in iter_nowait(lines) if "waiting" in line]
+
+
+async def test_a_target_that_goes_away_while_the_pipeline_runs_is_listed_until_it_is_back(client, tmp_path):
+    is_back = threading.Event()
+
+    class Away(Faulty):
+        def write(self, *arguments):
+            if not is_back.is_set():
+                raise SinkAway("it is away")
+            self.sink.write(*arguments)
+
+    async def listed(condition):
+        while not condition(found := await describe_pipeline(client, "goes")):  # noqa: ASYNC110  # It has no event.
+            await asyncio.sleep(0.05)
+        return found
+
+    await feed(client, "goes-in", [{"n": 1}])
+    lines = asyncio.Queue()
+    instance = PipelineRun(client, copying("goes", Away(DuckDB(tmp_path / "x.duckdb", "x"))), report=lines.put_nowait)
+    running = asyncio.create_task(instance.run())
+    async with asyncio.timeout(PATIENCE_S):
+        await lines.get()
+        away = await listed(lambda found: any("duckdb:" in reason for reason in found.waiting_for))
+        assert away.pending_results == 1
+        is_back.set()
+        await listed(lambda found: not found.waiting_for and not found.pending_results)
+        instance.stop()
+        await running
 
 
 def iter_nowait(queue):

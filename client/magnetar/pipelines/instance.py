@@ -78,13 +78,15 @@ class PipelineInstance:
             await self._stack.enter_async_context(presence)
             await self._stack.enter_async_context(self._log)
         await self._begin(self._of.drop)
-        self._of.starts += 1
-        await self._publishing.publish()
-        await self._publishing.arrived()
         tables = self._pipeline.tables
         streams = [topic for topic in self._pipeline.topics if topic not in tables]
         await self._sources.open(tables, EARLIEST)
         await self._sources.open(streams, EARLIEST if self._of.start is None else self._of.start)
+        # After the subscriptions: while a target is away, they keep the rows and show the lag.
+        await self._publishing.open(self._commit)
+        self._of.starts += 1
+        await self._publishing.publish()
+        await self._publishing.arrived()
         if self._pipeline.queries and not await self._learn_columns():
             return
         self._sources.look()
@@ -190,7 +192,7 @@ class PipelineInstance:
         if self._state.has_changed:
             await self._store()
         drop_steps(self._pipeline, self._state, drop)
-        await self._publishing.open(drop)
+        self._publishing.check_targets(drop)
         if drop:  # Once: after an outage this run starts again, and what waits then are new results.
             if self._state.has_changed:
                 await self._store()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -18,7 +18,7 @@ from magnetar.pipelines.pipeline import Pipeline
 from magnetar.pipelines.result_columns import ResultColumns
 from magnetar.pipelines.results import confirm, is_sink, results_waiting, unconfirmed
 from magnetar.pipelines.sink_writer import SinkWriter
-from magnetar.pipelines.state import RESULTS, PipelineState
+from magnetar.pipelines.state import AWAY, PIPELINE, RESULTS, PipelineState, targets_away
 from magnetar.pipelines.waiting import AnswerWatch
 
 PUBLISHED_BYTES = 16 << 20
@@ -69,12 +69,8 @@ class Publishing:
         """How many results wait for databases and lakes."""
         return sum(writer.pending for writer in self._sinks)
 
-    async def open(self, drop: Collection[str] = ()) -> None:
-        """Ask databases and lakes what they have. drop: targets whose waiting results are deleted.
-
-        Waits while one is away. Raises InvalidArgument for results that no step writes, SinkRefused.
-        """
-        self._stack.push_async_callback(self._cancel)
+    def check_targets(self, drop: Collection[str]) -> None:
+        """Raises InvalidArgument for results that no step writes. drop: targets whose waiting results are deleted."""
         names = {writer.sink.name for writer in self._sinks}
         for target in filter(is_sink, results_waiting(self._state)):
             numbers = [int(number) for number in self._state.rows(RESULTS + target)]
@@ -85,18 +81,25 @@ class Publishing:
                     f"{len(numbers):,} results wait for {target}, and no step writes there: "
                     f"add the step again, or delete them with --drop '{target}'"
                 )
+
+    async def open(self, commit: Callable[[], Awaitable[None]]) -> None:
+        """Ask databases and lakes what they have. While one is away, it commits that and waits. Raises SinkRefused."""
+        self._stack.push_async_callback(self._cancel)
         for writer in self._sinks:
             self._stack.push_async_callback(writer.close)
-            await writer.open()
+            await writer.open(commit)
 
     def settle(self) -> None:
-        """Note which writes have ended. Raises SinkRefused, and what a producer raises."""
+        """Note which writes have ended, and which targets are away. Raises SinkRefused, and what a producer raises."""
         if self._sending is not None and self._sending.done():
             task, self._sending = self._sending, None
             for target, numbers in task.result().items():
                 confirm(self._state, target, numbers)
         for writer in self._sinks:
             writer.settle()
+        away = [writer.sink.name for writer in self._sinks if writer.is_away]
+        if away != targets_away(self._state):
+            self._state.put(PIPELINE, AWAY, StateRow(json.dumps(away).encode()) if away else None)
 
     async def arrived(self) -> None:
         """Wait until topics have all results that were sent. Raises as `settle`."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 
 import pyarrow as pa
 
@@ -38,6 +38,7 @@ class SinkWriter:
     """For the instance that runs the pipeline. All but the write itself happens between its groups of rows.
 
     has         number of the last result that the target has
+    is_away     the last attempt to reach the target has failed
     is_ending   whether the pipeline ends: then a target that is away is not waited for
     task        the write that is under way
     _counted    the last number whose size is in `pending_bytes`
@@ -54,6 +55,7 @@ class SinkWriter:
     ) -> None:
         self.sink = sink
         self.has = 0
+        self.is_away = False
         self.pending_bytes = 0
         self._is_ending = is_ending
         self._writer, self._state, self._columns, self._report = writer, state, columns, report
@@ -76,13 +78,16 @@ class SinkWriter:
     def is_full(self) -> bool:
         return self.pending_bytes > PENDING_BYTES_MAX
 
-    async def open(self) -> None:
-        """Ask the target for its last number. Waits while it is away. Raises SinkRefused."""
+    async def open(self, when_away: Callable[[], Awaitable[None]]) -> None:
+        """Ask the target for its last number, behind which results are numbered. Waits while it is away.
+
+        Raises SinkRefused.
+        """
         name = self.sink.name
         given = last_number(self._state, name)
         known = min(map(int, self._rows), default=given + 1) - 1
         self.has = self._counted = known
-        has = await self._ask()
+        has = await self._ask(when_away)
         if has is None:
             return
         if has > given:  # The pipeline knows this table by another name, such as another path.
@@ -143,7 +148,7 @@ class SinkWriter:
         while has < last:
             try:
                 await asyncio.to_thread(self._write_once, types, has, results)
-                self._pauses = 1
+                self._pauses, self.is_away = 1, False
                 return last
             except Conflict:
                 found = await self._ask()
@@ -154,6 +159,7 @@ class SinkWriter:
                 self._look_for_gap(found, has)
                 has = found
             except SinkAway as error:
+                self.is_away = True
                 if not await self._wait(error):
                     break
         return has
@@ -180,14 +186,19 @@ class SinkWriter:
                 f"they were dropped, or it was emptied, restored or replaced"
             )
 
-    async def _ask(self) -> int | None:
+    async def _ask(self, when_away: Callable[[], Awaitable[None]] | None = None) -> int | None:
         """The number of the last result that the target has; None: the pipeline ends, and the target is away."""
         while True:
             try:
-                return await asyncio.to_thread(self.sink.last, self._writer)
+                has = await asyncio.to_thread(self.sink.last, self._writer)
+                self.is_away = False
+                return has
             except Conflict:
                 await asyncio.sleep(random.uniform(0, RETRY_S))
             except SinkAway as error:
+                self.is_away = True
+                if when_away is not None:
+                    await when_away()
                 if not await self._wait(error):
                     return None
 

@@ -37,6 +37,9 @@ CLOSED = "closed"
 BEGINS = "begins"
 """Key of what `beginnings.py` stores."""
 
+AWAY = "away"
+"""Key of the names of the targets that cannot be reached, beside the other facts of the pipeline."""
+
 LOG_BYTES_MIN = 64 << 20
 """A smaller log is not shortened."""
 
@@ -231,4 +234,10 @@ def names_in(state: PipelineState, pipeline: str) -> tuple[str, str]:
 def topics_in(state: PipelineState, kind: str = "topics") -> list[str]:
     """The topics that the pipeline read when it started last; kind `tables`: those that were tables."""
     row = state.rows(PIPELINE).get(kind)
+    return [] if row is None else json.loads(row.value)
+
+
+def targets_away(state: PipelineState) -> list[str]:
+    """The databases and lakes that the instance could not reach when it committed last."""
+    row = state.rows(PIPELINE).get(AWAY)
     return [] if row is None else json.loads(row.value)

@@ -23,7 +23,16 @@ from magnetar.client import (
 from magnetar.client.names import checked_name
 from magnetar.pipelines.commit import BEGIN, RESET, encode
 from magnetar.pipelines.event_time import closed_at
-from magnetar.pipelines.state import CLOSED, PIPELINE, WINDOWS, PipelineState, generation_in, names_in, topics_in
+from magnetar.pipelines.state import (
+    CLOSED,
+    PIPELINE,
+    WINDOWS,
+    PipelineState,
+    generation_in,
+    names_in,
+    targets_away,
+    topics_in,
+)
 from magnetar.pipelines.state_log import NAMESPACE, RUN, is_running, state_topic
 from magnetar.pipelines.state_tail import NewestCommit, newest_commit
 from magnetar.pipelines.steps import DEAD_LETTERS, LATE_ROWS, MISSING_ROWS, counted
@@ -46,7 +55,7 @@ class PipelineSummary:
     dead_letters      rows that a step could not handle
     missing_rows      that were deleted before the pipeline could read them
     event_time        the windows of its queries up to here have closed; None: it has none, or none has
-    waiting_for       why it gets nothing from a topic, as its subscription there says
+    waiting_for       targets that are away; else why it gets nothing from a topic, as its subscription there says
     """
 
     pipeline: str
@@ -77,6 +86,8 @@ async def describe_pipeline(client: Client, name: str) -> PipelineSummary:
     summary = await _summary_of(client, name)
     state, is_run = summary.state(), await is_running(client, name)
     lag, waiting_for = await _lag(client, name, state)
+    if away := targets_away(state):
+        waiting_for = tuple(f"{target}: it is away, locked or full; the pipeline's log says why" for target in away)
     return PipelineSummary(
         name,
         "running" if is_run else "stopped",
