@@ -277,7 +277,7 @@ def test_a_row_has_the_time_of_its_column_else_that_of_its_message():
     rows = [*rows_of(b'{"t": 5}', b"{}", b'{"t": "yesterday"}'), InputRow(b"{}", publish_time_us=9)]
     table, dead = to_rows(columns, rows)
     assert table[TIME].cast("int64").to_pylist() == [5_000_000, 7, 9]
-    assert dead == [(2, 't is no TIMESTAMP, but "yesterday"')]
+    assert dead == [(2, 't has type TIMESTAMP, and this value does not fit: "yesterday"')]
 
 
 def test_times_are_iso_8601_or_unix_time_by_their_size():
@@ -285,12 +285,13 @@ def test_times_are_iso_8601_or_unix_time_by_their_size():
     assert {time_of(time) for time in (*times, 1357017300000000)} == {1357017300000000}
     assert time_of("17670123") == time_of("1767-01-23")
     _, dead = to_rows(TopicColumns({"t": "TIMESTAMP"}, "t"), rows_of(b'{"t": "1767012345000"}'))
-    assert dead == [(0, 't is no TIMESTAMP, but "1767012345000"')]  # Python takes it for a day in 1767.
+    # Python takes it for a day in 1767.
+    assert dead == [(0, 't has type TIMESTAMP, and this value does not fit: "1767012345000"')]
 
 
 def test_a_declaration_that_fits_few_rows_ends_the_run(pipeline):
     pipeline.stream("clicks", time="page")
-    with pytest.raises(InvalidArgument, match=r'3 of 3 rows do not fit, for example: page is no TIMESTAMP, but "a"'):
+    with pytest.raises(InvalidArgument, match=r'3 of 3 rows do not fit, for example: page has type TIMESTAMP, .*: "a"'):
         results(pipeline, "FROM clicks")
     other = Pipeline("p")
     other.stream("clicks", time="at")
@@ -605,3 +606,28 @@ def test_a_result_that_is_no_number_ends_the_run_with_its_remedy(windows):
                  "SELECT 'nan'::DOUBLE AS x FROM clicks", to="found", **windows)  # fmt: skip
     with pytest.raises(StepFailed, match=r"^NaN and infinity are not JSON: .* WHEN isfinite\(x\) THEN x END: step"):
         run(pipeline, {"clicks": CLICKS})
+
+
+@pytest.mark.parametrize("bad", [{"text": "x"}, {"text": "1e400"}, {"text": "2", "name": "a\0b"}])
+def test_a_row_that_fails_in_a_query_is_a_dead_letter_if_the_step_says_so(bad, tmp_path):
+    rows, target = [{"text": "1", "name": "a"}, bad, {"text": "3", "name": "c"}], DuckDB(tmp_path / "x.duckdb", "x")
+
+    def outcome(**options):
+        pipeline = Pipeline("p")
+        pipeline.sql("SELECT text::DOUBLE AS n, name FROM clicks", to=target, **options)
+        return run(pipeline, {"clicks": rows})
+
+    with pytest.raises(StepFailed, match="row=`1`"):
+        outcome()
+    good = [{"n": 1.0, "name": "a"}, {"n": 3.0, "name": "c"}]
+    assert outcome(errors="dead-letter") == {target.name: good, "clicks.p.dead": [bad]}
+
+
+def test_a_query_with_windows_has_no_dead_letters_for_its_errors(pipeline):
+    with pytest.raises(InvalidArgument, match="leave out errors="):
+        pipeline.sql("SELECT count(*) FROM clicks", every="1 minute", to="found", errors="dead-letter")
+
+
+def test_the_error_for_a_sum_of_text_says_how_it_becomes_a_number(pipeline):
+    with pytest.raises(InvalidArgument, match="TRY_CAST"):
+        results(pipeline, "SELECT avg(page) AS a FROM clicks", every="1 minute")

@@ -205,7 +205,7 @@ async def test_each_row_of_a_query_has_its_result_once_and_finds_the_table(clien
     assert all(message.key == row["name"] for message, row in zip(found, rows, strict=True))
     [dead] = await read(client, "joined-in.joined.dead")
     assert dead.payload == b'{"user": 1, "n": "x"}'
-    assert dead.properties["dead-letter.reason"] == 'n is no BIGINT, but "x"'
+    assert dead.properties["dead-letter.reason"] == 'n has type BIGINT, and this value does not fit: "x"'
 
 
 async def test_a_table_that_lacks_the_first_messages_of_its_topic_is_named(client):
@@ -837,6 +837,18 @@ async def test_metrics_count_rows_results_and_commits(client):
     assert values["commit_seconds_count"] >= 2
     assert values["state_bytes"] > 0
     assert not measured.has_open_windows
+
+
+async def test_dead_letters_do_not_count_as_results(client):
+    pipeline = Pipeline("letters")
+    pipeline.stream("letters-in", name="clicks")
+    pipeline.sql("SELECT (n * 100)::UTINYINT AS small FROM clicks", to="letters-out", errors="dead-letter")
+    await publish(client, "letters-in", 5)
+    running = PipelineRun(client, pipeline, wait=False)
+    await running.run()
+    assert (running.rows, running.results, running.counts[steps.DEAD_LETTERS]) == (5, 3, 2)
+    letters = await read(client, "letters-in.letters.dead")
+    assert sorted(json.loads(letter.payload)["n"] for letter in letters) == [3, 4]
 
 
 async def test_the_time_up_to_which_windows_have_closed_is_shown(client):

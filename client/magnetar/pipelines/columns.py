@@ -182,7 +182,7 @@ def _one_by_one(
         values = [one.get(name) for one in objects]
         arrays[name], failed = _column(type, values)
         for at, reason in failed:
-            dead.setdefault(readable[at], f"{name} is no {type}, but {reason}")
+            dead.setdefault(readable[at], f"{name} has type {type}, and this value does not fit: {reason}")
     times = _times(rows, readable, arrays[columns.time] if columns.time else None)
     table = pa.table({**arrays, INDEX: pa.array(readable, pa.int64()), TIME: times})
     if len(dead) > unreadable:

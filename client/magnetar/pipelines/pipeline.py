@@ -101,6 +101,7 @@ class SqlStep:
     over_us    length of a window; None: `every_us`
     within_us  streams of which a window shows rows up to so long before and after it
     histories  those of the tables of which the query sees all versions
+    errors     what happens to a row for which a query without windows fails
     """
 
     name: str
@@ -113,6 +114,7 @@ class SqlStep:
     over_us: int | None = None
     within_us: Mapping[str, int] = field(default_factory=dict)
     histories: tuple[TableInput, ...] = ()
+    errors: Errors = "stop"
 
     @property
     def inputs(self) -> tuple[StreamInput | TableInput, ...]:
@@ -242,6 +244,7 @@ class Pipeline:
         within: Mapping[str, str | timedelta] | None = None,
         key: str | None = None,
         name: str | None = None,
+        errors: Errors = "stop",
     ) -> None:
         """Publish the results of a query: `pipeline.sql("SELECT * FROM clicks WHERE user_id = 7", to="mine")`.
 
@@ -255,6 +258,8 @@ class Pipeline:
         within   stream -> how long before and after a window its rows are seen. All streams but one need it
         key      column whose value becomes the key of a result; without it results have none, and stay in order
         name     of the step; else that of the target
+        errors   "stop": a row for which the query fails, or whose result the target cannot take, ends the run.
+                 "dead-letter": it goes to the topic `<stream>.<pipeline>.dead`. Only without `every`
 
         Raises InvalidArgument.
         """
@@ -272,6 +277,8 @@ class Pipeline:
         tables = tuple(one for one in inputs if isinstance(one, TableInput))
         around = {stream: microseconds("within", duration) for stream, duration in (within or {}).items()}
         every_us, over_us = _windows(every, over, around, [one.name for one in streams])
+        if _errors(errors) != "stop" and every_us is not None:
+            raise InvalidArgument("a query with windows fails for a whole window, not for a row: leave out errors=")
         if every_us is None:
             for table in histories:
                 raise InvalidArgument(f'{table.history} needs windows, which wait for late rows: every="1 minute"')
@@ -280,7 +287,7 @@ class Pipeline:
         if name is None:
             name = re.sub(r"[^\w.-]+", "_", target if target in self.sinks else TopicName.parse(target).topic)
         windows = every_us, over_us, around, histories
-        self._add(SqlStep(checked_name("step", name), query, target, _column(key), streams, tables, *windows))
+        self._add(SqlStep(checked_name("step", name), query, target, _column(key), streams, tables, *windows, errors))
         self._inputs |= {one.name.lower(): one for one in inputs}
 
     def _declare(self, new: StreamInput | TableInput) -> None:
@@ -339,9 +346,7 @@ class Pipeline:
 
         Raises InvalidArgument.
         """
-        topic, target = full_topic(stream), self._target(to)
-        if errors not in ("stop", "dead-letter"):
-            raise InvalidArgument(f"errors must be stop or dead-letter: errors=`{errors}`")
+        topic, target, errors = full_topic(stream), self._target(to), _errors(errors)
         if key is not None and not isinstance(key, str):
             raise InvalidArgument(f"key names a column of the results: type=`{type(key).__name__}`")
 
@@ -408,6 +413,12 @@ def _sql_name(topic: str, name: str | None) -> str:
     if not isinstance(name, str) or not name.isidentifier():
         raise InvalidArgument(f"a name in SQL has letters, digits and `_`: name=`{name}`")
     return name
+
+
+def _errors(errors: Errors) -> Errors:
+    if errors not in ("stop", "dead-letter"):
+        raise InvalidArgument(f"errors must be stop or dead-letter: errors=`{errors}`")
+    return errors
 
 
 def _column(name: str | None) -> str | None:

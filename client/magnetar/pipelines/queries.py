@@ -44,12 +44,15 @@ SETTINGS: Mapping[str, str | bool | int] = {
 
 NO_KEY = "its message has no key, so key= in table() has to name a column"
 
+_NOT_OF_A_ROW = (duckdb.OperationalError, duckdb.FatalException, duckdb.BinderException)
+"""Memory or disk are full, or the query does not fit the columns: all rows would be dead letters."""
+
 
 class QueryAnswers(NamedTuple):
     """What became of some rows.
 
     results   of each step's target
-    dead      index and reason of rows that do not fit their columns, or are late for all their windows
+    dead      index and reason of rows that do not fit their columns, are late for all their windows, or fail in a query
     late      how many of these are late
     """
 
@@ -165,10 +168,11 @@ class Queries:
         table, unfit = to_rows(columns, rows)
         self._keep(topic, columns.widened_by(table))
         reasons = {index: reason for step in self.windows for index, reason in step.add(topic, table, rows)}
+        results = self._answers(topic, table, rows, reasons)
         reasons |= dict(unfit)
         dead = [(index, reason) for index, reason in sorted(reasons.items()) if rows.is_new[index]]
         late = sum(reason == LATE for _, reason in dead)
-        return QueryAnswers(self._answers(topic, table, rows), dead, late)
+        return QueryAnswers(results, dead, late)
 
     def _change(self, topic: str, columns: TopicColumns, rows: Sequence[InputRow]) -> list[tuple[int, str]]:
         """New rows of a table. Those that come again would undo later ones. Returns index and reason of unfit ones."""
@@ -180,15 +184,17 @@ class Queries:
         reasons = {index: reason for step in self.windows for index, reason in step.change(topic, versions, new)}
         return [(places[index], reason) for index, reason in sorted((reasons | dict(unfit)).items())]
 
-    def _answers(self, topic: str, table: pa.Table, rows: RowGroup) -> list[tuple[str, list[StepResult]]]:
-        """Results of the queries that work row by row."""
+    def _answers(
+        self, topic: str, table: pa.Table, rows: RowGroup, dead: dict[int, str]
+    ) -> list[tuple[str, list[StepResult]]]:
+        """Results of the queries that work row by row. dead: as in `_Query.answer`."""
         queries = [query for query in self._steps if topic in query.streams]
         if not queries:
             return []
         if not all(rows.is_new):
             table = table.filter(pa.array(rows.is_new, pa.bool_()).take(table[INDEX]))
         name = self._inputs[topic].name
-        results = [(one.step.target, one.answer(name, table, rows)) for one in queries if len(table)]
+        results = [(one.step.target, one.answer(name, table, rows, dead)) for one in queries if len(table)]
         self._connection.register(name, table.slice(0, 0).drop_columns([TIME]))
         return results
 
@@ -294,8 +300,11 @@ class _Query:
         found = self._connection.sql(self._text)
         return [(name, str(type)) for name, type in zip(found.columns, found.types, strict=True) if name != INDEX]
 
-    def answer(self, name: str, table: pa.Table, rows: Sequence[InputRow]) -> list[StepResult]:
-        """The results of these rows of a stream. Raises StepFailed, which names a row."""
+    def answer(self, name: str, table: pa.Table, rows: Sequence[InputRow], dead: dict[int, str]) -> list[StepResult]:
+        """The results of these rows of a stream. Raises StepFailed, which names a row.
+
+        dead   gets index and reason of the rows that fail, if the step makes dead letters of them
+        """
         self._connection.register(name, table.drop_columns([TIME]))
         try:
             relation = self._connection.sql(self._text)
@@ -310,12 +319,14 @@ class _Query:
             if len(table) > 1:  # Which row is it?
                 half = len(table) // 2
                 return [
-                    *self.answer(name, table.slice(0, half), rows),
-                    *self.answer(name, table.slice(half), rows),
+                    *self.answer(name, table.slice(0, half), rows, dead),
+                    *self.answer(name, table.slice(half), rows, dead),
                 ]
-            raise StepFailed(
-                f"{explained(error, self.step, self._columns)} {rows[table[INDEX][0].as_py()].described}"
-            ) from None
+            index, reason = table[INDEX][0].as_py(), explained(error, self.step, self._columns)
+            if self.step.errors == "stop" or isinstance(error, _NOT_OF_A_ROW):
+                raise StepFailed(f"{reason} {rows[index].described}") from None
+            dead.setdefault(index, reason)
+            return []
 
 
 def _decided(type: str) -> str:
@@ -353,4 +364,6 @@ def explained(error: Exception, step: SqlStep, columns: Mapping[str, str]) -> st
             f'type that you want, such as columns={{"{[*mixed, "price"][0]}": "DOUBLE"}}, and rows with others are '
             "dead letters"
         )
+    elif text.startswith("No function matches") and "VARCHAR" in text:
+        text += " Text, such as each value of a CSV file, becomes a number with TRY_CAST(price AS DOUBLE)"
     return f"{text}: step=`{step.name}`"

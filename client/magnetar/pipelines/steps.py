@@ -55,6 +55,8 @@ class StepsOfRun:
         self._functions = {
             topic: [step for step in pipeline.functions if step.topic == topic] for topic in pipeline.topics
         }
+        self._targets = {step.target for step in pipeline.steps}
+        """Without the topics of dead letters."""
         self._subscription, self._counts = subscription, counts
         self._next: dict[tuple[str, int], int] = {}
         """The next offset of each shard: messages below it were handled by an earlier instance, or by this one."""
@@ -204,7 +206,7 @@ class StepsOfRun:
 
     def _add(self, results: Mapping[str, Sequence[StepResult]]) -> None:
         for target, some in results.items():
-            self._counts[RESULTS] += len(some)
+            self._counts[RESULTS] += len(some) if target in self._targets else 0
             add_results(self._state, target, some)
 
     def _query(self, topic: str, rows: Sequence[InputRow], results: dict[str, list[StepResult]]) -> None:
