@@ -27,7 +27,7 @@ from magnetar.metadata.shards import ShardMetadata
 from magnetar.metadata.store import Delete, MetadataError, MetadataUnavailable, Operation, Put
 from magnetar.placement import cutter, cutter_task
 from magnetar.placement.cutter import EndedParent, NextStep, heritage, next_step
-from magnetar.shard import layout
+from magnetar.shard import layout, subscribed_shard
 from magnetar.shard.dedup import ProducerState
 from magnetar.shard.inherited import ParentProducers
 from magnetar.shard.layout import CannotCut
@@ -503,17 +503,19 @@ async def test_a_dry_run_finds_producers_that_are_too_many(topic: Topic, monkeyp
             assert "5 producers use shard 1" in (await refusal(topic.split(mark, dry_run=dry_run))).message
 
 
-async def test_a_queue_in_a_child_does_not_wait_for_consumers_of_the_parent(topic: Topic) -> None:
+async def test_a_queue_in_a_child_does_not_wait_for_consumers_of_the_parent(
+    topic: Topic, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with ConsumeClient(topic.calls) as consumer, ProduceClient(topic.calls) as producer:
         await consumer.open(topic.shard, kind=QUEUE)
+        monkeypatch.setattr(subscribed_shard, "RECONNECT_GRACE_S", 3600.0)
         child = (await topic.split()).children[0].shard_id
         await producer.open(child)
         await producer.publish(batch(0))
         await producer.answers(1)
-        began = asyncio.get_running_loop().time()
         await consumer.open(child, handle=2, kind=QUEUE)
         await consumer.until(lambda: bool(consumer.deliveries))
-        assert asyncio.get_running_loop().time() - began < 0.9
+        assert [delivery.handle for delivery in consumer.deliveries] == [2]
 
 
 async def test_a_busy_shard_is_divided_where_its_traffic_has_its_middle(topic: Topic) -> None:
@@ -564,6 +566,32 @@ async def test_new_shards_that_are_cut_again_do_not_move(topic: Topic, monkeypat
         await topic.split(b"%d" % number, shard_id=child)
     monkeypatch.setattr(cutter_task, "SPREAD_S", 0.0)
     await topic.broker.cutter_task._spread(children)
+
+
+async def test_new_shards_that_are_deleted_while_others_move_are_left_out(
+    cluster: Cluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cutter_task, "SPREAD_S", 3600.0)
+    a, _ = await cluster.start_broker("a"), await cluster.start_broker("b")
+    await eventually(lambda: len(a.view.brokers()) == 2)
+    calls = connect(a)
+    topic = Topic(cluster, a, calls, (await calls.create_topic()).shards[0].shard_id)
+    await a.hand_off_task.move(topic.shard, "a", "it is cut here")
+    children = [part.shard_id for part in (await topic.split(parts=4)).children]
+    await eventually(lambda: all(map(a.served.get, children)))
+    hand_off, asked = a.hand_off_task.hand_off, []
+
+    async def after_the_deletion(shard_id, *others):
+        if not asked:
+            request = admin_pb2.DeleteTopicRequest(topic=TOPIC)
+            await calls.admin("DeleteTopic", request, admin_pb2.DeleteTopicResponse)
+        asked.append(shard_id)
+        return await hand_off(shard_id, *others)
+
+    monkeypatch.setattr(a.hand_off_task, "hand_off", after_the_deletion)
+    monkeypatch.setattr(cutter_task, "SPREAD_S", 0.0)
+    await a.cutter_task._spread(children)
+    assert asked
 
 
 async def test_a_topic_that_gets_partitions_while_it_is_split_keeps_its_shards(topic: Topic) -> None:

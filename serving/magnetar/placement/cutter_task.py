@@ -488,6 +488,8 @@ class CutterTask:
                 await shard.log.store_large_state()
                 if target is not None:
                     await self._hand_off_task.hand_off(shard.shard_id, target, "its shard was split")
+            except ShardNotFound:
+                continue  # It was cut again and retired, or its topic was deleted.
             except Exception as error:
                 if refusal_of(error) is None:
                     raise
