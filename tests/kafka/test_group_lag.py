@@ -8,6 +8,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from magnetar.client import InvalidArgument, OrderRefused, SubscriptionNotFound, connect
+from magnetar.kafka import group_lag
 from magnetar.kafka.apis import ApiKey
 from magnetar.kafka.errors import ErrorCode
 from testing.broker_world import eventually
@@ -29,6 +30,8 @@ async def test_a_group_is_listed_and_described_beside_subscriptions(client, admi
     await client.sync(**{client.member_id: ASSIGNMENT})
     async with admin.producer("orders") as producer:
         await producer.send_many([b"order"] * 10)
+    [reason] = (await admin.admin.subscriptions.describe("orders", GROUP)).waiting_for
+    assert "no offset is committed" in reason
     await client.commit(4)
     [listed] = await admin.admin.subscriptions.list("orders")
     assert (listed.subscription, listed.type, listed.backlog_messages, listed.consumers) == (GROUP, "kafka", 6, 1)
@@ -71,10 +74,13 @@ async def test_every_broker_describes_a_group_and_knows_that_there_is_no_other(c
                 await asked.admin.subscriptions.describe("orders", "shipping")
 
 
-async def test_the_lag_of_a_group_with_members_is_in_the_metrics(client, admin, broker):
+async def test_the_lag_of_a_group_is_in_the_metrics_until_it_was_unused_for_long(client, admin, broker, monkeypatch):
     async with admin.producer("orders") as producer:
         await producer.send_many([b"order"] * 10)
     await client.commit(4)
+    await broker._kafka._group_lag.measure()
+    assert broker.lag_task.groups["public/default/orders", GROUP].messages == 6, "its consumers may have died"
+    monkeypatch.setattr(group_lag, "LEFT_US", 0)
     await broker._kafka._group_lag.measure()
     assert broker.lag_task.groups == {}, "a group without members may never come back"
     await client.enter()

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 MEASURE_S = 30.0
 """Between two measurements."""
+LEFT_US = 6 * 3600 * 1_000_000
+"""How long a group is measured after its last member has left: its consumers may have died, or may never come back."""
 
 log = structlog.get_logger("magnetar.kafka")
 
@@ -80,11 +82,11 @@ class GroupLag:
                 log.warning("the lag of consumer groups is not known", problem=refused.message)
 
     async def measure(self) -> None:
-        """Measures groups with members: one that has none may never come back."""
+        """Measures the groups that have members, or had some a short time ago."""
         by_topic: dict[str, list[SeenGroup]] = defaultdict(list)
         for shard in self._coordinator.loaded():
             async for name, group in in_slices(list(shard.groups.items())):
-                if group.core.members:
+                if group.core.members or (group.offsets and shard.unused_us(group) < LEFT_US):
                     seen = SeenGroup(name, group)
                     for topic in {offset.topic for offset in seen.offsets.values()}:
                         by_topic[topic].append(seen)
@@ -130,6 +132,7 @@ def described(group: SeenGroup, topic: str, layout: Sequence[int]) -> pb.Subscri
         for partition, member in group.consumers.get(topic.rpartition("/")[2], ())
         if 0 <= partition < len(layout)
     ]
+    uncommitted = sorted({consumer.shard_id for consumer in consumers} - group.offsets.keys())
     return pb.SubscriptionDescription(
         subscription=group.name,
         type=metadata_pb2.SUBSCRIPTION_TYPE_KAFKA,
@@ -139,4 +142,5 @@ def described(group: SeenGroup, topic: str, layout: Sequence[int]) -> pb.Subscri
             if shard_id in group.offsets
         ],
         consumers=consumers,
+        waiting_for=[f"shard {one}: no offset is committed, so its messages are not counted" for one in uncommitted],
     )

@@ -142,6 +142,10 @@ class GroupShard:
         """How long the shard has been served."""
         return self._served_before_us + round((self._loop.time() - self._begun_s) * 1e6)
 
+    def unused_us(self, group: ServedGroup) -> int:
+        """How long ago the group had its last rebalance or commit, in served time."""
+        return self._now_us() - group.used_us
+
     def end(self) -> None:
         """The shard has another owner, or the broker stops. Everyone who waits is sent away."""
         self._loading.cancel()
