@@ -351,7 +351,7 @@ async def test_a_token_is_revoked_as_soon_as_another_broker_has_created_the_next
     await operator.token("root")
     seen = AccessView.known_tokens
     monkeypatch.setattr(AccessView, "known_tokens", lambda view: [t for t in seen(view) if t.token_id == root.token_id])
-    await operator.ask("RevokeToken", token_id=root.token_id)
+    await operator.ask("RevokeToken", token_id=f"mgt_{root.token_id}")  # As Kafka clients have it for a user name.
 
 
 async def test_the_last_operator_stays_while_access_is_enforced(operator: Person) -> None:

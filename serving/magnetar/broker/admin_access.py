@@ -58,7 +58,7 @@ from magnetar.shard.access import (
 )
 from magnetar.shard.access_view import AccessView
 from magnetar.shard.refusals import checked_name, order_refused, too_many_changes, topic_name
-from magnetar.shard.static_tokens import new_token
+from magnetar.shard.static_tokens import PREFIX, new_token
 from magnetar.shard.topic_cache import CAS_ATTEMPTS
 from magnetar.v1 import access_pb2 as pb
 from magnetar.wire.names import InvalidName
@@ -320,7 +320,7 @@ class AccessAdmin:
 
     async def revoke_token(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.RevokeTokenRequest, data)
-        key = self._keyspace.token(checked_name("token's id", request.token_id))
+        key = self._keyspace.token(checked_name("token's id", request.token_id.removeprefix(PREFIX)))
         found = await self._store.get(key)
         if found is None:
             raise order_refused(
