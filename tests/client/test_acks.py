@@ -171,7 +171,7 @@ def test_a_buffer_grows_to_what_is_taken_in_a_second_and_shrinks_again() -> None
 
 def test_a_buffer_that_was_given_back_has_room_again_for_what_is_taken_together() -> None:
     budget = AdaptiveBudget(1000, 1 << 20)
-    assert [budget.begin_anew(at_once)[0] for at_once in (1, 500, 5000)] == [1, 500, 1000]
+    assert [budget.start_over(at_once)[0] for at_once in (1, 500, 5000)] == [1, 500, 1000]
 
 
 def test_who_takes_many_together_gets_as_many_however_long_the_work_takes() -> None:

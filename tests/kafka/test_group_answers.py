@@ -15,7 +15,7 @@ from magnetar.kafka.errors import ErrorCode
 from magnetar.kafka.group_answers import GROUP_LENGTH_MAX
 from magnetar.kafka.group_codec import encode_offset, offset_key
 from magnetar.kafka.group_events import GroupOffset
-from magnetar.ledger.client import Standing
+from magnetar.ledger.client import LedgerOwnership
 from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.store import Delete
 from magnetar.shard.internal_topics import KAFKA_GROUPS
@@ -97,10 +97,10 @@ async def test_a_group_that_moves_while_offsets_are_asked_for_does_not_seem_to_h
 
     async def lost_meanwhile(_log):
         broker.served.release(groups.shard, "lost")
-        return Standing.MINE
+        return LedgerOwnership.MINE
 
     with monkeypatch.context() as moving:
-        moving.setattr(ManagedLog, "standing", lost_meanwhile)
+        moving.setattr(ManagedLog, "ask_ownership", lost_meanwhile)
         asked = [{"name": "orders", "partition_indexes": [0]}]
         answer = await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=asked)
     assert answer["error_code"] == ErrorCode.NOT_COORDINATOR

@@ -17,12 +17,12 @@ from magnetar.ledger.client import (
     LedgerBusy,
     LedgerClient,
     LedgerLost,
+    LedgerOwnership,
     LedgerSettings,
     LostReason,
     NotEnoughBookies,
     RecoverySuperseded,
     RecoveryUndecided,
-    Standing,
     WriterClosed,
     WriterTask,
 )
@@ -232,15 +232,15 @@ async def test_a_recovery_with_an_old_epoch_is_undecided(ledgers: Ledgers) -> No
 
 async def test_the_writer_can_ask_whether_the_ledger_is_still_its_own(ledgers: Ledgers) -> None:
     writer = await ledgers.write(b"a")
-    assert await writer.standing() is Standing.MINE
+    assert await writer.ask_ownership() is LedgerOwnership.MINE
     for name in ("b1", "b2"):
         ledgers.bookies[name].down = True
-    assert await writer.standing() is Standing.UNKNOWN
+    assert await writer.ask_ownership() is LedgerOwnership.UNKNOWN
     for name in ("b1", "b2"):
         ledgers.bookies[name].down = False
     ledgers.claim()
     await ledgers.client.recover(ledgers.record)
-    assert await writer.standing() is Standing.LOST
+    assert await writer.ask_ownership() is LedgerOwnership.LOST
     assert [lost.reason for lost in ledgers.lost] == [LostReason.STALE_EPOCH]
 
 
@@ -248,14 +248,14 @@ async def test_one_unfenced_bookie_does_not_prove_that_no_other_is_fenced(ledger
     pair = (Fragment(0, ("b1", "b2")),)
     ledgers.record = replace(ledgers.record, write_quorum=2, ack_quorum=2, fragments=pair)
     writer = ledgers.writer()
-    assert await writer.standing() is Standing.MINE
+    assert await writer.ask_ownership() is LedgerOwnership.MINE
     ledgers.bookies["b2"].down = True
     ledgers.claim()
     assert (await ledgers.client.recover(ledgers.record)).record.last_entry == -1
     ledgers.bookies["b1"].down, ledgers.bookies["b2"].down = True, False
-    assert await writer.standing() is Standing.UNKNOWN
+    assert await writer.ask_ownership() is LedgerOwnership.UNKNOWN
     ledgers.bookies["b1"].down = False
-    assert await writer.standing() is Standing.LOST
+    assert await writer.ask_ownership() is LedgerOwnership.LOST
 
 
 async def test_a_bookie_that_may_have_been_replaced_does_not_prove_that_no_other_is_fenced(ledgers: Ledgers) -> None:
@@ -265,24 +265,24 @@ async def test_a_bookie_that_may_have_been_replaced_does_not_prove_that_no_other
     ledgers.bookies.set("b2", BookieState.READ_ONLY)
     await until(lambda: ledgers.record != writer.record)
     assert set(ledgers.record.fragments[-1].bookies) == {"b1", "b3", "b4"}
-    assert await writer.standing() is Standing.MINE
+    assert await writer.ask_ownership() is LedgerOwnership.MINE
     # The new owner reaches b3 and b4; the old one reaches b1 and b2, which knows nothing of this.
     ledgers.bookies["b1"].down = True
     ledgers.claim()
     assert (await ledgers.client.recover(ledgers.record)).record.last_entry == 0
     ledgers.bookies["b1"].down, ledgers.bookies["b3"].down = False, True
-    assert await writer.standing() is Standing.UNKNOWN
+    assert await writer.ask_ownership() is LedgerOwnership.UNKNOWN
     ledgers.bookies["b3"].down = False
-    assert await writer.standing() is Standing.LOST
+    assert await writer.ask_ownership() is LedgerOwnership.LOST
     ledgers.answer_gate.set()
 
 
 async def test_unfenced_bookies_of_a_closed_ledger_prove_nothing(ledgers: Ledgers) -> None:
     writer = await ledgers.write(b"a")
-    assert await writer.standing() is Standing.MINE
+    assert await writer.ask_ownership() is LedgerOwnership.MINE
     await writer.close()
     # Once the record has the end, a new owner has nothing to fence.
-    assert await writer.standing() is Standing.UNKNOWN
+    assert await writer.ask_ownership() is LedgerOwnership.UNKNOWN
 
 
 async def test_a_reader_goes_to_the_next_replica_and_hedges_slow_ones(ledgers: Ledgers) -> None:

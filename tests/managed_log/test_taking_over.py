@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from magnetar.ledger.writer import CommitOutcome
-from magnetar.ledger.writer_task import Standing, WriterTask
+from magnetar.ledger.writer_task import LedgerOwnership, WriterTask
 from magnetar.managed_log.cursor import PART_BYTES_MAX
 from magnetar.managed_log.errors import LogDamaged, LogReleased, LogUndecided
 from magnetar.managed_log.settings import LogSettings
@@ -408,7 +408,7 @@ async def test_a_crash_at_any_transaction_loses_nothing_that_was_answered(
 async def test_the_bookies_of_a_replaced_cursor_ledger_do_not_prove_ownership(cluster: Cluster) -> None:
     owner = await cluster.open(settings=SMALL)
     await owner.log.create_cursor("s", 1, QUEUE, 0)
-    assert await owner.log.standing() is Standing.MINE
+    assert await owner.log.ask_ownership() is LedgerOwnership.MINE
     cluster.store.fault_of = lambda _: hang_after if owner.log.record.next_cursor else deliver
     owner.log._cursors.roll()
     await until(lambda: owner.log.record.next_cursor != 0)
@@ -417,4 +417,4 @@ async def test_the_bookies_of_a_replaced_cursor_ledger_do_not_prove_ownership(cl
     cluster.store.heal()
     # The new owner knows only the new ledger, and fences that one.
     await cluster.take_over(owner, settings=SMALL)
-    assert await owner.log.standing() is Standing.UNKNOWN
+    assert await owner.log.ask_ownership() is LedgerOwnership.UNKNOWN

@@ -66,7 +66,7 @@ def cut(record: TopicRecord, child_ids: Sequence[int] = (2, 3), shard_id: int = 
         (layout.deleting(cut(BEFORE)), 9, False, NextStep.SERVE),
         (BEFORE, 7, False, NextStep.SEND_AGAIN),
         (BEFORE, 7, True, NextStep.GIVE_UP),
-        (replace(BEFORE, by_use=True), 8, True, NextStep.BUILD_ANEW),
+        (replace(BEFORE, by_use=True), 8, True, NextStep.BUILD_AGAIN),
         (replace(BEFORE, partitions=1), 8, True, NextStep.GIVE_UP),
         (cut(BEFORE, (8, 9)), 8, True, NextStep.GIVE_UP),
         (layout.deleting(BEFORE), 8, False, NextStep.GIVE_UP),
@@ -105,7 +105,7 @@ def test_children_begin_behind_all_parents_and_with_every_subscription() -> None
 
 def test_a_cut_forgets_producers_that_were_idle_before_it_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cutter, "STATE_BYTES_MAX", 10_000)
-    with pytest.raises(CannotCut, match=r"500 producers use shard 1, and a cut can pass on about \d+"):
+    with pytest.raises(CannotCut, match=r"500 producers use shard 1, and new shards can inherit about \d+"):
         heritage(PLAN, [ended(500)], [], now_us=NOW_US)
     inherited = heritage(PLAN, [ended(500, idle_us=3_600_000_000)], [], now_us=NOW_US)
     assert 5_000 < max(map(len, inherited.states)) <= 10_000

@@ -10,7 +10,7 @@ import pytest
 
 from magnetar.broker.broker import Broker
 from magnetar.broker.changes import ChangeFanOut
-from magnetar.ledger.client import Standing
+from magnetar.ledger.client import LedgerOwnership
 from magnetar.managed_log.errors import LogUndecided
 from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.records import Anchor, LedgerState, ShardRecord, SubscriptionType
@@ -459,10 +459,10 @@ async def test_without_a_session_the_end_of_a_log_is_reported_only_if_its_bookie
         assert (await reader.open_reader(shard, handle=3, start=LATEST)).end_offset == 1
         served = await served_by(a, shard)
 
-        async def unknown() -> Standing:
-            return Standing.UNKNOWN
+        async def unknown() -> LedgerOwnership:
+            return LedgerOwnership.UNKNOWN
 
-        monkeypatch.setattr(served.log, "standing", unknown)
+        monkeypatch.setattr(served.log, "ask_ownership", unknown)
         await reader.send_reader(shard, handle=4, start=LATEST)
         assert (await reader.error()).error.reason == UNAVAILABLE
 

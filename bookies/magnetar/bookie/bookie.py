@@ -220,7 +220,7 @@ class Bookie:
         return problems
 
     def rollout_problems(self) -> list[str]:
-        """Why no other bookie should stop yet. A full disk is no reason, or it would block every upgrade."""
+        """Why no other bookie should stop yet. A full disk is not a reason, or it would block every upgrade."""
         if self.session is None:
             return ["the bookie has no session in the metadata store: check that the store answers"]
         return []

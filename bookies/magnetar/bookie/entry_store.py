@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol
 from magnetar.metadata.records import NO_ENTRY
 
 ENTRIES_PER_READ_MAX = 1024
-"""Of one query, absent entries included."""
+"""Entries of one query, absent ones included."""
 ITEM_OVERHEAD_BYTES = 256
 """Counted for an item in addition to its bytes, where memory is limited."""
 

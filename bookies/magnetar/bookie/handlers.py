@@ -28,7 +28,7 @@ from magnetar.wire.envelope import DamagedEnvelope, Envelope, verify
 GROUP_ENTRY_BYTES_MAX = 8 << 20
 TOKEN_BYTES_MAX = 64
 ID_MAX = (1 << 63) - 1
-"""Of ledgers and entries. Ledger ids start at 1; the store keeps its counters under ledger 0."""
+"""The highest id of a ledger or entry. Ledger ids start at 1; the store keeps its counters under ledger 0."""
 CALLS_MAX = 4096
 """Running fencing reads and LAC queries."""
 

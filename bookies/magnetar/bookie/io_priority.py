@@ -15,7 +15,7 @@ from contextlib import suppress
 import psutil
 
 FULL_MEMTABLES_MAX = 2
-"""Of a store: one is being flushed, and the next one is full already."""
+"""Full memtables of a store: one is being flushed, and the next one is full already."""
 FLUSHING = "rocksdb:high"
 """RocksDB's name for its flushing threads."""
 

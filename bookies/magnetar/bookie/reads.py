@@ -31,7 +31,7 @@ TRIP_BYTES_MAX = 2 << 20
 TRIP_READS_MAX = 64
 READS_QUEUED_MAX = 4096
 READ_BYTES_MAX = (1 << 20) - (16 << 10)
-"""Of the envelopes in one answer, which must fit into a frame of 1 MiB."""
+"""Bytes of the envelopes in one answer, which must fit into a frame of 1 MiB."""
 
 DAMAGED_LOGGED_MAX = 1000
 """Damaged ledgers that are logged; the metric counts all."""

@@ -79,14 +79,14 @@ BLOB_BYTES_MIN = 4096
 after the ledgers around it were deleted.
 """
 FILE_BYTES_MIN = 8 << 20
-"""Of blobs. A flush writes one ledger after the other: a small file has few ledgers, and is deleted with them. In a
+"""The size of blob files. A flush writes ledger after ledger: a small file has few, and is deleted with them. In a
 large one, some ledgers are still needed and must be rewritten.
 """
 FILE_BYTES_MAX = 256 << 20
 FILES_WANTED = 1 << 14
 """A store that would have more gets larger files: each flush goes through the list of all files."""
 TABLE_BYTES = 1 << 20
-"""Of keys and blob references. Small tables make small steps in `rewrite_oldest`."""
+"""The size of a table of keys and blob references. Small tables make small steps in `rewrite_oldest`."""
 SMALL_FAMILY_BYTES = 1 << 20
 OPEN_FILES_MAX = 128
 MEMTABLES_MAX = 4
@@ -103,7 +103,7 @@ CHUNK_GROWTH = 4
 SMALL_GROUP_ITEMS = 16
 """Entries, and marks of ledgers: when a broker fails, thousands are fenced at once."""
 SMALL_GROUP_BYTES = 64 << 10
-"""Of entries. Writing them takes a tenth of a millisecond."""
+"""Bytes of entries. Writing them takes a tenth of a millisecond."""
 
 FLUSH_CHECK_GROUPS = 8
 """Full memtables are counted once in so many groups, and when a group must wait for them."""

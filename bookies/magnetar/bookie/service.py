@@ -27,7 +27,7 @@ from magnetar.v1 import bookie_pb2 as pb
 from magnetar.v1 import common_pb2
 
 UNANSWERED_BYTES_MAX = 4 << 20
-"""Of a stream: memory for the answers to its open calls, and for answers that are not sent yet."""
+"""Memory for the answers to a stream's open calls, and for answers that are not sent yet."""
 LEDGERS_PER_FRAME = 10_000
 LAST_ANSWERS_S = 5.0
 """For a client to read the answers that are ready before its stream ends with an error."""

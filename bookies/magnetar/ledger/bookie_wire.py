@@ -30,11 +30,11 @@ PROTOCOL_MAX = 2
 FRAME_BYTES_MAX = 1 << 20
 """A frame is at most this large, or has exactly one item."""
 GROUPS_PER_FRAME_MAX = 1024
-"""Of adds. A frame could name millions of groups without an entry, and each costs memory."""
+"""Groups in a frame of adds. A frame could name millions of groups without an entry, and each costs memory."""
 ITEM_OVERHEAD_BYTES = 64
 """Upper bound for an item without its envelopes, in a frame."""
 _ITEMS_FIELD = 2
-"""Of reads, queries and their results: in their requests and responses."""
+"""The field of reads, queries and their results, in their requests and responses."""
 _ADDED_ENTRIES_FIELD = 8
 _READ_ENTRIES_FIELD = 3
 
@@ -68,7 +68,7 @@ def frame_of_adds(first_request: int, groups: Sequence[AddGroup]) -> bytes:
 
 @lru_cache(maxsize=4096)
 def _columns_of_add(ledger_id: int, epoch: int, token: bytes, count: int, recovery: bool, reserve: bool) -> bytes:
-    """Of one group without its entries: joined messages are read as one, with longer columns.
+    """The columns of one group without its entries: joined messages are read as one, with longer columns.
 
     Three bookies get the same group, and the next one of its ledger mostly has as many entries.
     """

@@ -36,7 +36,7 @@ from magnetar.ledger.reader_task import Entry, ReaderTask
 from magnetar.ledger.recovery import RecoveryLimits
 from magnetar.ledger.recovery_task import RecoveredLedger, RecoveryTask
 from magnetar.ledger.writer import CommitOutcome, WriterLimits
-from magnetar.ledger.writer_task import CommitChange, Standing, WriterTask
+from magnetar.ledger.writer_task import CommitChange, LedgerOwnership, WriterTask
 from magnetar.metadata.records import Fragment, LedgerPurpose, LedgerRecord, LedgerState
 
 __all__ = [
@@ -49,6 +49,7 @@ __all__ = [
     "LedgerClient",
     "LedgerError",
     "LedgerLost",
+    "LedgerOwnership",
     "LedgerSettings",
     "LostReason",
     "NotEnoughBookies",
@@ -57,7 +58,6 @@ __all__ = [
     "RecoveredLedger",
     "RecoverySuperseded",
     "RecoveryUndecided",
-    "Standing",
     "Unreplicated",
     "WriterClosed",
     "WriterTask",

@@ -58,7 +58,7 @@ SMALL_FRAMES_MAX = 2
 """Unanswered frames of adds: the bookie stores one and has the next. Adds that come meanwhile form one frame."""
 SMALL_FRAME_BYTES = FRAME_BYTES_MAX // 2
 HELD_BYTES_MAX = 64 << 20
-"""Of queued and unanswered calls of a stream: beyond it, calls are refused at once."""
+"""Bytes of queued and unanswered calls of a stream: beyond it, calls are refused at once."""
 ANSWER_BYTES = 1024
 """Counted for an answer in addition to its envelopes."""
 LATE = "the bookie did not answer in time"

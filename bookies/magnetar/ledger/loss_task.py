@@ -56,7 +56,7 @@ GROUP_BYTES = 1 << 20
 STORED_ENTRIES = 10_000
 """Substitutes that are in memory at a time."""
 READS_MAX = 4
-"""Of the same entries, while a bookie answers with a single UNKNOWN: it may have been busy."""
+"""Reads of the same entries, while a bookie answers with a single UNKNOWN: it may have been busy."""
 READ_AGAIN_S = 0.25
 
 Substitute = Callable[[int, bytes | None, bytes | None], Sequence[bytes]]

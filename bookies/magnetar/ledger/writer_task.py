@@ -23,7 +23,7 @@ SLOW_MEMBERS_S = 1.0
 CommitChange = Callable[[LedgerRecord, LedgerRecord], Awaitable[CommitOutcome]]
 
 
-class Standing(Enum):
+class LedgerOwnership(Enum):
     """Whether a ledger still belongs to its writer, by the answers of its bookies."""
 
     MINE = 1
@@ -197,7 +197,7 @@ class WriterTask:
         """While held, no ensemble change begins: for as long as the metadata store does not answer."""
         self._drive(self._core.hold_changes(held, self._loop.time()))
 
-    async def standing(self) -> Standing:
+    async def ask_ownership(self) -> LedgerOwnership:
         """Asks the members whether the ledger was fenced, without fencing it; if so, it is lost.
 
         MINE: Qa members of every write set were not fenced when they answered. A recovery fences one of any Qa. Bookies
@@ -205,7 +205,7 @@ class WriterTask:
         fence a closed ledger.
         """
         if self._core.phase is Phase.CLOSED:
-            return Standing.UNKNOWN
+            return LedgerOwnership.UNKNOWN
         record, certain = self.record, self._core.certain_members
         query = LacQuery(record.ledger_id, record.epoch, record.token)
         members = [(replica, bookie) for replica, bookie in enumerate(record.fragments[-1].bookies) if bookie != VACANT]
@@ -217,12 +217,12 @@ class WriterTask:
             for future in done:
                 replica, bookie = asked[future]
                 if self._lost_by(bookie, answer_of(future, NO_LAC_ANSWER)):
-                    return Standing.LOST
+                    return LedgerOwnership.LOST
                 if answer_of(future, NO_LAC_ANSWER).outcome is not EntryOutcome.UNKNOWN:
                     known |= 1 << replica & certain
         if self._lost is not None:
-            return Standing.LOST
-        return Standing.MINE if can_acknowledge(known) else Standing.UNKNOWN
+            return LedgerOwnership.LOST
+        return LedgerOwnership.MINE if can_acknowledge(known) else LedgerOwnership.UNKNOWN
 
     def _lost_by(self, bookie: str, result: LacResult) -> bool:
         if result.epoch > self.record.epoch:

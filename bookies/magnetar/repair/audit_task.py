@@ -66,7 +66,7 @@ INDEX_KEYS_PER_PASS = 4_000
 """Index keys of one bookie that a pass reads, to find ledgers without a task. The next pass continues after them."""
 RETRY_S = 1.0
 START_US = 10_000_000
-"""A bookie that starts is known for a moment before it serves: that is no reason for a warning."""
+"""A bookie that starts is known for a moment before it serves: that is not a reason for a warning."""
 LOST = "bookie is lost: waiting for it to return"
 GIVEN_UP = "lost bookie is given up: its copies are re-replicated"
 

@@ -101,7 +101,7 @@ class CopyingTask:
         )
 
     async def _compare(self, run: Run, first: int, headers: Sequence[bytes]) -> None:
-        """Checks that other members have the same entries as the target. It is no error if no other member has them."""
+        """Checks that other members have the same entries as the target. They need not have any of them."""
         compared = 0
         while compared < len(headers):
             compared += await self._compare_some(run, first + compared, headers[compared:])

@@ -82,7 +82,7 @@ class Replicator:
         self.settings = RepairSettings()
         self._tasks: dict[Key, CopyTask] = {}
         self._moves: dict[Key, CopyTask] = {}
-        """Of these, the tasks of rebalancings, which are few."""
+        """The tasks of rebalancings among these, which are few."""
         self._queue = CopyQueue()
         """The copies that this bookie has to make."""
         self._running: dict[Key, asyncio.Task[None]] = {}

@@ -112,7 +112,7 @@ class Scrubber:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(PASS_EVERY_S):
                         if self._unknown_below:
-                            await self._settle([one for one in unsettled if one < self._unknown_below])
+                            await self._wait_for_copy_tasks([one for one in unsettled if one < self._unknown_below])
                             self._unknown_below = 0
                         await asyncio.sleep(PASS_EVERY_S)
             except (MetadataUnavailable, DamagedRecord, UnknownKey) as reason:
@@ -139,7 +139,7 @@ class Scrubber:
         unsettled, self._unsettled, self._position = self._unsettled, [], ""
         return incomplete, unsettled
 
-    async def _settle(self, unsettled: list[int]) -> None:
+    async def _wait_for_copy_tasks(self, unsettled: list[int]) -> None:
         """Returns when each gap in older ledgers has a copy task, and the bookie has noted that."""
         while unsettled:
             await asyncio.sleep(UNSETTLED_EVERY_S)

@@ -102,13 +102,13 @@ def consume(
 
     async def body(client: Client) -> None:
         if not is_pattern(topic):
-            await _tell_what_exists(client, options, from_given=start is not None, may_create=not dry_run)
+            await _report_what_exists(client, options, from_given=start is not None, may_create=not dry_run)
         await (_look(client, options) if dry_run else _consume(client, options))
 
     run_with_client(server, timeout, body)
 
 
-async def _tell_what_exists(client: Client, options: PrintOptions, *, from_given: bool, may_create: bool) -> None:
+async def _report_what_exists(client: Client, options: PrintOptions, *, from_given: bool, may_create: bool) -> None:
     """Names what a user may not expect: a topic that did not exist, or a subscription that ignores --from."""
     from magnetar.client import SubscriptionNotFound, TopicNotFound
 

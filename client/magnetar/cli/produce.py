@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 GROUPS_IN_FLIGHT_MAX = 4
 """Groups that are sent before the first of them is stored."""
 PENDING_BYTES_MAX = 1 << 40
-"""Of the producer: the groups are the limit. If one had to wait for room in it, the next one would pass it."""
+"""The producer has no limit of its own: if a group had to wait for room in it, the next one would pass it."""
 
 
 class Compression(enum.StrEnum):

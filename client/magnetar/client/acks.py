@@ -19,7 +19,7 @@ from magnetar.client.completion import Completion
 from magnetar.client.errors import MagnetarError
 
 GROUPS_IN_FLIGHT_MAX = 16
-"""Of one shard. With more, acknowledgements wait for the next answer and form a larger group."""
+"""Unanswered groups of one shard. With more, acknowledgements wait for the next answer and form a larger group."""
 
 RANGES_PER_GROUP_MAX = 10_000
 """About 200 KiB of a frame."""
@@ -122,7 +122,7 @@ class ShardAcks:
         self._again.extendleft(reversed(self._in_flight.values()))
         self._in_flight.clear()
 
-    def begin_anew(self) -> None:
+    def start_over(self) -> None:
         """What follows may be below what was acknowledged: the shard was opened, or the subscription sought."""
         self._highest, self.are_late = 0, False
 
@@ -285,7 +285,7 @@ class CreditBudget:
         self._freed_messages = self._freed_bytes = 0
         return max(0, self.messages - self._buffered_messages), max(0, self.bytes - self._buffered_bytes)
 
-    def begin_anew(self, at_once: int = 1) -> tuple[int, int]:
+    def start_over(self, at_once: int = 1) -> tuple[int, int]:
         """The first grant after the broker was asked to stop: what was granted before is void.
 
         at_once: as in `grant`
@@ -323,7 +323,7 @@ class AdaptiveBudget(CreditBudget):
         self._messages_max = messages_max
         self._granted_s = 0.0
 
-    def begin_anew(self, at_once: int = 1) -> tuple[int, int]:
+    def start_over(self, at_once: int = 1) -> tuple[int, int]:
         self.messages = min(at_once, self._messages_max)
         return self.opened()
 

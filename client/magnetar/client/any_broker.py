@@ -155,7 +155,7 @@ class Brokers:
 
 
 def _clearer(before: BrokerRefusal | None, refused: BrokerRefusal) -> BrokerRefusal:
-    """The more informative failure: that of a broker, then one that is no silence, then the newer one."""
+    """The more informative failure: that of a broker, then one that is not silence, then the newer one."""
     if before is None or before.no_broker != refused.no_broker:
         return refused if before is None or before.no_broker else before
     return before if refused.silence and not before.silence else refused

@@ -1,8 +1,8 @@
 """Messages of a queue that wait too long in the buffer of a consumer go to others.
 
 A consumer buffers as many messages as it handles in a second. If its work becomes slow, they would wait for it while
-others are idle. So when one has waited for RETURNED_AFTER_S, all are given back, uncounted. Then the consumer *rests*:
-it asks for messages only when its user waits for one. So they do not go round between consumers that are all busy.
+others are idle. So when one has waited for RETURNED_AFTER_S, all are given back, uncounted. Then the consumer stops
+prefetching: it asks only when its user waits for a message. So they do not circulate between busy consumers.
 
 With key order there is no such watch: messages of a key that are given back could pass later ones on their way here.
 """
@@ -27,7 +27,7 @@ class BufferWatch:
     def __init__(
         self, inbox: Inbox, take_fetched: Callable[[], Iterable[Message]], give_back: Callable[[], bool]
     ) -> None:
-        self.is_resting = False
+        self.is_on_demand = False
         self._inbox = inbox
         self._take_fetched = take_fetched
         self._give_back = give_back
@@ -53,7 +53,7 @@ class BufferWatch:
             return
         loop = asyncio.get_running_loop()
         left_s = first.hold.arrived_s + RETURNED_AFTER_S - loop.time()
-        self.is_resting = left_s <= 0
-        if not self.is_resting or not self._give_back():
-            self.is_resting = False
+        self.is_on_demand = left_s <= 0
+        if not self.is_on_demand or not self._give_back():
+            self.is_on_demand = False
             self._timer = loop.call_later(left_s if left_s > 0 else RETURNED_AFTER_S, self._look)

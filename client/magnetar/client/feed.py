@@ -351,7 +351,7 @@ class Feed(ShardLink[ConsumeStream]):
         elif self._may_read():
             at_once = (self._consumer.whole or self._consumer).taken_at_once
             if self._is_stopped:
-                granted: tuple[int, int] | None = self._credits.begin_anew(at_once)
+                granted: tuple[int, int] | None = self._credits.start_over(at_once)
             elif self._is_without_credit:
                 granted = self._credits.opened()
             else:

@@ -120,7 +120,7 @@ class Intake:
         self.letters = letters
         self.has_deadlines = has_deadlines
         self.on_overdue: list[Callable[[int, int], None]] = []
-        """Of workers: each is called with shard and offset of a message whose time was over."""
+        """Workers' functions: each is called with shard and offset of a message whose time was over."""
         self.stop_at_end = stop_at_end
         self.only = only
         self.taken_at_once = 1
@@ -128,20 +128,20 @@ class Intake:
         self.run_in_loop: Callable[[Callable[[], object]], object] | None = None
         self.inbox = inbox
         self.behind: list[Callable[[TopicSlot], Iterable[Message]]] = []
-        """Of workers: each returns what waits there behind a message of this slot, and forgets it."""
+        """Workers' functions: each returns what waits there behind a message of this slot, and forgets it."""
         self.keyed_worker = asyncio.Lock()
-        """Of the worker that runs, with key order: two could handle messages of a key at once."""
+        """With key order, the worker that runs holds it: two could handle messages of a key at once."""
         self.changed = asyncio.Event()
         self.stopped = asyncio.Event()
         self.shares = None if on_shards is None else SharesTask(on_shards, self._shard_released)
         self.take_fetched: Callable[[], Iterable[Message]] = tuple
-        """Of a blocking consumer: what it has fetched, and its user has not got. It forgets it."""
+        """Returns what a blocking consumer has fetched and its user has not got. The consumer forgets it."""
         self.fetched: Collection[Message] = ()
         """The same, to look at."""
         self.failure: MagnetarError | None = None
         self.feeds: dict[int, Feed] = {}
         self.whole: Intake | None = None
-        """Of a consumer of several topics, if this is one of them."""
+        """The intake of a consumer of several topics, if this is one of them."""
         self.starts: Mapping[int, metadata_pb2.StartPosition | None] = {}
         """Where a reader starts in some shards; None: it skips the shard. In the other first ones it is `start`."""
         self._cluster = cluster
@@ -499,12 +499,12 @@ class Intake:
 
     @property
     def wants_nothing(self) -> bool:
-        return self.stopped.is_set() or (self.buffer_watch is not None and self.buffer_watch.is_resting)
+        return self.stopped.is_set() or (self.buffer_watch is not None and self.buffer_watch.is_on_demand)
 
     async def next_arrival(self) -> None:
         """The user waits for a message."""
-        if self.buffer_watch is not None and self.buffer_watch.is_resting:
-            self.buffer_watch.is_resting = False
+        if self.buffer_watch is not None and self.buffer_watch.is_on_demand:
+            self.buffer_watch.is_on_demand = False
             for feed in self.all_feeds:
                 feed.wake()
         await self.change()

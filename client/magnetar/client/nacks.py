@@ -107,7 +107,7 @@ class ShardNacks:
         return bool(self._queued)
 
     def overtaking(self, offsets: Sequence[int], slots: Sequence[int]) -> set[int]:
-        """Of messages that arrive now, the slots of those that were sent before the broker knew of an earlier one here.
+        """The slots of those arriving messages that were sent before the broker knew of an earlier one here.
 
         If one of them was given back, the broker knew of its group, and of those that were sent before it. It also
         knows of groups that an opening has named.

@@ -162,7 +162,7 @@ async def _cancel_all() -> None:
 _calls: ContextVar[tuple[SimpleQueue[Callable[[], None] | None], list[Callable[[], None]]]] = ContextVar(
     "magnetar_calls"
 )
-"""Of the thread that waits for a coroutine: the calls that it has to make, and what ends the wait for each."""
+"""The calls that a thread has to make while it waits for a coroutine, and what ends the wait for each."""
 
 
 def call_back(function: Callable[[], object]) -> asyncio.Future[None]:

@@ -175,7 +175,7 @@ class Producer(OnlyAsync):
         )
         self._lingers = batching.linger > 0.0
         self._max_messages = batching.max_messages - self._lingers
-        """Of a batch, which may have room for one more: that ends its linger, and goes through `batch_for`."""
+        """Messages of a batch. It may have room for one more, which ends its linger, and goes through `batch_for`."""
         self._numbering: Numbering | None = None
         self._schema = schema
         self._checks_each = schema is not None
@@ -447,7 +447,7 @@ class Producer(OnlyAsync):
         event_time: datetime | None,
         sequence: int | None,
     ) -> Receipt:
-        """Of a blocking producer, when `send_nowait` raises QueueFull: it has accepted the message, and then another
+        """For a blocking producer, when `send_nowait` raises QueueFull: it has accepted the message, and then another
         thread was faster."""
         message, cost = self._checked(payload, key, properties, event_time, sequence)
         self._lanes.pending += cost

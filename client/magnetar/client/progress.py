@@ -54,7 +54,7 @@ class Void(Enum):
 
 
 NewMessages: TypeAlias = tuple[bytes | None, Hold | None, Void]
-"""Of a delivery: the selection of messages for the user, or None; their hold; and which earlier deliveries are void."""
+"""The selection of a delivery's messages for the user, or None; their hold; and which earlier deliveries are void."""
 
 _NOTHING: NewMessages = None, None, Void.NONE
 _NONE: Mapping[int, int] = MappingProxyType({})
@@ -128,7 +128,7 @@ class SubscriptionProgress:
         self._awaited = 0
 
     def _void_all(self) -> Void:
-        self.acks.begin_anew()
+        self.acks.start_over()
         self.generation += 1
         return Void.ALL
 

@@ -84,7 +84,7 @@ class Schemas(AdminCalls):
         return RegisteredSchema(subject, response.version, response.schema_id)
 
     async def check(self, subject: str, schema: SchemaLike) -> list[str]:
-        """Why it would not fit earlier versions; empty if it does. Raises InvalidArgument if it is no schema."""
+        """Why it would not fit earlier versions; empty if it does. Raises InvalidArgument if it is not a schema."""
         request = pb.CheckSchemaRequest(subject=subject, schema=_to_message(schema))
         return list((await self._ask("CheckSchema", request, pb.CheckSchemaResponse)).problems)
 

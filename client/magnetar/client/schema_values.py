@@ -236,7 +236,7 @@ def values_of(schema: SchemaLike) -> Values:
 
 
 def value_as_json(message: Message) -> bytes:
-    """Of a consumer with `Schema.any()`. A payload without a schema, or that cannot be decoded, stays as it is.
+    """The value as JSON, with `Schema.any()`. A payload without a schema, or that cannot be decoded, stays as it is.
 
     Raises InvalidArgument if a library is missing: the payload is not to blame.
     """

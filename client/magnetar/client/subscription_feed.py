@@ -66,7 +66,7 @@ class SubscriptionFeed(Feed):
         self._finish_id = 0
         self._dead = False
         self._end_error: MagnetarError | None = None
-        """Of acknowledgements after the end; None: no user needs the messages."""
+        """The error for acknowledgements after the end; None: no user needs the messages."""
         self._subscription_id = 0
         self._positions = 0
         """How often the shard's cursor was sought."""
@@ -243,7 +243,7 @@ class SubscriptionFeed(Feed):
             self.give_back(batch)
 
     def opened(self, opened: broker_pb2.SubscriptionOpened) -> None:
-        self._acks.begin_anew()
+        self._acks.start_over()
         if opened.subscription_id:
             is_another = opened.subscription_id != self._subscription_id
             if self._subscription_id and (is_another or opened.positions > self._positions):

@@ -106,7 +106,7 @@ class TimedFeed(SubscriptionFeed):
         self._check_later()
 
     def _end_time(self, batch: MessageBatch, index: int) -> None:
-        """Of this attempt: if it was given back, the next one may be here."""
+        """Ends the time of this attempt only: if it was given back, the next one may be here."""
         if self._is_held(batch, index):
             self._deadlines.end(batch.offsets[index])
 

@@ -73,7 +73,7 @@ class WorkerTask:
         self._tasks_of: dict[MessageId, list[asyncio.Task[None]]] = {}
         """Several, if a message came again while a handler of it runs on."""
         self._overdue: set[asyncio.Task[None]] = set()
-        """Of threads that run on after the time of their messages: others of their slots do not wait for them."""
+        """Tasks of threads that run on after the time of their messages: others of their slots do not wait for them."""
         self._room = asyncio.Event()
         self._signals = 0
 

@@ -45,7 +45,7 @@ class Team:
 
 
 class ConsoleServer:
-    """`servers`, `tls`: as for `connect`, which also reads its variables. `or_any_port`: a taken port is no error.
+    """`servers`, `tls`: as for `connect`, which also reads its variables. `or_any_port`: a taken port is not an error.
 
     team       None: it has no login, and only users of this machine reach it
     data_dir   keeps the history; None: it is forgotten at the end

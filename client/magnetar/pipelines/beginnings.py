@@ -16,7 +16,7 @@ from typing import Literal, TypeAlias
 from magnetar.pipelines.watermark import NEVER
 
 Phase: TypeAlias = Literal["empty", "partly", "whole"]
-"""Of a step that is added later: it has no row yet, some shards have not shown where they are, or all have."""
+"""A step that is added later has no row yet, some shards have not shown where they are, or all have."""
 
 
 class Beginnings:

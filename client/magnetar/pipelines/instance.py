@@ -245,7 +245,7 @@ class PipelineInstance:
             await self._publishing.publish()
 
     async def _commit(self) -> None:
-        self._publishing.settle()
+        self._publishing.note_arrivals()
         self._steps.save()
         if self._state.has_changed:
             began = time.monotonic()

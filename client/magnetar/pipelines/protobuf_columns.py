@@ -36,7 +36,7 @@ class ProtobufTypes:
         self._parts_left = parts_max
 
     def of(self, schema: Schema) -> ValueType:
-        """Of the one message that no other one contains. None: there are several, or the schema cannot be read here."""
+        """The columns of the message that no other one contains. None: there are several, or it cannot be read here."""
         try:
             messages = descriptor_of(schema, self._named).message_types_by_name.values()
         except ValueError:  # It imports a file that this program lacks.

@@ -25,7 +25,7 @@ PUBLISHED_BYTES = 16 << 20
 """Bytes of results that are under way at once, well below what a producer buffers."""
 
 TURNS = 3
-"""Of the event loop, until results are on their way. Else the thread that handles the next rows would hold them up: the
+"""Turns of the event loop until results are sent. Else the thread that handles the next rows would hold them up: the
 interpreter runs one thread at a time."""
 
 AT_ONCE_S = 1.0
@@ -89,24 +89,24 @@ class Publishing:
             self._stack.push_async_callback(writer.close)
             await writer.open(commit)
 
-    def settle(self) -> None:
+    def note_arrivals(self) -> None:
         """Note which writes have ended, and which targets are away. Raises SinkRefused, and what a producer raises."""
         if self._sending is not None and self._sending.done():
             task, self._sending = self._sending, None
             for target, numbers in task.result().items():
                 confirm(self._state, target, numbers)
         for writer in self._sinks:
-            writer.settle()
+            writer.note_arrivals()
         away = [writer.sink.name for writer in self._sinks if writer.is_away]
         if away != targets_away(self._state):
             self._state.put(PIPELINE, AWAY, StateRow(json.dumps(away).encode()) if away else None)
 
     async def arrived(self) -> None:
-        """Wait until topics have all results that were sent. Raises as `settle`."""
+        """Wait until topics have all results that were sent. Raises as `note_arrivals`."""
         if self._sending is not None:
             with self._waiting.on("results have arrived in their topics"):
                 await asyncio.wait([self._sending])
-                self.settle()
+                self.note_arrivals()
 
     async def publish(self) -> None:
         """Send the results that may not have arrived. All are committed. Lakes get theirs now and then.
@@ -143,7 +143,7 @@ class Publishing:
                 self._sending.exception()  # Else asyncio logs it as forgotten.
 
     async def finish(self) -> None:
-        """Wait for topics, and write what waits for databases and lakes. Raises as `settle`."""
+        """Wait for topics, and write what waits for databases and lakes. Raises as `note_arrivals`."""
         await self.arrived()
         while waiting := [writer for writer in self._sinks if writer.pending]:
             former = [writer.has for writer in waiting]
@@ -163,7 +163,7 @@ class Publishing:
         """For their writes, and note those that have ended. Raises SinkRefused."""
         if writes := [writer.task for writer in writers if writer.task is not None]:
             await asyncio.wait(writes, timeout=timeout_s)
-            self.settle()
+            self.note_arrivals()
 
     async def _publish_to(self, target: str, results: Sequence[tuple[int, StateRow]]) -> None:
         if target not in self._producers:

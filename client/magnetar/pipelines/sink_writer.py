@@ -97,7 +97,7 @@ class SinkWriter:
             self._columns.fix(name)
         self._note(has)
 
-    def settle(self) -> None:
+    def note_arrivals(self) -> None:
         """Note what has been written. Raises SinkRefused."""
         if self.task is not None and self.task.done():
             task, self.task = self.task, None

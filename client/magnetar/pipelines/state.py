@@ -47,7 +47,7 @@ BESIDE_ROWS_MAX = 64 << 10
 """A commit has so many bytes beside its rows at most. What is more are their keys."""
 
 MEMORY_BYTES_MAX = 64 << 20
-"""Of rows in memory, where small ones take up to ten times as much. Beyond it, those that users make many of are in a
+"""Bytes of rows in memory; small ones take up to ten times as much. Beyond it, those that users make many of are in a
 file."""
 
 STATE_BYTES_MAX = 10 << 30

@@ -69,7 +69,7 @@ class StepsOfRun:
         """The first offset of each shard that open windows need, as the state has it."""
         self._received: Mapping[str, Mapping[int, ReceivedShard]] = {}
         self._ends, self._bytes = 0.0, 0
-        """Of the group of rows that is being handled: until when functions are called, and bytes of their results."""
+        """Until when functions are called for the present group of rows, and the bytes of their results."""
         self.last_dead = ""
         """Topic and reason of the last dead letter."""
 

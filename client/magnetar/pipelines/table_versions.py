@@ -1,7 +1,7 @@
 """The history of a table, for queries that ask for the row of a key as it was at a time: `ASOF JOIN prices_history`.
 
 Windows see all versions before their end. Kept are those since the oldest open window began, and the last one of each
-key before: an older one is no answer to any time that is left.
+key before: an older one is not an answer to any time that is left.
 """
 
 from __future__ import annotations

@@ -118,7 +118,7 @@ class StepWatermarks:
         """The stream has these shards, sealed ones included; of each its parents, which may be deleted."""
         known = self._shards[stream]
         self._shards[stream] = {shard: known.get(shard) or ShardTime(above) for shard, above in parents.items()}
-        self._pass_on(self._shards[stream])
+        self._begin_children(self._shards[stream])
 
     def resume(self, stream: str, shard: int, row: NeededRow) -> None:
         """After a restart the shard is read again from this row on."""
@@ -140,9 +140,9 @@ class StepWatermarks:
     def finished(self, stream: str, shard: int) -> None:
         """It is sealed, and all its rows came here. Those of the shards that continue it follow."""
         self._shards[stream][shard].finished = True
-        self._pass_on(self._shards[stream])
+        self._begin_children(self._shards[stream])
 
-    def _pass_on(self, shards: Mapping[int, ShardTime]) -> None:
+    def _begin_children(self, shards: Mapping[int, ShardTime]) -> None:
         """Shards that begin have the lowest watermark of those that they continue. Parents come first."""
         waiting = {
             id: above

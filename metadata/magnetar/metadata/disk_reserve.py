@@ -23,7 +23,7 @@ log = structlog.get_logger(__name__)
 
 
 class DiskReserve:
-    """Used by one thread. Its failures are no errors: the database works without a reserve, until the disk is full."""
+    """Used by one thread. Its failures are not errors: the database works without a reserve, until the disk is full."""
 
     def __init__(self, database: Path) -> None:
         self._path = database.with_name(database.name + ".reserve")

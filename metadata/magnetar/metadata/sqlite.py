@@ -94,7 +94,7 @@ class SqliteStore:
         return self.engine.keep_alive(lease_id)
 
     async def revoke_lease(self, lease_id: int) -> None:
-        """Ends any lease and deletes its keys. An unknown one is no error."""
+        """Ends any lease and deletes its keys. An unknown one is not an error."""
         await self.engine.revoke_lease(lease_id)
 
     async def tick(self) -> None:

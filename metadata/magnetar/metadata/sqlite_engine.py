@@ -168,7 +168,7 @@ class SqliteEngine:
         return self.leases.keep_alive(lease_id, self.clock())
 
     async def revoke_lease(self, lease_id: int) -> None:
-        """Ends any lease and deletes its keys. An unknown one is no error.
+        """Ends any lease and deletes its keys. An unknown one is not an error.
 
         If it raises MetadataUnavailable, the lease is lost all the same, and the engine retries to delete its keys.
         """

@@ -344,7 +344,7 @@ class Tables:
             raise LeaseExpired(f"no such lease: lease=`{lease_id:x}` key=`{key}`")
 
     def revoke_lease(self, lease_id: int) -> None:
-        """Ends a lease and deletes its keys. An unknown one is no error."""
+        """Ends a lease and deletes its keys. An unknown one is not an error."""
         if self.leases.pop(lease_id, None) is not None:
             self._connection.execute("DELETE FROM leases WHERE lease_id = ?", (lease_id,))
             self._delete_keys(self.keys_of_lease(lease_id))

@@ -213,7 +213,7 @@ class Lease(Protocol):
     async def wait_lost(self) -> None: ...
 
     async def revoke(self) -> None:
-        """Ends the lease and deletes its keys. A lost or unknown lease is no error."""
+        """Ends the lease and deletes its keys. A lost or unknown lease is not an error."""
         ...
 
 

@@ -19,7 +19,7 @@ from magnetar.metadata.records import Drained, StartPosition, SubscriptionRecord
 from magnetar.metadata.store import Compare, Operation, Put, unchanged
 
 MARKS_KEPT = 32
-"""Of seeks, in the subscription's record. A request that is sent again, even after newer seeks, repeats nothing."""
+"""Marks of seeks in a subscription's record. A request that is sent again, even after newer seeks, repeats nothing."""
 
 Txn = tuple[list[Compare], list[Operation]]
 

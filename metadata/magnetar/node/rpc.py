@@ -57,7 +57,7 @@ _STATUS: Mapping[int, grpc.StatusCode] = {
 log = structlog.get_logger("magnetar.rpc")
 
 ABORT_BYTES_MAX = 1500
-"""Of a message. It is sent as text and in the metadata, encoded, and clients refuse metadata over 8 KiB."""
+"""The size of an error's message. It is sent as text and, encoded, in the metadata; clients refuse metadata over 8 KiB."""
 GONE = (grpc.RpcError, grpc.aio.UsageError, grpc.aio.InternalError, grpc.aio.AbortError, asyncio.InvalidStateError)
 """Raised by reads and writes when the client has ended the call, or its connection is lost."""
 
@@ -227,7 +227,7 @@ class ServerStream(Context):
         """See `gate.OpenStream`."""
         self._end_with(common_pb2.ERROR_REASON_UNAUTHENTICATED, why)
 
-    def begin_anew(self, why: str) -> None:
+    def start_over(self, why: str) -> None:
         """Ends it, so that its client connects again."""
         self._end_with(common_pb2.ERROR_REASON_UNAVAILABLE, why)
 

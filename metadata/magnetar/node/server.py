@@ -35,7 +35,7 @@ HANDSHAKE_MS_MAX = 10_000
 IDLE_MS_MAX = 60_000
 """For a connection without calls, at a port for strangers. Its client connects again when it has one."""
 CONNECTIONS_MAX = 10_000
-"""Of a server. It uses at most half of the files that the process may open, so that the storage always has some."""
+"""Connections take at most half of the files that it may open, so that the storage always has some."""
 
 SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.so_reuseport", 0),

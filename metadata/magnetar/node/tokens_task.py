@@ -70,7 +70,7 @@ class JwtTokens:
         self._known: dict[bytes, tuple[JwtClaims, VerificationKey]] = {}
         """By the digest of the token, the one that was used last at the end."""
         self._second, self._signatures, self._forged = 0, Counter[str](), Counter[str]()
-        """Of this second: how many signatures were checked and how many were wrong, by address."""
+        """In this second: how many signatures were checked and how many were wrong, by address."""
         self._forgers: set[str] = set()
         """The connections by which wrong ones came."""
         self._is_current = Gauge(

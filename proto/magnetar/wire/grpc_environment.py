@@ -22,7 +22,7 @@ def grpcio_version() -> tuple[int, ...]:
     start."""
     package = find_spec("grpc")
     if package is not None and package.origin:
-        with suppress(OSError):  # It may come from something that is no folder.
+        with suppress(OSError):  # It may come from something that is not a folder.
             for name in os.listdir(os.path.dirname(os.path.dirname(package.origin))):
                 if found := re.match(r"grpcio-(\d+)\.(\d+)\b.*\.dist-info$", name):
                     return int(found[1]), int(found[2])

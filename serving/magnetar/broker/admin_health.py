@@ -85,7 +85,7 @@ class HealthAdmin:
         bookies = {bookie.bookie_id: bookie for bookie in self._bookies.registered()}
         versions = await read_versions(self._store, self._keyspace)
         findings = Findings(bookies, brokers.keys(), (await self._records.repair()).enabled, versions)
-        # A cluster without TLS is no mistake. One that is half encrypted is.
+        # A cluster without TLS is not a mistake. One that is half encrypted is.
         if any(one.internal_address for one in brokers.values()) or any(b.internal_address for b in bookies.values()):
             findings.plain_links = plain_links(brokers.values(), bookies.values())
             if self._is_enforced():

@@ -526,7 +526,7 @@ class Broker:
         """Clients learn in the greeting what the level allows."""
         if DELIVERY in self.features:
             for stream in list(self._greeted_before):
-                stream.begin_anew("the cluster's level was raised: connect again")
+                stream.start_over("the cluster's level was raised: connect again")
 
     def next_opening(self) -> int:
         return next(self._openings)

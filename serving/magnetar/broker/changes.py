@@ -149,9 +149,9 @@ class ChangeFanOut:
             changed = partial(shard.subscription_changed, name)
             self._background.spawn_until_answered(changed, "subscription changed")
         if record is None:
-            self._background.spawn_until_answered(partial(self._settle_all, topic, name), "subscription deleted")
+            self._background.spawn_until_answered(partial(self._drop_cursors, topic, name), "subscription deleted")
 
-    async def _settle_all(self, topic: str, subscription: str) -> None:
+    async def _drop_cursors(self, topic: str, subscription: str) -> None:
         """The subscription was deleted: the topic's shards of this broker drop its cursor, also those that are idle, or
         just being opened, closed or handed off. Then their new owner does it."""
         try:

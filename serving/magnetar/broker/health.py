@@ -55,7 +55,7 @@ _FACTS = re.compile("=`")
 class Finding(NamedTuple):
     """What is wrong or could be better, with what to do about it.
 
-    text    its commands stand in backticks
+    text    its commands are in backticks
     about   bookie, broker, shard, ledger, subscription or cluster
     name    of that one; empty: of several, or it is in the text alone
     topic   of a shard or subscription, if it is known

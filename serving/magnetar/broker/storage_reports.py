@@ -19,7 +19,7 @@ from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 
 BOOKIE_S = 4.0
-"""For a bookie to answer: a busy one is no problem."""
+"""For a bookie to answer: a busy one is not a problem."""
 REPORT_S = 5.0
 """For a broker to report."""
 METADATA_S = 4.0

@@ -35,7 +35,7 @@ TOPICS_MAX = 10_000
 """In one answer, if a client asks for all."""
 NO_LEADER = -1
 BROKERS = 1
-"""Of the two kinds of servers in a cluster of Kafka."""
+"""One of the two kinds of servers in a cluster of Kafka."""
 NOT_COMPUTED = -(1 << 31)
 """For rights that a client did not ask for."""
 
@@ -254,7 +254,7 @@ def _brokers(nodes: Mapping[str, KafkaNode], number: str) -> list[Message]:
 
 
 def _partition(number: int, leader: int) -> Message:
-    """Only the owner of a shard is shown: where its messages are stored is no concern of clients."""
+    """Only the owner of a shard is shown: where its messages are stored is not a concern of clients."""
     replicas = [leader] if leader != NO_LEADER else []
     return {
         "error_code": ErrorCode.NONE if replicas else ErrorCode.LEADER_NOT_AVAILABLE,

@@ -11,7 +11,7 @@ from magnetar.shard.topics import TopicCatalog
 
 
 async def deleted_shards(topics: TopicCatalog, named: Mapping[str, AbstractSet[int]]) -> set[int]:
-    """Of these shards, by topic, each of which did exist. Raises MetadataUnavailable.
+    """The deleted ones among these shards, which are named by topic and did exist. Raises MetadataUnavailable.
 
     A cached record may be older than a shard, so it proves only that one exists. None counts as deleted if the topic of
     the groups is missing, too: then metadata was deleted by mistake, and can be restored.

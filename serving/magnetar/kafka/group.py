@@ -53,7 +53,7 @@ the others wait, too."""
 
 MEMBERS_MAX = 1_000
 METADATA_BYTES_MAX = 2 << 20
-"""Of all members together, with their names; as much again for their assignments. Both are stored in one message."""
+"""Metadata and names of all members together; as much again for their assignments. Both are stored in one message."""
 
 PROTOCOLS_MAX = 100
 """That a member may offer: those of all members are compared at each join."""

@@ -173,7 +173,7 @@ def is_hidden(request: KafkaRequest, group: str, groups: GroupShard, namespace: 
 
 
 def code_of(error: Exception) -> ErrorCode:
-    """Of a group that cannot be asked here. Clients look for its coordinator, or wait for it, and ask again.
+    """The code for a group that cannot be asked here. Clients look for its coordinator, or wait for it, and ask again.
 
     Never COORDINATOR_NOT_AVAILABLE, at which some consumers stop for good. A defect is raised.
     """

@@ -46,7 +46,7 @@ from magnetar.kafka.group_events import (
 from magnetar.kafka.member_room import MemberRoom
 from magnetar.kafka.slices import in_slices
 from magnetar.kafka.state_log import StateLog
-from magnetar.ledger.client import Standing
+from magnetar.ledger.client import LedgerOwnership
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import Refused
 from magnetar.shard.shard import ServedShard
@@ -332,7 +332,7 @@ class GroupShard:
 
         Bookies know it if a ledger is open, and else the metadata store. Raises Refused, MetadataUnavailable.
         """
-        if await self.shard.log.standing() is not Standing.MINE:
+        if await self.shard.log.ask_ownership() is not LedgerOwnership.MINE:
             await self.shard.check_owned()
         self.shard.check_served()
 

@@ -43,7 +43,7 @@ MAY_WAIT = frozenset({ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.JOIN_GROUP, ApiKey.SY
 LONG_REQUEST_S = 60.0
 """How long any other long request may take. Clients do not wait longer for an answer."""
 MAY_WAIT_BYTES_MAX = 3 << 20
-"""Of such a request, unless it publishes. Others are not served while it is decoded, and it keeps its memory."""
+"""The size of such a request, unless it publishes. Others wait while it is decoded, and it keeps its memory."""
 PART_BYTES = 256 << 10
 """With TLS. What is written at once is not seen to wait, and a client that does not read could ask for more."""
 FOR_STRANGERS = frozenset({ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE})

@@ -59,7 +59,7 @@ _ERRORS = {
     common_pb2.ERROR_REASON_QUOTA_EXCEEDED: ErrorCode.NOT_ENOUGH_REPLICAS,
     common_pb2.ERROR_REASON_PRODUCER_FENCED: ErrorCode.INVALID_PRODUCER_EPOCH,
 }
-"""Of a shard that cannot be opened here. For all others clients look for its owner and try again."""
+"""The codes for a shard that cannot be opened here. For all others clients look for its owner and try again."""
 
 Problem = tuple[ErrorCode, str | None]
 

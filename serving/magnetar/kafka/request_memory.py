@@ -56,7 +56,7 @@ class RequestMemory:
             most("its requests are slow, and others need their memory")
 
     def _largest(self) -> Cut:
-        """Of the host that keeps the most: others may have larger ones, and fewer."""
+        """The largest connection of the host that keeps the most: others may have larger ones, and fewer."""
         hosts: Counter[str] = Counter()
         for host, size_bytes in self._slow.values():
             hosts[host] += size_bytes

@@ -20,7 +20,7 @@ HAND_OFF_SLOW_MEMBERS_S = 0.1
 """How long a hand-off waits for bookies beyond the ack quorum: producers wait meanwhile."""
 
 INHERITED_BYTES_MAX = 2 << 20
-"""Of cursors and producers, sent along with a hand-off. The new owner reads a larger state from its ledger."""
+"""Bytes of cursors and producers that a hand-off sends along. The new owner reads a larger state from its ledger."""
 
 
 @dataclass(frozen=True, slots=True)

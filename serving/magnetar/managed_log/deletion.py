@@ -14,7 +14,7 @@ from magnetar.metadata.shards import ShardChange, ShardMetadata
 from magnetar.metadata.store import OPERATIONS_MAX
 
 OPERATIONS_BESIDE = 4
-"""Of a transaction that deletes ledgers: for the shard record, a page, and a reserve."""
+"""Other operations of a transaction that deletes ledgers: for the shard record, a page, and a reserve."""
 
 
 def fitting(ledgers: list[LedgerRecord]) -> int:

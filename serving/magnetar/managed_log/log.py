@@ -15,7 +15,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from types import MappingProxyType
 
-from magnetar.ledger.client import Standing
+from magnetar.ledger.client import LedgerOwnership
 from magnetar.ledger.writer_task import WriterTask
 from magnetar.managed_log.appender import AppendedEntry, Appender, PendingBatch
 from magnetar.managed_log.cache import ReadCache, StoredEntry
@@ -639,15 +639,15 @@ class ManagedLog:
         """Reads that no other broker claimed the shard before this call. Raises LogReleased, MetadataUnavailable."""
         await self._shard.check_owned()
 
-    async def standing(self) -> Standing:
+    async def ask_ownership(self) -> LedgerOwnership:
         """Asks bookies whether this broker still owns the shard: LOST if one of its open ledgers was fenced.
 
         MINE: no other broker had taken the shard over when they were asked. UNKNOWN also without an open ledger: a new
         owner had nothing to fence.
         """
         writers = [writer for writer in (self._appender.writer, self._cursors.writer) if writer is not None]
-        found = await asyncio.gather(*map(_standing, writers))
-        return next((s for s in (Standing.LOST, Standing.MINE) if s in found), Standing.UNKNOWN)
+        found = await asyncio.gather(*map(_ask_ownership, writers))
+        return next((s for s in (LedgerOwnership.LOST, LedgerOwnership.MINE) if s in found), LedgerOwnership.UNKNOWN)
 
     def _stopped(self, _: Released) -> None:
         self._cache.forget(self.shard_id)
@@ -656,13 +656,13 @@ class ManagedLog:
         self._chain.update(self._appender.view(record))
 
 
-async def _standing(writer: WriterTask) -> Standing:
+async def _ask_ownership(writer: WriterTask) -> LedgerOwnership:
     """UNKNOWN if bookies hang."""
     try:
         async with asyncio.timeout(STANDING_S):
-            return await writer.standing()
+            return await writer.ask_ownership()
     except TimeoutError:
-        return Standing.UNKNOWN
+        return LedgerOwnership.UNKNOWN
 
 
 def _first_bytes(entries: list[StoredEntry], max_bytes: int) -> list[StoredEntry]:

@@ -19,7 +19,7 @@ UNKNOWN_OFFSET = -1
 
 
 def lost_offsets(segment: Segment | None, before: bytes | None, after: bytes | None) -> tuple[int, int]:
-    """Of the messages between these payloads: first offset, and one past the last.
+    """The messages between these payloads: their first offset, and one past the last.
 
     segment   of the ledger; its first offset may be UNKNOWN_OFFSET
     """

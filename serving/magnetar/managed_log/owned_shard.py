@@ -76,7 +76,7 @@ class OwnedShard:
         self.stores_returned = parts.stores_returned
         self.released: Released | None = None
         self.closed_cursor: LedgerRecord | None = None
-        """Of the cursor ledger as takeover found or left it: CLOSED."""
+        """The record of the cursor ledger as takeover found or left it: CLOSED."""
         self.on_changed: list[Callable[[ShardRecord], None]] = []
         self.on_ensemble: list[Callable[[LedgerRecord], None]] = []
         self.on_lost: list[Callable[[Released], None]] = []

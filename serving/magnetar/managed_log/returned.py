@@ -339,7 +339,7 @@ class Returned:
         return self.delays[due_us]
 
     def _end_delays(self, offsets: BitMap64) -> None:
-        """Of these messages, which are delayed. Mostly, their time has come: so the first delays have them."""
+        """Ends the delays of these messages. Mostly, their time has come: so the first delays have them."""
         self.delayed -= offsets
         left, others = len(offsets), []
         while left and (due_us := self.first_us) is not None:
@@ -362,7 +362,7 @@ class Returned:
 
 
 def _indices(offsets: BitMap64, first_offset: int, count: int) -> Iterator[int]:
-    """Of those among `count` messages from the first on, ascending."""
+    """The indices of these offsets among `count` messages from the first on, ascending."""
     end = first_offset + count
     if offsets.range_cardinality(first_offset, end):
         for offset in offsets.iter_equal_or_larger(first_offset):

@@ -28,7 +28,7 @@ SOURCES_MAX = 32
 PAGES_PER_SEARCH_MAX = 64
 
 READS_AHEAD_MAX = 4
-"""Of `read_bytes` each, at once for one sequential reader: a bookie reads one while the broker parses another."""
+"""Reads of `read_bytes` at once for one sequential reader: a bookie reads one while the broker parses another."""
 FILLED = 0.9
 """The part of `read_bytes` that entries should fill when their number is estimated."""
 
@@ -138,7 +138,7 @@ class SegmentReads:
         def done(_: asyncio.Future[list[StoredEntry]]) -> None:
             del self._reading[offset]
             if not reading.cancelled():
-                reading.exception()  # a failed read ahead is no error: the reader of the offset tries again
+                reading.exception()  # a failed read ahead is not an error: the reader of the offset tries again
 
         reading.add_done_callback(done)
         return reading

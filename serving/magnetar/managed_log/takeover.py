@@ -38,7 +38,7 @@ from magnetar.wire.entry import EntryInfo, MalformedEntry, peek_entry
 
 REPLAY_READ_BYTES = 1 << 20
 REPLAY_READ_ENTRIES = 256
-"""Of a cursor ledger, read first from its end; then twice as many, and so on."""
+"""Entries of a cursor ledger that are read first from its end; then twice as many, and so on."""
 
 T = TypeVar("T")
 U = TypeVar("U")

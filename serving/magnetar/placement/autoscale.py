@@ -149,7 +149,7 @@ def decide(
     left_out  those of `RefusedCuts`
     """
     scaling = record.scaling
-    # A broker whose clock was days ahead may have made the last cut: that is no pause of days.
+    # A broker whose clock was days ahead may have made the last cut: that is not a pause of days.
     if (
         abs(now_us - scaling.split_us) < SPLIT_PAUSE_S * 1_000_000
         or abs(now_us - scaling.merged_us) < MERGE_PAUSE_S * 1_000_000

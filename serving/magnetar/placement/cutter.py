@@ -48,7 +48,7 @@ FIRST_EPOCH = 1
 
 STATE_BYTES_MAX = 512 << 10
 STATES_BYTES_MAX = 1_200_000
-"""Of cursors and producers, for one child and for all: they are in the transaction."""
+"""Bytes of cursors and producers, for one child and for all: they are in the transaction."""
 
 
 class NextStep(Enum):
@@ -56,7 +56,7 @@ class NextStep(Enum):
 
     SERVE = "the cut was applied"
     SEND_AGAIN = "send the same transaction again: at most one of the two can be applied"
-    BUILD_ANEW = "this transaction can never be applied: build it on the topic's new record"
+    BUILD_AGAIN = "this transaction can never be applied: build it on the topic's new record"
     GIVE_UP = "open the parents again from their records"
 
 
@@ -76,7 +76,7 @@ def next_step(
         return NextStep.GIVE_UP if refused else NextStep.SEND_AGAIN
     shards = [shard_of(found, parent.shard_id) for parent in plan.parents]
     is_open = not found.partitions and all(shard is not None and shard.state is ShardState.OPEN for shard in shards)
-    return NextStep.BUILD_ANEW if is_open else NextStep.GIVE_UP
+    return NextStep.BUILD_AGAIN if is_open else NextStep.GIVE_UP
 
 
 def is_applied(record: TopicRecord, child_ids: Sequence[int]) -> bool:
@@ -135,7 +135,7 @@ def heritage(
             chunks = encode_within(producers, room, now_us)
         except TooManyProducers as many:
             raise CannotCut(
-                f"{many.producers} producers use shard {plan.parents[0].shard_id}, and a cut can pass on about "
+                f"{many.producers} producers use shard {plan.parents[0].shard_id}, and new shards can inherit about "
                 f"{many.fitting}: split it into fewer parts, or close producers"
             ) from None
         states.append(encode_part(SnapshotPart(1, 0, 1, cursors, tuple(chunks), start_offset)))

@@ -51,7 +51,7 @@ class Loads:
         self._sampled_s: float | None = None
 
     def sample(self, now_s: float, shards: Iterable[tuple[int, ...]]) -> None:
-        """Of each shard its id, and the totals since it was opened here, in the order of the rates of ShardLoad: bytes,
+        """For each shard its id, and its totals since it was opened, in the order of the rates of ShardLoad: bytes,
         messages and batches published, bytes delivered. The last ones may be left out."""
         elapsed_s = 0.0 if self._sampled_s is None else now_s - self._sampled_s
         if 0.0 < elapsed_s < SAMPLE_S_MIN:

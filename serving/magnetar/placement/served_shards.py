@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 import structlog
 
-from magnetar.ledger.client import LedgerError, Standing
+from magnetar.ledger.client import LedgerError, LedgerOwnership
 from magnetar.ledger.errors import NotEnoughBookies
 from magnetar.managed_log.deletion import delete_shard
 from magnetar.managed_log.errors import LogError, LogReleased, Released
@@ -335,7 +335,7 @@ class ServedShards(ShardTable):
         """Asks the bookies whether another broker has taken shards over while the metadata store was silent."""
 
         async def one(shard: ServedShard) -> None:
-            if await shard.log.standing() is Standing.LOST and self._ownership.session is None:
+            if await shard.log.ask_ownership() is LedgerOwnership.LOST and self._ownership.session is None:
                 shard.log.abandon("fenced")
                 self._released(shard, Released(None, "the shard was taken over"))
 

@@ -59,7 +59,7 @@ class RunningShardMoves(OperationProgress[ShardOperation, ShardMove]):
         return True
 
     def end_arrived(self, owners: Mapping[int, str]) -> None:
-        """Of a cancelled operation: every move whose shard is at its target is done, also if that was not stored.
+        """In a cancelled operation, every move whose shard is at its target is done, also if that was not stored.
 
         owners   of the shards that exist and have one
         """

@@ -17,7 +17,7 @@ PARENT = "MAGNETAR_PARENT"
 """The environment variable with the process id of a child's parent."""
 
 PR_SET_PDEATHSIG = 1
-"""Of Linux's prctl.h: the signal a process gets when its parent has ended."""
+"""From Linux's prctl.h: the signal a process gets when its parent has ended."""
 
 
 def child_environment(**defaults: str) -> dict[str, str]:

@@ -42,7 +42,7 @@ from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import kafka_records_of
 
 HANDLES_MAX = 10_000
-"""Of one stream, including closed ones that the client may still send requests for."""
+"""Handles of one stream, including closed ones that the client may still send requests for."""
 
 LET_IN_AT_ONCE = 64
 """Handles that may deliver again when the outbox has room, before others run."""
@@ -54,7 +54,7 @@ STREAM_WAITING_MAX = 10_000
 """The same for all handles of a stream. Above it the broker stops reading from the client."""
 
 ITEMS_MAX = 50_000
-"""Of one frame. They are handled without a pause, while all other clients wait."""
+"""Items of one frame. They are handled without a pause, while all other clients wait."""
 
 ANSWERS_MAX = 10_000
 """Answers not yet sent, and acknowledgements not yet durable. Above it the broker stops reading from the client."""

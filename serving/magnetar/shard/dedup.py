@@ -34,7 +34,7 @@ BATCHES_REMEMBERED = 16
 """How many of a producer's last batches the table knows the offsets of."""
 
 PRODUCERS_MAX = 100_000
-"""Of one shard. Beyond it those that were idle longest are forgotten early, unnamed ones first."""
+"""Producers of one shard. Beyond it those that were idle longest are forgotten early, unnamed ones first."""
 
 UNNAMED_IDLE_US = 3_600 * 1_000_000
 NAMED_IDLE_US = 7 * 24 * 3_600 * 1_000_000

@@ -35,7 +35,7 @@ class AncestorState(NamedTuple):
 
 
 AskOwner = Callable[[str, int, str, str], Awaitable[AncestorState]]
-"""Of topic, sealed shard, subscription, and the consumer that should become active there ("" = none is named)."""
+"""Takes topic, sealed shard, subscription, and the consumer that should become active there ("" = none is named)."""
 
 
 class OwnedLog(Protocol):

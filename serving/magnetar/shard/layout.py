@@ -256,14 +256,14 @@ def _open_shard(record: TopicRecord, shard_id: int) -> LayoutShard:
     done = next((c for c in reversed(record.cuts) if any(p.shard_id == shard_id for p in c.parents)), None)
     if done is not None:
         became = "split" if done.kind is CutKind.SPLIT else "merged"
-        heirs = _open_heirs(record, [child.shard_id for child in done.children])
-        this = "name that one" if len(heirs) == 1 else "name one of these"
-        raise CannotCut(f"shard {shard_id} was {became} into {_listed(heirs)}: {this}")
+        descendants = _open_descendants(record, [child.shard_id for child in done.children])
+        this = "name that one" if len(descendants) == 1 else "name one of these"
+        raise CannotCut(f"shard {shard_id} was {became} into {_listed(descendants)}: {this}")
     is_open = [other.shard_id for other in record.shards if other.state is ShardState.OPEN]
     raise CannotCut(f"the topic has no open shard {shard_id}: name one of {_listed(is_open[:CHILDREN_MAX])}")
 
 
-def _open_heirs(record: TopicRecord, shard_ids: Sequence[int]) -> list[int]:
+def _open_descendants(record: TopicRecord, shard_ids: Sequence[int]) -> list[int]:
     """The open shards that have the slots of these ones."""
     children = {parent.shard_id: [c.shard_id for c in done.children] for done in record.cuts for parent in done.parents}
     found: dict[int, None] = {}

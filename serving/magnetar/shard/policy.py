@@ -38,7 +38,7 @@ DEFAULT = Policy(
 
 KAFKA_RETENTION_US = 7 * 24 * 3600 * 1_000_000
 DEFAULT_FOR_KAFKA = replace(DEFAULT, keeping=replace(DEFAULT.keeping, retention_us=KAFKA_RETENTION_US))
-"""Of topics that were created with partitions. Groups of Kafka clients hold nothing back: without it messages would be
+"""The policy of topics that were created with partitions. Kafka groups hold nothing back: without it messages would be
 deleted unread."""
 
 _UNSET = Policy()

@@ -34,7 +34,7 @@ from magnetar.wire.batch import BODY_BYTES_MAX, BatchHeader, MalformedBatch, kaf
 from magnetar.wire.framing import Pieces, message_field
 
 HANDLES_MAX = 10_000
-"""Of one stream, including those closed by an error until the client closes them, too."""
+"""Handles of one stream, including those closed by an error until the client closes them, too."""
 
 WINDOW_BYTES_MAX = 4 << 20
 WINDOW_BYTES_MIN = 64 << 10

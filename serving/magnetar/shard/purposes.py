@@ -13,7 +13,7 @@ SCHEDULE_SUBSCRIPTION = "schedule"
 
 
 FOR_DEAD_LETTERS = Policy(keeping=KeepingPolicy(ttl_us=0, quota_bytes=0, expire_subscriptions_us=0))
-"""Of a new topic. Otherwise a rule of its namespace would drop messages that wait for a person."""
+"""The policy of a new dead letter topic. Else a rule of its namespace would drop messages that wait for a person."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -147,7 +147,7 @@ class QueueDispatch(Dispatch):
                 self._acked_pending(other, [(start, other.pending.remove(start, bits))])
 
     def nack(self, consumer: int, start: int, end: int) -> int:
-        """Of start <= offset < end, what is pending at this consumer is delivered again; returns how many that is.
+        """What is pending at this consumer in start <= offset < end is delivered again; returns how many that is.
 
         Before that, the cursor has counted and delayed them (`pending_among`).
         """
@@ -494,7 +494,7 @@ class QueueDispatch(Dispatch):
             self._add_waiting(start, lowest_below(bits, self.position - start))
 
     def _ready_count(self) -> int:
-        """Of the waiting messages, how many wait for consumers only."""
+        """How many of the waiting messages wait for consumers only."""
         return len(self.waiting)
 
     def _add_waiting(self, start: int, bits: int) -> None:

@@ -64,7 +64,7 @@ class ScheduledBatch:
 
 
 def due_time_in(batch: bytes, index: int) -> int:
-    """Of one message of a schedule's batch, 0 = it has none. Raises MalformedBatch."""
+    """The due time of one message of a schedule's batch, 0 = it has none. Raises MalformedBatch."""
     header = parse_header(batch, check=False)
     body = BatchBody(batch, header, selection=selection.from_indices(header.count, [index]))
     return _due_time((body.properties or [None])[0] or {})

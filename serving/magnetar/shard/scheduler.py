@@ -36,7 +36,7 @@ EXACT_US = 600 * 1_000_000
 """Messages that are due within this time are delayed until exactly then."""
 
 LOOKS_PER_TIME = 32
-"""Of the time that is left, at most 1/16 is left when a message is looked at again, and at least 1/64."""
+"""A message is looked at again when between 1/64 and 1/16 of its remaining time is left."""
 
 PUT_OFF_US = 3600 * 1_000_000
 """For a message that its topic has refused."""

@@ -33,7 +33,7 @@ class PresentedToken:
 
 
 def presented(text: str) -> PresentedToken | None:
-    """None if it is no token of this kind."""
+    """None if it is not a token of this kind."""
     if not text.startswith(PREFIX):
         return None
     token_id, _, secret = text.removeprefix(PREFIX).partition("_")

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
-from magnetar.ledger.client import Standing
+from magnetar.ledger.client import LedgerOwnership
 from magnetar.managed_log.cursor import RANGE_MESSAGES_MAX
 from magnetar.managed_log.keeping import DEFAULT_RULES
 from magnetar.managed_log.log import ManagedLog
@@ -238,7 +238,7 @@ class SubscribedShard:
         Bookies know it if a ledger is open, and else the metadata store.
         Raises Refused: NOT_OWNER, UNAVAILABLE if neither confirms it.
         """
-        if await self.log.standing() is Standing.MINE:
+        if await self.log.ask_ownership() is LedgerOwnership.MINE:
             return
         if self._has_session():  # Else the store is silent, and the caller would wait.
             with suppress(MetadataError):

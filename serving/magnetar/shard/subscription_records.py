@@ -18,7 +18,7 @@ from magnetar.shard.topic_cache import CAS_ATTEMPTS, TopicCache
 from magnetar.v1 import common_pb2
 
 FIRST_EPOCH = 1
-"""Of a topic that was never cut. Records of its subscriptions leave it out, as older versions do."""
+"""The epoch of a topic that was never cut. Records of its subscriptions leave it out, as older versions do."""
 
 
 class SubscriptionRecords:

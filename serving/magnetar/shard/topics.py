@@ -94,7 +94,7 @@ class TopicCatalog:
         self.on_stored: list[Callable[[str, TopicRecord | None, int], None]] = []
         self.on_gap: list[Callable[[], None]] = []
         self._seen_revision = 0
-        """Of the last change of a topic that the watch has shown."""
+        """The revision of the last change of a topic that the watch has shown."""
         self.on_policy: Callable[[Sequence[int] | None, KeepingRules | None], None] = lambda shards, keeping: None
         self.on_subscription: list[Callable[[str, str, SubscriptionRecord | None], None]] = []
         self._followers = (

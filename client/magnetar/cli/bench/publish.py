@@ -112,7 +112,7 @@ class Publish(Load):
 
 
 def _messages_of_a_call(mode: Mode, batch: int | None, size: int) -> int:
-    """Of send_nowait: the calls between two readings of the clock."""
+    """The messages of one call; for send_nowait, the calls between two readings of the clock."""
     many = batch or max(1, min(GROUP_MAX, GROUP_BYTES // max(1, size)))
     return {Mode.many: many, Mode.nowait: NOWAIT_BURST, Mode.single: 1}[mode]
 

@@ -21,7 +21,7 @@ from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.table import FENCE, IS_FENCE, UNKNOWN, Header, HeaderSearch
 
 ROW_BYTES_MAX = 16 << 20
-"""A row that does not end within it is no row: an unclosed quote, or a file without line ends."""
+"""A row that does not end within it is not a row: an unclosed quote, or a file without line ends."""
 
 BLANK = b" ,;\t|\x1a"
 """A row of nothing else has no value. Ctrl-Z ends files of DOS programs."""

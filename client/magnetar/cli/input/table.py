@@ -267,7 +267,7 @@ def _shown(names: Sequence[str]) -> str:
 
 
 def _place(wanted: str, names: Sequence[str]) -> int | None:
-    """Of the column with this name, else of the only one that has it but for letter case, blanks and accents' form."""
+    """The index of the column with this name, or of the only one that differs in case, blanks or form of accents."""
     if wanted in names:
         return names.index(wanted)
     alike = [place for place, name in enumerate(names) if _folded(name) == _folded(wanted)]

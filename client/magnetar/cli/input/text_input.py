@@ -123,7 +123,7 @@ class TextInput:
 
 
 def _seems_to_be(data: bytes) -> str:
-    """Of the first bytes of lines: what a person would not send as it is, with the remedy. "" for nothing unusual."""
+    """What these first bytes are, with the remedy, if a person would not send them as lines. "": nothing unusual."""
     names = {
         GZIP: "gzip",
         ZSTD: "zstd",

@@ -41,7 +41,7 @@ LENGTH_FORMATS = {"string": "h", "bytes": "i", "records": "i"}
 
 
 class MalformedMessage(ValueError):
-    """These bytes are no message of this API and version."""
+    """These bytes are not a message of this API and version."""
 
 
 def decode_request(key: int, version: int, data: bytes | bytearray, start: int, end: int) -> Message:

@@ -135,7 +135,7 @@ _SHAPES: Mapping[str, Callable[[Any], bool]] = {
 
 
 class _Comparison:
-    """Of one reader's schema with one writer's. `failed`: pairs with a problem. `open`: pairs that are being compared,
+    """Compares a reader's schema with a writer's. `failed`: pairs with a problem. `open`: pairs being compared,
     which count as fitting: a schema may contain itself."""
 
     def __init__(self, reader: SchemaText, writer: SchemaText) -> None:
@@ -144,7 +144,7 @@ class _Comparison:
         ]
         self._branches: dict[int, list[Any]] = {}
         self._own: dict[tuple[int, int], tuple[str, list[str]]] = {}
-        """Of pairs: a large one may be referred to very often."""
+        """The results of pairs: a large one may be referred to very often."""
         self._failed: dict[tuple[int, int], list[str]] = {}
         self._open: set[tuple[int, int]] = set()
         self._steps = 0

@@ -397,7 +397,7 @@ class SchemaRegistry:
     async def configure(
         self, context: Context, subject: str, compatibility: Compatibility | None, *, dry_run: bool = False
     ) -> None:
-        """Of a subject, or with "" of the cluster. None: as if it had never been set.
+        """Sets the compatibility of a subject, or with "" of the cluster. None: as if it had never been set.
 
         A producer may ask for what applies anyway: some clients do so before they register a schema.
         """

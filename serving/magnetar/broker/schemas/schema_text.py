@@ -14,7 +14,7 @@ REASON_CHARACTERS_MAX = 300
 
 
 class InvalidSchema(ValueError):
-    """The text is no schema of its type. The message is one line."""
+    """The text is not a schema of its type. The message is one line."""
 
 
 @dataclass(frozen=True, slots=True)
