@@ -57,7 +57,7 @@ _STATUS: Mapping[int, grpc.StatusCode] = {
 log = structlog.get_logger("magnetar.rpc")
 
 ABORT_BYTES_MAX = 1500
-"""The size of an error's message. It is sent as text and, encoded, in the metadata; clients refuse metadata over 8 KiB."""
+"""The size of an error's message. It is also sent encoded in the metadata, of which clients accept 8 KiB."""
 GONE = (grpc.RpcError, grpc.aio.UsageError, grpc.aio.InternalError, grpc.aio.AbortError, asyncio.InvalidStateError)
 """Raised by reads and writes when the client has ended the call, or its connection is lost."""
 
