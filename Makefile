@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo screenshots test test-other-python cluster-test kafka-clients lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-peers bench-pipelines bench-backlog allocations
+.PHONY: help demo screenshots test test-other-python cluster-test kafka-clients lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
 .PHONY: check proto proto-check kafka-tables deploy-check clean
 
 help: ## List the recipes
@@ -74,6 +74,9 @@ bench: $(VENV)/.dev ## All benchmarks that have a target; takes hours, with QUIC
 
 bench-check: $(VENV)/.dev ## A short benchmark of ratios that must hold on any machine
 	$(BIN)/python tests/performance/bench.py --check --data-dir $(or $(DATA_DIR),.)
+
+bench-released: $(VENV)/.dev ## The loads of the benchmark beside the first release, in short turns; ONLY=words, AGAINST=another checkout
+	$(BIN)/python tests/performance/released.py $(if $(ONLY),--only '$(ONLY)') $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.)
 
 allocations: $(VENV)/.dev ## Memory that the broker allocates for each batch; needs a C compiler
 	$(BIN)/python tests/performance/allocations.py --data-dir $(or $(DATA_DIR),.)

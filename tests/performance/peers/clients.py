@@ -162,16 +162,19 @@ class Confluent:
             latencies.append(time.perf_counter() - sent)
         return summary(latencies, time.perf_counter() - begin)
 
-    async def consume(self, servers: str, seconds: float) -> Figures:
+    async def consume(self, servers: str, seconds: float, last: int = 0) -> Figures:
+        """last: only so many messages at the end of the topic; 0: from its beginning."""
         from confluent_kafka import Consumer, TopicPartition
 
-        consumer = Consumer({"bootstrap.servers": servers, "group.id": "reader", "auto.offset.reset": "earliest"})
+        # By default the client pauses for a second whenever its buffer is full, and the faster server would lose.
+        consumer = Consumer({"bootstrap.servers": servers, "group.id": "reader", "fetch.queue.backoff.ms": 10})
         _, stored = consumer.get_watermark_offsets(TopicPartition(TOPIC, 0))
-        consumer.subscribe([TOPIC])
-        got = consumer.consume(1, READY_S)  # Joining the group is not what is measured.
+        consumer.assign([TopicPartition(TOPIC, 0, stored - last if last else 0)])
+        wanted = min(last or stored, CONSUMED) - 1
+        got = consumer.consume(1, READY_S)  # Connecting is not what is measured.
         begin, messages = time.perf_counter(), 0
-        while messages < min(stored, CONSUMED) - 1 and time.perf_counter() - begin < seconds and got:
-            got = consumer.consume(PULL, QUIET_S)
+        while (left := wanted - messages) > 0 and time.perf_counter() - begin < seconds and got:
+            got = consumer.consume(min(PULL, left), QUIET_S)  # It waits for as many as it is asked for.
             messages += len([message.value() for message in got])
         elapsed = time.perf_counter() - begin
         consumer.close()
@@ -316,6 +319,7 @@ async def main() -> None:
     parser.add_argument("--servers", required=True)
     parser.add_argument("--size", type=int, default=1024)
     parser.add_argument("--seconds", type=float, default=5.0)
+    parser.add_argument("--last", type=int, default=0, help="confluent-kafka consumes only so many at the end")
     asked = parser.parse_args()
     peer: Any = PEERS[asked.peer]()
     gc.set_threshold(*GC_THRESHOLDS)
@@ -323,6 +327,8 @@ async def main() -> None:
         case "prepare":
             await peer.prepare(asked.servers)
             return
+        case "consume" if asked.last:
+            figures = await peer.consume(asked.servers, asked.seconds, asked.last)
         case "consume" | "queue":
             figures = await getattr(peer, asked.workload)(asked.servers, asked.seconds)
         case workload:

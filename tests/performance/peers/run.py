@@ -29,10 +29,12 @@ import servers
 CLIENTS = Path(__file__).parent / "clients.py"
 CLIENT_S_MAX = 180.0
 COLUMNS = (
-    "publish 100 B /s", "consume 100 B /s", "queue 100 B /s", "publish 1 KiB /s", "latency p50 ms", "latency p99 ms",
+    "publish 100 B /s", "consume 100 B /s", "queue 100 B /s", "publish 1 KiB /s", "consume 1 KiB /s",
+    "latency p50 ms", "latency p99 ms",
 )  # fmt: skip
-LATENCIES = 4
+LATENCIES = 5
 """The first of the columns in which less is better."""
+NOT_MEASURED = {"messages": math.nan, "elapsed_s": 1.0}
 
 Row = list[float]
 
@@ -43,6 +45,7 @@ class Peer:
 
     default   what its defaults do about syncing
     by_kafka  it can be a client of Magnetar
+    seeks     its load can consume the large messages alone, which follow the small ones
     """
 
     client: str
@@ -51,11 +54,12 @@ class Peer:
     default_syncs: bool = False
     queues: bool = True
     by_kafka: bool = False
+    seeks: bool = False
 
 
 PEERS = (
     Peer("nats-py", servers.nats, "synced every 2 minutes"),
-    Peer("confluent-kafka", servers.kafka, "never synced", queues=False, by_kafka=True),
+    Peer("confluent-kafka", servers.kafka, "never synced", queues=False, by_kafka=True, seeks=True),
     Peer("aiokafka", servers.kafka, "never synced", queues=False, by_kafka=True),
     Peer("pulsar-client", servers.pulsar, "synced, as its bookkeeper.conf has it", default_syncs=True),
 )
@@ -68,16 +72,18 @@ class Failed(Exception):
 def peer_row(peer: Peer, folder: Path, fsync: bool, seconds: float) -> Row:
     with peer.cluster(folder, fsync=fsync) as addresses:
 
-        def figures(workload: str, size: int = 0) -> dict[str, float]:
+        def figures(workload: str, size: int = 0, last: float = 0) -> dict[str, float]:
             command = [str(fetching.python()), str(CLIENTS), peer.client, workload, "--servers", addresses]
-            return ran([*command, "--size", str(size), "--seconds", str(seconds)])
+            return ran([*command, "--size", str(size), "--seconds", str(seconds), "--last", str(last)])
 
         figures("prepare")
         figures("publish", 100)  # Java is slow until it has compiled what is busy.
         small, consumed = figures("publish", 100), figures("consume")
-        queued = figures("queue") if peer.queues else {"messages": math.nan, "elapsed_s": 1.0}
-        large, one = figures("publish", 1024), figures("latency", 1024)
-    rates = (each["messages"] / each["elapsed_s"] for each in (small, consumed, queued, large))
+        queued = figures("queue") if peer.queues else NOT_MEASURED
+        large = figures("publish", 1024)
+        read = figures("consume", last=large["messages"]) if peer.seeks else NOT_MEASURED
+        one = figures("latency", 1024)
+    rates = (each["messages"] / each["elapsed_s"] for each in (small, consumed, queued, large, read))
     return [*rates, one["p50_ms"], one["p99_ms"]]
 
 
@@ -90,8 +96,8 @@ def magnetar_row(folder: Path, mode: str, seconds: float) -> Row:
     small, large = (figures("publish", "--mode", mode, "--size", size) for size in ("100", "1024"))
     form = "batches" if mode == "many" else "messages"
     consumed, queued = (figures(verb, "--size", "100", "--form", form) for verb in ("consume", "queue"))
-    one = figures("latency", "--size", "1024")
-    return [*(each["msgs_per_s"] for each in (small, consumed, queued, large)), one["p50"], one["p99"]]
+    read, one = figures("consume", "--size", "1024", "--form", form), figures("latency", "--size", "1024")
+    return [*(each["msgs_per_s"] for each in (small, consumed, queued, large, read)), one["p50"], one["p99"]]
 
 
 def ran(command: list[str]) -> dict[str, float]:

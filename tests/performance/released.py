@@ -1,0 +1,151 @@
+"""This checkout beside the first release: the loads of `magnetar bench`, in turns of half a second.
+
+    python tests/performance/released.py [--only WORDS] [--turns 20] [--data-dir DIR] [--against CHECKOUT]
+
+Each version has a cluster and a client of its own, and both clusters run all the time. The speed of a virtual machine
+can change by half within seconds, so only turns that follow each other are compared: a figure is the median of their
+ratios, with the lowest and highest quartile. Processor time counts all processes, the client's too.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from statistics import median, quantiles
+from typing import Any
+
+import psutil
+
+TESTS = Path(__file__).resolve().parents[1]
+FLIGHTS = TESTS / "data" / "flights-2013-01.csv.gz"
+TURN_S = 0.5
+AS_CLIENT = "--as-client"
+
+LOADS = {
+    "publish 1 KiB": "publish --size 1024",
+    "publish 100 B, send_many": "publish --size 100 --in-flight 32",
+    "publish flights with keys, lz4": f"publish --file {FLIGHTS} --key-column tailnum --compression lz4 --in-flight 32",
+    "publish 100 B, send_nowait": "publish --mode nowait --size 100",
+    "publish unbatched, 512 under way": "publish --mode single --batch 1 --in-flight 512",
+    "publish batches of ten to 1,000 topics": "publish --size 100 --batch 10 --topics 1000 --in-flight 512",
+    "publish from 1,000 producers": "publish --size 100 --mode single --topics 1000 --in-flight 1000",
+    "publish one at a time": "latency --size 1024",
+    "consume 100 B in batches": "consume --size 100 --form batches",
+    "consume 100 B as messages": "consume --size 100 --form messages",
+    "consume 1 KiB, 10 subscriptions": "consume --size 1024 --subscriptions 10",
+    "catch up from disk": "catch-up --bytes 300000000",
+    "queue, 1 consumer": "queue --size 100 --consumers 1",
+    "queue, 8 consumers": "queue --size 100 --consumers 8",
+}
+
+Turn = dict[str, float]
+
+
+def as_client(arguments: list[str]) -> None:
+    """`magnetar bench` of the version on Python's path. It runs its load once for each line of its standard input."""
+    from magnetar.cli import main as command
+    from magnetar.cli.bench import measuring
+
+    async def take_turns(_client: Any, target: Any, run: Any, seconds: float) -> None:
+        processes = [psutil.Process(), *(psutil.Process(member.process.pid) for member in target.members)]
+        print("ready", flush=True)
+        while await asyncio.to_thread(sys.stdin.readline):
+            before_s = cpu_s(processes)
+            tally = await run(seconds)
+            turn = {"rate": tally.messages / tally.elapsed_s, "cpu": (cpu_s(processes) - before_s) / tally.messages}
+            if latencies := tally.latencies.figures_ms():
+                turn["p50"] = latencies["p50"]
+            print(json.dumps(turn), flush=True)
+        sys.exit()
+
+    measuring._run_once = take_turns
+    sys.argv = ["magnetar", "bench", *arguments]
+    command.main()
+
+
+def cpu_s(processes: list[psutil.Process]) -> float:
+    return sum(times.user + times.system for times in (process.cpu_times() for process in processes))
+
+
+@contextmanager
+def started(load: str, variables: Mapping[str, str], data_dir: Path) -> Iterator[subprocess.Popen[str]]:
+    """A client with its cluster, warmed up. It stops the cluster when its standard input ends."""
+    options = [*load.split(), "--seconds", str(TURN_S), "--timeout", "60", "--data-dir", str(data_dir)]
+    with subprocess.Popen(
+        [sys.executable, __file__, AS_CLIENT, *options],
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env={**os.environ, **variables},
+    ) as client:  # fmt: skip
+        next_line(client)
+        yield client
+
+
+def next_line(client: subprocess.Popen[str]) -> str:
+    return client.stdout.readline() or sys.exit(f"a load failed: exit_code=`{client.wait()}`")
+
+
+def turn_of(client: subprocess.Popen[str]) -> Turn:
+    print(file=client.stdin, flush=True)
+    return json.loads(next_line(client))
+
+
+def compared(load: str, other: Mapping[str, str], turns: int, data_dir: Path) -> list[tuple[Turn, Turn]]:
+    """Pairs of turns: of this checkout, and of the other version. Each version goes first in half of them."""
+    with ExitStack() as stack:
+        clients = [stack.enter_context(started(load, variables, data_dir)) for variables in ({}, other)]
+        pairs = []
+        for number in range(turns):
+            order = -1 if number % 2 else 1
+            ours, theirs = [turn_of(client) for client in clients[::order]][::order]
+            pairs.append((ours, theirs))
+        return pairs
+
+
+def ratio(pairs: list[tuple[Turn, Turn]], figure: str) -> str:
+    if not all(ours.get(figure) and theirs.get(figure) for ours, theirs in pairs):
+        return "-"
+    low, middle, high = quantiles([ours[figure] / theirs[figure] for ours, theirs in pairs])
+    return f"{middle:.2f} ({low:.2f} to {high:.2f})"
+
+
+def main() -> None:
+    sys.path.insert(0, str(TESTS))
+    from testing.released_version import SOURCES, released_environment
+
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", default="", help="loads whose name has this text")
+    parser.add_argument("--turns", type=int, default=20, help="of each version, at least 2")
+    parser.add_argument("--data-dir", type=Path, default=Path(), help="on the disk to measure")
+    parser.add_argument("--against", type=Path, help="another checkout, instead of the first release")
+    asked = parser.parse_args()
+    loads = {name: load for name, load in LOADS.items() if asked.only in name}
+    if not loads:
+        parser.error(f"no load has {asked.only!r} in its name; there are: " + "; ".join(LOADS))
+    if asked.turns < 2:
+        parser.error("--turns must be at least 2")
+    with tempfile.TemporaryDirectory(prefix="magnetar-released-", dir=asked.data_dir) as name:
+        folder = Path(name).resolve()
+        if asked.against is None:
+            other = released_environment(folder / "sources")
+        else:
+            other = {"PYTHONPATH": os.pathsep.join(str(asked.against.resolve() / source) for source in SOURCES)}
+        print("| load | messages/s | by the other's | processor time by the other's | p50 by the other's |")
+        print("|---|---|---|---|---|")
+        for what, load in loads.items():
+            pairs = compared(load, other, asked.turns, folder)
+            ratios = " | ".join(ratio(pairs, figure) for figure in ("rate", "cpu", "p50"))
+            print(f"| {what} | {median(ours['rate'] for ours, _ in pairs):,.0f} | {ratios} |", flush=True)
+
+
+if __name__ == "__main__":
+    if sys.argv[1:2] == [AS_CLIENT]:
+        as_client(sys.argv[2:])
+    else:
+        main()
