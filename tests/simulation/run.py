@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import gc
 import json
+import logging
 import os
 import random
 import select
@@ -214,6 +215,7 @@ def run_seed(seed: int, arguments: argparse.Namespace, digest: bool) -> Outcome:
     processor_time = time.process_time
     simulation = arguments.simulation(seed, arguments.calls, arguments.cuts)
     plant, verbose = arguments.plant, arguments.verbose
+    logging.disable(logging.WARNING)  # Clients warn about what the workload does on purpose.
     structlog.configure(
         processors=[simulation.log],
         wrapper_class=structlog.make_filtering_bound_logger(20 if verbose else 40),

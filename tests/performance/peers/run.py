@@ -21,6 +21,7 @@ import tempfile
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import fetching
@@ -63,6 +64,12 @@ PEERS = (
     Peer("aiokafka", servers.kafka, "never synced", queues=False, by_kafka=True),
     Peer("pulsar-client", servers.pulsar, "synced, as its bookkeeper.conf has it", default_syncs=True),
 )
+
+KAFKA_PORTS = {
+    "at magnetar's Kafka port": servers.magnetar,
+    "at magnetar's Kafka port with a cache of 1 GiB": partial(servers.magnetar, cache_bytes=1 << 30),
+}
+"""Kafka serves these loads from the page cache. A broker reads from bookies what its own cache does not have."""
 
 
 class Failed(Exception):
@@ -150,16 +157,17 @@ def main() -> int:
 
 def compare(peer: Peer, own: Row, folder: Path, seconds: float) -> None:
     """Prints the rows of a peer, and how Magnetar compares."""
-    at_magnetar = None
-    if peer.by_kafka:
-        served = replace(peer, cluster=servers.magnetar)
-        at_magnetar = measured(served, "at magnetar's Kafka port, synced", folder, True, seconds)
+    at_magnetar = {
+        name: measured(replace(peer, cluster=cluster), f"{name}, synced", folder, True, seconds)
+        for name, cluster in (KAFKA_PORTS.items() if peer.by_kafka else ())
+    }
     for fsync, name in ((True, "synced"), (peer.default_syncs, f"defaults: {peer.default}")):
         theirs = measured(peer, name, folder, fsync, seconds)
         if theirs is not None:
             print(f"| magnetar by that | {ratios(own, theirs)} |", flush=True)
-            if at_magnetar is not None:
-                print(f"| {peer.client} at magnetar's Kafka port by that | {ratios(at_magnetar, theirs)} |", flush=True)
+            for port, row in at_magnetar.items():
+                if row is not None:
+                    print(f"| {peer.client} {port} by that | {ratios(row, theirs)} |", flush=True)
 
 
 def measured(peer: Peer, name: str, folder: Path, fsync: bool, seconds: float) -> Row | None:

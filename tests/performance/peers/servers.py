@@ -88,10 +88,10 @@ def kafka(folder: Path, *, fsync: bool, nodes: int = NODES) -> Iterator[str]:
 
 
 @contextmanager
-def magnetar(folder: Path, *, fsync: bool) -> Iterator[str]:
-    """For Kafka clients: one broker and three bookies. It always syncs."""
+def magnetar(folder: Path, *, fsync: bool, **settings: object) -> Iterator[str]:
+    """For Kafka clients: one broker with these settings, and three bookies. It always syncs."""
     assert fsync
-    with Cluster(folder, bookies=NODES, brokers=1, kafka=True) as cluster:
+    with Cluster(folder, bookies=NODES, brokers=1, kafka=True, settings={"broker": settings}) as cluster:
         yield cluster.kafka_servers
 
 
