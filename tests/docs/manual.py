@@ -13,7 +13,7 @@ OPERATIONS = (
     "rebalance.md",
 )  # fmt: skip
 CLUSTER_SESSIONS = (OPERATIONS, ("secure-cluster.md",), ("backup.md",))
-"""Pages whose commands need ports, networks and processes of their own: `tests/cluster/test_operations.py` runs them."""
+"""Pages whose commands need a network and processes of their own: `tests/cluster/test_operations.py` runs them."""
 RUN_ELSEWHERE = {page for session in CLUSTER_SESSIONS for page in session}
 
 BLOCK = re.compile(r"^(<!-- not run: [^\n]+ -->\n)?```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
