@@ -117,6 +117,16 @@ async def test_an_acknowledgement_whose_answer_was_lost_is_sent_again(
             assert state.is_acked(9)
 
 
+async def test_an_opening_names_the_seeks_that_the_consumer_has_seen(
+    cluster: ScriptedCluster, broker: ScriptedBroker, client: Client, shard: Shard
+) -> None:
+    """A broker that knows fewer may have been replaced."""
+    async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
+        await consumer.seek(EARLIEST)
+        await reopened(cluster, broker)
+        assert (cluster.consumer_opens[0].positions, cluster.consumer_opens[-1].positions) == (0, 1)
+
+
 async def test_a_queue_names_what_it_holds_and_does_not_get_it_again(
     cluster: ScriptedCluster, broker: ScriptedBroker, client: Client, shard: Shard
 ) -> None:

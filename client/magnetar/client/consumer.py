@@ -353,7 +353,8 @@ class Consumer(Receiver):
         """
         mark = secrets.token_bytes(MARK_BYTES)
         seeks: dict[SubscriptionFeed, Seek] = {}
-        sealed = set(intake.subscription_feeds) - set(intake.open_feeds)
+        open_feeds = set(intake.open_feeds)
+        sealed = [feed for feed in intake.subscription_feeds if feed not in open_feeds]
         with intake.dropping_once():
             for feed in sealed:
                 feed.seek_above()
