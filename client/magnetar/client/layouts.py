@@ -32,6 +32,9 @@ WATCH_RETRY_S_MAX = 1.0
 WATCH_STEADY_S = 1.0
 """After a watch that lasted this long, the next one begins at once."""
 
+CONFIRM_S = 0.5
+"""For an owner to confirm its shards when a layout names another one. One that hangs keeps its clients for so long."""
+
 CLOCKS_DIFFER_US = 3_600_000_000
 """How far the clocks of different brokers may be apart."""
 
@@ -107,6 +110,7 @@ class Layouts:
     def __init__(self, brokers: Brokers) -> None:
         self._brokers = brokers
         self._refreshing: dict[str, asyncio.Task[Layout]] = {}
+        self._confirming: dict[tuple[str, str], asyncio.Task[Layout | None]] = {}
         self._listeners: dict[str, dict[object, Callable[[Layout], None]]] = {}
         """By topic, each under a key of its own: a program may have a thousand producers at hundreds of shards."""
         self._watches: dict[str, tuple[_Watch, asyncio.Task[None]]] = {}
@@ -157,6 +161,20 @@ class Layouts:
             task.add_done_callback(lambda done: self._refreshed(topic, done))
         return task
 
+    async def according_to(self, address: str, topic: str) -> Layout | None:
+        """The layout as this broker has it; None if it refuses or is silent. Listeners do not get it."""
+        key = address, topic
+        task = self._confirming.get(key)
+        if task is None:
+            task = self._confirming[key] = asyncio.create_task(self._ask_at(address, topic), name=f"confirm {topic}")
+            task.add_done_callback(lambda _: self._confirming.pop(key))
+        return await asyncio.shield(task)
+
+    async def _ask_at(self, address: str, topic: str) -> Layout | None:
+        request = broker_pb2.ResolveRequest(topic=topic).SerializeToString()
+        answer = await self._brokers.answer(address, BROKER_SERVICE + "Resolve", request, CONFIRM_S)
+        return None if answer is None else Layout.of(broker_pb2.ResolveResponse.FromString(answer).layout)
+
     def suspect(self, topic: str) -> None:
         """There is no progress: ask for the layout, and check whether the broker that pushes it still answers."""
         self.ask(topic)
@@ -181,8 +199,8 @@ class Layouts:
         return end
 
     async def stop(self) -> None:
-        """End all watches."""
-        tasks = [task for _, task in self._watches.values()]
+        """End all watches and questions to owners."""
+        tasks = [*(task for _, task in self._watches.values()), *self._confirming.values()]
         self._watches = {}
         self._can_watch = False
         for task in tasks:

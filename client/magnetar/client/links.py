@@ -9,8 +9,9 @@ reason ends the link. For any other reason it tries again, without limit. Timeou
 pending and there is no progress for `timeout` seconds, `_timed_out` reports that to the user, and the link continues.
 
 A layout may name another owner than the one before. A link that is not open, or open at a silent owner, goes to the new
-one at once. A link that is open elsewhere goes there after HINT_GRACE_S, unless another layout or a redirect came: the
-broker that sent the layout may know less than the one that redirects.
+one at once. Any other link waits HINT_GRACE_S for another layout or a redirect, and then stays as long as its broker
+confirms that it owns the shard. The broker that sent the layout may be seconds behind, and a consumer that leaves the
+true owner gives messages to others that its user still has.
 """
 
 from __future__ import annotations
@@ -32,7 +33,11 @@ from magnetar.client.lifetime import checked_timeout
 from magnetar.client.refusal import NOT_OWNER, OUT_OF_ORDER, WRONG_SHARD, BrokerRefusal, unavailable
 
 HINT_GRACE_S = 0.3
-"""From a layout with another owner until an open handle is closed for it."""
+"""From a layout with another owner until the broker of an open handle is asked about it."""
+
+CONFIRM_EVERY_S = 1.0
+CONFIRMATIONS_MAX = 60
+"""That broker is asked again and again. One that was replaced has lost its session before the last time."""
 
 SILENCE_S = 1.0
 """Without progress for this time, the client asks for the layout, as often, and checks the broker that pushes it."""
@@ -80,7 +85,7 @@ class ShardLink(ABC, Generic[StreamT]):
         self._unlisten: Callable[[], None] | None = None
         self._known_owner = owner
         self._owner_changed = asyncio.Event()
-        self._hint: asyncio.TimerHandle | None = None
+        self._hint: asyncio.Task[None] | None = None
 
     # --- what kinds of link do ---
 
@@ -215,19 +220,35 @@ class ShardLink(ABC, Generic[StreamT]):
             return
         self._owner_changed.set()
         if stream is not None:
-            self._hint = self._loop.call_later(0.0 if self.silent else HINT_GRACE_S, self._follow, location.owner)
+            self._hint = asyncio.create_task(self._follow(location.owner), name=f"hint {self.topic} {self.shard_id}")
 
     def _forget_hint(self) -> None:
         if self._hint is not None:
             self._hint.cancel()
             self._hint = None
 
-    def _follow(self, owner: str) -> None:
-        stream = self._stream
-        if stream is not None and owner not in (stream.address, stream.registered):
-            self._reopen(
-                BrokerRefusal(NOT_OWNER, f"the shard has another owner: broker=`{stream.address}`", owner=owner)
-            )
+    async def _follow(self, owner: str) -> None:
+        """Go to this owner as soon as the link's broker no longer confirms that it is the owner itself."""
+        if not self.silent:
+            await asyncio.sleep(HINT_GRACE_S)
+        for _ in range(CONFIRMATIONS_MAX):
+            stream = self._stream
+            if stream is None or owner in (stream.address, stream.registered):
+                return
+            if (self.silent or not await self._is_owner(stream)) and stream is self._stream:
+                words = f"the shard has another owner: broker=`{stream.address}`"
+                self._reopen(BrokerRefusal(NOT_OWNER, words, owner=owner))
+                return
+            await asyncio.sleep(CONFIRM_EVERY_S)
+        # The layout was out of date. If a later one names the same owner, that is news again.
+        self._known_owner = ""
+        self._owner_changed.clear()
+
+    async def _is_owner(self, stream: StreamT) -> bool:
+        """By the word of the broker at this stream."""
+        layout = await self._cluster.layouts.according_to(stream.address, self.topic)
+        location = None if layout is None else layout.shard(self.shard_id)
+        return location is not None and location.owner != "" and location.owner in (stream.address, stream.registered)
 
     async def _resolve(self) -> str:
         layout = await self._cluster.layouts.refresh(self.topic)
