@@ -30,4 +30,10 @@ async def for_each_shard(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
         async with slots:
             return await one
 
-    return await asyncio.gather(*(bounded(one) for one in work))
+    def begin(one: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = asyncio.create_task(bounded(one))
+        # If the caller goes away, the work that has not had its turn never runs.
+        task.add_done_callback(lambda _: one.close())
+        return task
+
+    return await asyncio.gather(*map(begin, work))
