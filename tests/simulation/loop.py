@@ -44,7 +44,7 @@ class Stuck(Exception):
 class Process:
     """What lives and dies together: callbacks that run in turn, on one host."""
 
-    __slots__ = ("alive", "context", "name", "paused", "ready", "tasks", "waiting")
+    __slots__ = ("alive", "context", "name", "paused", "ready", "tasks", "unrun", "waiting")
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -53,6 +53,8 @@ class Process:
         self.ready: deque[Callback] = deque()
         self.tasks: list[ref[SimulatedTask[Any]]] = []
         """All that it has begun."""
+        self.unrun: list[Callback] = []
+        """What was ready when it was killed. It is kept: else futures report exceptions that these would have read."""
         self.waiting = False
         """It is in the loop's list of processes with something to run."""
         self.context = copy_context()
@@ -223,6 +225,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         process.alive = False
         # Only the callback that begins a task refers to it before it has begun.
         tasks = [task for known in process.tasks if (task := known()) is not None and not task.done()]
+        process.unrun += process.ready
         process.ready.clear()
         if process.waiting:
             process.waiting = False

@@ -115,6 +115,24 @@ def test_a_killed_process_hears_of_no_future() -> None:
     assert heard == []
 
 
+def test_an_exception_that_a_killed_process_was_about_to_read_is_not_reported() -> None:
+    reported = []
+    loop = SimulatedLoop("1", on_error=reported.append)
+    process = Process("victim")
+
+    def fail_unawaited() -> None:
+        future = loop.create_future()
+        future.add_done_callback(lambda done: done.exception())
+        future.set_exception(RuntimeError("the shard was released"))
+
+    async def main() -> None:
+        process.context.run(fail_unawaited)
+        loop.kill(process)
+
+    loop.run(main())
+    assert reported == []
+
+
 def test_a_paused_process_goes_on_later_with_what_became_due() -> None:
     loop = new_loop()
     seen: list[float] = []
