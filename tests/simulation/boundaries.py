@@ -16,6 +16,7 @@ In the metadata store:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
@@ -50,6 +51,8 @@ class Boundaries:
         self._ledgers: dict[int, LedgerRecord] = {}
         self._shards: dict[int, ShardRecord] = {}
         self._owned: dict[tuple[str, int], int] = {}
+        self.takeovers: Counter[int] = Counter()
+        """By shard: how often another broker claimed it because the session of its owner had ended."""
         self.on_claim: Callable[[int], None] = lambda shard: None
         """Hears of each shard whose epoch grew."""
         self.on_drained: Callable[[str, int, int, Drained], None] = lambda by, shard, subscription, record: None
@@ -195,8 +198,9 @@ class Boundaries:
             self._fail(f"claim: {by} gave a shard to a session that is over: shard={record.shard_id} owner={owner}")
         if old is None or by == old.broker_id or old.broker_id == owner.broker_id:
             return
-        expected = (record.shard_id, old, by) in self._expected
-        if not expected and self._lives(old.broker_id, old.session):
+        if not self._lives(old.broker_id, old.session):
+            self.takeovers[record.shard_id] += 1
+        elif (record.shard_id, old, by) not in self._expected:
             self._fail(f"claim: {by} took a shard from a living owner: shard={record.shard_id} {old} -> {owner}")
 
     def _lives(self, broker_id: str, session: int) -> bool:

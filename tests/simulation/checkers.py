@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import AsyncExitStack
 
 from simulation.beginnings import Beginnings
@@ -93,7 +93,7 @@ async def _read_everything(world: World, workload: Workload, beginnings: Beginni
         ends = {topic: await _read(client, oracle, topic) for topic in TOPICS}
         check_stored(oracle, ends)
         drains = [_drain(client, oracle, each, ends[each.topic]) for each in oracle.subscriptions.values()]
-        await asyncio.gather(*drains, check_shares(client, oracle))
+        await asyncio.gather(*drains, check_shares(client, oracle, world.boundaries.takeovers))
         if beginnings is not None:
             await beginnings.check(client)
         if workload.jobs is not None:
@@ -159,23 +159,27 @@ async def _drain(
                 return
 
 
-async def check_shares(client: Client, oracle: Oracle) -> None:
-    """One consumer has the whole stream, and messages in its hands, when others join: each message has one of them."""
+async def check_shares(client: Client, oracle: Oracle, takeovers: Counter[int]) -> None:
+    """One consumer has the whole stream, and messages in its hands, when others join: each message has one of them.
+
+    A session can still end after the last fault. The broker that takes over does not know which consumer was active, so
+    one that joins at this moment may get the same messages.
+    """
     deadline = oracle.now() + SHARED_S
-    received: set[tuple[int, int]] = set()
+    received: dict[tuple[int, int], int] = {}  # with the takeovers of the shard until then
     async with AsyncExitStack() as stack:
         sharing = [client.stream_consumer(KEPT, subscription="shared", start=EARLIEST) for _ in range(SHARING)]
         first = await stack.enter_async_context(sharing[0])
         held = []
         while some := await first.receive_batch(HELD_MAX, timeout=1.0):
             held += some
-        received.update(map(place_of, held))
+            received.update((place, takeovers[place[0]]) for place in map(place_of, some))
         others = [await stack.enter_async_context(consumer) for consumer in sharing[1:]]
-        taking = [asyncio.create_task(_take(consumer, oracle, received)) for consumer in others]
+        taking = [asyncio.create_task(_take(consumer, oracle, received, takeovers)) for consumer in others]
         await asyncio.sleep(HELD_S)
         for message in held:
             first.ack(message)
-        taking.append(asyncio.create_task(_take(first, oracle, received)))
+        taking.append(asyncio.create_task(_take(first, oracle, received, takeovers)))
         while not _are_even([consumer._intake.open_feeds for consumer in sharing]):
             if oracle.now() > deadline:
                 oracle.fail("shares: the shards of a stream are not spread over its consumers")
@@ -192,14 +196,16 @@ def _are_even(feeds: list[list[SubscriptionFeed]]) -> bool:
     return {sum(shares)} == set(map(len, feeds)) and max(shares) - min(shares) <= 1
 
 
-async def _take(consumer: StreamConsumer, oracle: Oracle, received: set[tuple[int, int]]) -> None:
+async def _take(
+    consumer: StreamConsumer, oracle: Oracle, received: dict[tuple[int, int], int], takeovers: Counter[int]
+) -> None:
     """Receives and acknowledges, until it is cancelled."""
     while True:
         for message in await consumer.receive_batch(HELD_MAX, timeout=DRAINED_S):
             place = place_of(message)
-            if place in received:
+            if received.get(place) == takeovers[place[0]]:
                 oracle.fail(f"shares: a shard moved before its consumer had finished: {place} came twice")
-            received.add(place)
+            received[place] = takeovers[place[0]]
             consumer.ack(message)
 
 
