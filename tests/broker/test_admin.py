@@ -114,6 +114,21 @@ async def test_a_topic_that_is_split_while_it_is_described_has_its_new_shards(
     assert [shard.shard_id for shard in shards if shard.state == metadata_pb2.SHARD_STATE_OPEN] == children != []
 
 
+async def test_a_broker_whose_watch_has_not_shown_a_split_describes_the_new_shards(
+    cluster: Cluster, connect: Callable[[Broker], Calls], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    owner = await cluster.start_broker("owner")
+    [parent] = [shard.shard_id for shard in (await connect(owner).create_topic()).shards]
+    behind = await cluster.start_broker("behind")
+    before = await behind.topics.get(TOPIC)
+    monkeypatch.setattr(behind.topics._cache, "changed", lambda *_: None)
+    children = await cut(cluster, owner, [parent], [(0, 99), (100, 65535)])
+    assert await behind.topics.get(TOPIC) == before
+
+    shards = (await connect(behind).describe_topic()).shards
+    assert [shard.shard_id for shard in shards if shard.state == metadata_pb2.SHARD_STATE_OPEN] == list(children)
+
+
 async def test_a_description_says_why_a_shard_stores_no_messages(
     cluster: Cluster, connect: Callable[[Broker], Calls]
 ) -> None:

@@ -105,11 +105,13 @@ class TopicAdmin:
     async def describe(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.DescribeTopicRequest, data)
         topic = topic_name(request.topic)
+        epoch = 0
         for _ in range(LOOKS_MAX):
-            record = await self._topics.get(topic)
+            record = await self._topics.layout_since(topic, epoch)
             described = await self._description(record, open_only=request.open_only)
             if not _was_cut(record, described):
                 break
+            epoch = record.layout_epoch + 1  # The cache may not have the cut yet.
         return pb.DescribeTopicResponse(topic=described).SerializeToString()
 
     async def delete(self, data: bytes, _context: Context) -> bytes:
