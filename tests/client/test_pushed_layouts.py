@@ -19,6 +19,7 @@ from testing.scripted_broker import Fate, ScriptedBroker, ScriptedCluster, Shard
 
 TIMEOUT_S = 20.0
 WITHOUT_LIMIT_S = 1000.0
+ASKS_EVERY_S = 0.01
 
 
 class World:
@@ -245,6 +246,22 @@ async def test_a_layout_that_is_replaced_at_once_moves_no_producer(
         assert (world.cluster.opens, len(world.cluster.consumer_opens)) == opens
 
 
+@pytest.fixture
+async def consuming(world: World, client: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
+    """An idle consumer is open at the first broker, and asks it often. From now on `resolves` counts its questions."""
+    monkeypatch.setattr(client_links, "HINT_GRACE_S", ASKS_EVERY_S)
+    monkeypatch.setattr(client_links, "CONFIRM_EVERY_S", ASKS_EVERY_S)
+    monkeypatch.setattr(client_links, "SILENCE_S", TIMEOUT_S)
+    monkeypatch.setattr(client_layouts, "CONFIRM_S", TIMEOUT_S)
+    async with client.stream_consumer("clicks", subscription="s", start=EARLIEST):
+        await world.watched(world.b)
+        await world.cluster.until(lambda: len(world.cluster.consumer_opens) == 1)
+        world.cluster.resolves = 0
+        world.cluster.on_resolve = lambda topic: world.cluster.changed.set()
+        yield
+        world.a.answering.set()
+
+
 async def _push_another_owner(world: World) -> ScriptedBroker:
     """A third broker. Brokers that are asked still name the first one."""
     third = await world.cluster.broker()
@@ -254,54 +271,35 @@ async def _push_another_owner(world: World) -> ScriptedBroker:
     return third
 
 
-@pytest.fixture
-def asks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_links, "HINT_GRACE_S", 0.01)
-    monkeypatch.setattr(client_links, "CONFIRM_EVERY_S", 0.01)
-    monkeypatch.setattr(client_links, "SILENCE_S", TIMEOUT_S)
-    monkeypatch.setattr(client_layouts, "CONFIRM_S", TIMEOUT_S)
-
-
-@pytest.mark.usefixtures("asks_often")
+@pytest.mark.usefixtures("consuming")
 async def test_a_consumer_stays_at_a_broker_that_confirms_that_it_is_the_owner(
-    world: World, client: Client, monkeypatch: pytest.MonkeyPatch
+    world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The watch of the broker that pushes is seconds behind. Another consumer would get what this one's user has."""
     monkeypatch.setattr(client_links, "CONFIRMATIONS_MAX", 3)
-    async with client.stream_consumer("clicks", subscription="s", start=EARLIEST):
-        await world.watched(world.b)
-        await world.cluster.until(lambda: len(world.cluster.consumer_opens) == 1)
-        resolves = world.cluster.resolves
-        world.cluster.on_resolve = lambda topic: world.cluster.changed.set()
-        await _push_another_owner(world)
-        await world.cluster.until(lambda: world.cluster.resolves >= resolves + 3)
-        await asyncio.sleep(0.2)
-        assert (world.cluster.resolves, len(world.cluster.consumer_opens)) == (resolves + 3, 1)
+    await _push_another_owner(world)
+    await world.cluster.until(lambda: world.cluster.resolves >= 3)
+    await asyncio.sleep(20 * ASKS_EVERY_S)
+    assert (world.cluster.resolves, len(world.cluster.consumer_opens)) == (3, 1)
 
 
-@pytest.mark.usefixtures("asks_often")
+@pytest.mark.usefixtures("consuming")
 @pytest.mark.parametrize("later", ["names the other", "refuses", "hangs"])
 async def test_a_consumer_leaves_a_broker_that_no_longer_confirms_it(
-    world: World, client: Client, monkeypatch: pytest.MonkeyPatch, later: str
+    world: World, monkeypatch: pytest.MonkeyPatch, later: str
 ) -> None:
     """An owner that was replaced takes some time to find out, and an idle consumer has nothing pending there."""
     monkeypatch.setattr(client_links, "CONFIRMATIONS_MAX", 10_000)
-    async with client.stream_consumer("clicks", subscription="s", start=EARLIEST):
-        await world.watched(world.b)
-        await world.cluster.until(lambda: len(world.cluster.consumer_opens) == 1)
-        resolves = world.cluster.resolves
-        world.cluster.on_resolve = lambda topic: world.cluster.changed.set()
-        third = await _push_another_owner(world)
-        await world.cluster.until(lambda: world.cluster.resolves >= resolves + 2)
-        assert len(world.cluster.consumer_opens) == 1
-        world.cluster.move(world.shard, third)
-        if later == "refuses":
-            world.cluster.on_resolve = lambda topic: error("UNAVAILABLE")
-        elif later == "hangs":
-            monkeypatch.setattr(client_layouts, "CONFIRM_S", 0.05)
-            world.a.answering.clear()
-        await world.cluster.until(lambda: len(world.cluster.consumer_opens) > 1)
-        world.a.answering.set()
+    third = await _push_another_owner(world)
+    await world.cluster.until(lambda: world.cluster.resolves >= 2)
+    assert len(world.cluster.consumer_opens) == 1
+    world.cluster.move(world.shard, third)
+    if later == "refuses":
+        world.cluster.on_resolve = lambda topic: error("UNAVAILABLE")
+    elif later == "hangs":
+        monkeypatch.setattr(client_layouts, "CONFIRM_S", 0.05)
+        world.a.answering.clear()
+    await world.cluster.until(lambda: len(world.cluster.consumer_opens) > 1)
 
 
 async def test_after_a_redirect_an_older_layout_is_not_followed(

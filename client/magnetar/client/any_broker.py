@@ -115,9 +115,9 @@ class Brokers:
 
     async def answers(self, address: str, method: str, request: bytes) -> bool:
         """Whether this broker answers this call within SILENCE_S_MAX."""
-        return await self.answer(address, method, request, SILENCE_S_MAX) is not None
+        return await self.try_at(address, method, request, SILENCE_S_MAX) is not None
 
-    async def answer(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes | None:
+    async def try_at(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes | None:
         """What this broker answers; None if it refuses, or is silent for this time."""
         try:
             return await self._rpc.call(address, method, request, timeout_s)

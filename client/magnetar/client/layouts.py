@@ -33,7 +33,7 @@ WATCH_STEADY_S = 1.0
 """After a watch that lasted this long, the next one begins at once."""
 
 CONFIRM_S = 0.5
-"""For an owner to confirm its shards when a layout names another one. One that hangs keeps its clients for so long."""
+"""How long a broker has to confirm that it owns a shard. A client leaves a broker that hangs after this time."""
 
 CLOCKS_DIFFER_US = 3_600_000_000
 """How far the clocks of different brokers may be apart."""
@@ -172,7 +172,7 @@ class Layouts:
 
     async def _ask_at(self, address: str, topic: str) -> Layout | None:
         request = broker_pb2.ResolveRequest(topic=topic).SerializeToString()
-        answer = await self._brokers.answer(address, BROKER_SERVICE + "Resolve", request, CONFIRM_S)
+        answer = await self._brokers.try_at(address, BROKER_SERVICE + "Resolve", request, CONFIRM_S)
         return None if answer is None else Layout.of(broker_pb2.ResolveResponse.FromString(answer).layout)
 
     def suspect(self, topic: str) -> None:
@@ -199,7 +199,7 @@ class Layouts:
         return end
 
     async def stop(self) -> None:
-        """End all watches and questions to owners."""
+        """End all watches, and the calls of `according_to`."""
         tasks = [*(task for _, task in self._watches.values()), *self._confirming.values()]
         self._watches = {}
         self._can_watch = False

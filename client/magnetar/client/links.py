@@ -33,11 +33,13 @@ from magnetar.client.lifetime import checked_timeout
 from magnetar.client.refusal import NOT_OWNER, OUT_OF_ORDER, WRONG_SHARD, BrokerRefusal, unavailable
 
 HINT_GRACE_S = 0.3
-"""From a layout with another owner until the broker of an open handle is asked about it."""
+"""After a layout names another owner, an open link waits this long before it asks its broker."""
 
 CONFIRM_EVERY_S = 1.0
+"""The link repeats the question at this interval: an owner that was replaced takes some time to find out."""
+
 CONFIRMATIONS_MAX = 60
-"""That broker is asked again and again. One that was replaced has lost its session before the last time."""
+"""After this many confirmations the link ignores the layout."""
 
 SILENCE_S = 1.0
 """Without progress for this time, the client asks for the layout, as often, and checks the broker that pushes it."""
@@ -240,15 +242,15 @@ class ShardLink(ABC, Generic[StreamT]):
                 self._reopen(BrokerRefusal(NOT_OWNER, words, owner=owner))
                 return
             await asyncio.sleep(CONFIRM_EVERY_S)
-        # The layout was out of date. If a later one names the same owner, that is news again.
+        # The layout was out of date. Forget its owner, so that the link reacts if a later layout names it again.
         self._known_owner = ""
         self._owner_changed.clear()
 
     async def _is_owner(self, stream: StreamT) -> bool:
-        """By the word of the broker at this stream."""
+        """Whether the broker of this stream confirms that it owns the shard."""
         layout = await self._cluster.layouts.according_to(stream.address, self.topic)
         location = None if layout is None else layout.shard(self.shard_id)
-        return location is not None and location.owner != "" and location.owner in (stream.address, stream.registered)
+        return location is not None and location.owner in (stream.address, stream.registered)
 
     async def _resolve(self) -> str:
         layout = await self._cluster.layouts.refresh(self.topic)
