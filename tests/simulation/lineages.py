@@ -1,7 +1,7 @@
 """Which shards came from which, and where each begins and ends, by their records; those of retired shards, too.
 
-A sealed shard takes no more messages: its end never changes, and it never opens again. A child begins at the highest
-end of its parents, so the offsets of a key only grow.
+A sealed shard takes no more messages: its end never changes, lies above every message that a client has seen in it,
+and it never opens again. A child begins at the highest end of its parents, so the offsets of a key only grow.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ class Lineages:
         self._fail = fail
         self._starts: dict[int, int] = {}
         self._ends: dict[int, int] = {}
+        self._highest_seen: dict[int, int] = {}
         self._parents: dict[int, tuple[int, ...]] = {}
         self._layouts: dict[str, frozenset[int]] = {}
 
@@ -34,6 +35,18 @@ class Lineages:
             self._fail(f"sealed: a shard's end changed: shard={shard} {self._ends[shard]} -> {end}")
         if record.state is ShardState.OPEN and shard in self._ends:
             self._fail(f"sealed: a shard was opened again: shard={shard}")
+        self._check_end(shard)
+
+    def seen(self, shard: int, offset: int) -> None:
+        """A client was confirmed, or has received, the message at this offset."""
+        if offset > self._highest_seen.get(shard, -1):
+            self._highest_seen[shard] = offset
+            self._check_end(shard)
+
+    def _check_end(self, shard: int) -> None:
+        end, seen = self._ends.get(shard), self._highest_seen.get(shard, -1)
+        if end is not None and seen >= end:
+            self._fail(f"sealed: a shard ends before a message that was seen in it: shard={shard} {end=} {seen=}")
 
     def _begin(self, record: ShardRecord) -> None:
         """Its parents may be sealed by the same transaction, and come after it."""

@@ -78,6 +78,7 @@ class Oracle:
             )
         if sent.place is None:
             sent.place = (shard, offset)
+            self.lineages.seen(shard, offset)
             self.topics.setdefault(shard, sent.topic)
         elif sent.place != (shard, offset):
             self.fail(
