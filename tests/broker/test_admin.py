@@ -13,9 +13,10 @@ from magnetar.broker.broker import Broker
 from magnetar.metadata.backup import restored
 from magnetar.metadata.codec import decode_bookie, encode_bookie, encode_copy, encode_repair, start_position_to_message
 from magnetar.metadata.records import Anchor, CopyReason, CopyTask, RepairSettings, SubscriptionType, TopicRecord
-from magnetar.metadata.store import Delete, DeletePrefix, MetadataUnavailable, Operation, Put, RangeResult
+from magnetar.metadata.store import Delete, DeletePrefix, MetadataUnavailable, Operation, Put
 from magnetar.node.rpc import Refused
 from magnetar.placement.cluster_view import preferred_broker
+from magnetar.shard.topic_cache import CAS_ATTEMPTS
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, metadata_pb2
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, Cluster, ProduceClient, batch, eventually, refusal
@@ -247,40 +248,74 @@ async def test_a_new_subscription_reaches_its_shards_also_if_the_store_is_silent
 
 
 async def test_a_subscription_that_stale_reads_do_not_show_keeps_its_position(
-    cluster: Cluster, broker: Broker, calls: Calls, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, broker: Broker, calls: Calls
 ) -> None:
     (shard,) = (await calls.create_topic()).shards
-    await subscribe(calls, "s")
     served = await broker.served.open(shard.shard_id)
+    without = cluster.store.inner.snapshot()
+    await subscribe(calls, "s")
     assert "s" in served.log.cursors
-    with monkeypatch.context() as stale:
-        stale.setattr(broker.topics.subscriptions, "get", nothing)
-        stale.setattr(broker.topics.subscriptions, "all", none)
-        await served.subscription_changed("s")
-        await served.adopt()
-        assert "s" in served.log.cursors
-        stale.setattr(cluster.store, "get", nothing)
-        with pytest.raises(Refused, match="try again"):
-            await served.subscription_changed("s")
+    cluster.store.past[KEYSPACE.subscriptions_prefix(TOPIC)] = without
+    for follow in (served.subscription_changed("s"), served.adopt(), served.answer_descendant("s", "")):
+        with pytest.raises((Refused, MetadataUnavailable), match=r"try again|old data"):
+            await follow
     assert "s" in served.log.cursors
+    cluster.store.heal()
     await broker.topics.subscriptions.delete(TOPIC, "s")
     await eventually(lambda: "s" not in served.log.cursors)
 
 
-async def test_nothing_is_deleted_before_a_new_owner_has_seen_the_subscriptions_of_that_time(
-    cluster: Cluster, broker: Broker, calls: Calls, monkeypatch: pytest.MonkeyPatch
+async def test_a_subscription_is_not_confirmed_while_stale_reads_hide_it_from_a_shard(
+    cluster: Cluster, broker: Broker, calls: Calls
+) -> None:
+    """It would begin at the end of a later time, behind messages that were published after its creation."""
+    (shard,) = (await calls.create_topic()).shards
+    served = await broker.served.open(shard.shard_id)
+    cluster.store.fall_behind(KEYSPACE.subscriptions_prefix(TOPIC))
+    refused = cluster.store.refused
+    creating = asyncio.create_task(subscribe(calls, "s"))
+    await eventually(lambda: creating.done() or cluster.store.refused > refused + 4 * CAS_ATTEMPTS)
+    assert not creating.done()
+    cluster.store.heal()
+    await creating
+    assert "s" in served.log.cursors
+
+
+@pytest.mark.parametrize("is_reported", [True, False], ids=["by the watch", "after a gap in the watch"])
+async def test_a_shard_follows_a_seek_that_its_first_reads_do_not_show(
+    cluster: Cluster, broker: Broker, calls: Calls, monkeypatch: pytest.MonkeyPatch, is_reported: bool
 ) -> None:
     (shard,) = (await calls.create_topic()).shards
-    list_keys = cluster.store.range
+    await subscribe(calls, "s")
+    served = await broker.served.open(shard.shard_id)
+    cluster.store.fall_behind(KEYSPACE.subscriptions_prefix(TOPIC))
+    if not is_reported:
+        monkeypatch.setattr(broker.topics, "on_subscription", [])
+    await broker.topics.subscriptions.seek(TOPIC, "s", Anchor.EARLIEST, b"mark")
+    reads = []
 
-    async def from_the_past(prefix: str, **options: Any) -> RangeResult:
-        found = await list_keys(prefix, **options)
-        return RangeResult((), 1) if prefix == KEYSPACE.subscriptions_prefix(TOPIC) else found
+    async def answered(key: str) -> None:
+        reads.append(key)
 
-    with monkeypatch.context() as stale:
-        stale.setattr(cluster.store, "range", from_the_past)
+    cluster.store.after_get = answered
+    if is_reported:
+        await eventually(lambda: KEYSPACE.subscription(TOPIC, "s") in reads)
+    else:
         with pytest.raises(MetadataUnavailable, match="old data"):
-            await broker.served.open(shard.shard_id)
+            await broker.changes.catch_up()
+        broker.topics._missed_changes(())
+    cluster.store.heal()
+    await eventually(lambda: served.log.cursors["s"].seeks == 1)
+
+
+async def test_nothing_is_deleted_before_a_new_owner_has_seen_the_subscriptions_of_that_time(
+    cluster: Cluster, broker: Broker, calls: Calls
+) -> None:
+    cluster.store.fall_behind(KEYSPACE.subscriptions_prefix(TOPIC))
+    (shard,) = (await calls.create_topic()).shards
+    with pytest.raises(MetadataUnavailable, match="old data"):
+        await broker.served.open(shard.shard_id)
+    cluster.store.heal()
     assert await broker.served.open(shard.shard_id)
 
 
@@ -297,33 +332,20 @@ async def test_subscriptions_keep_their_positions_when_the_metadata_of_their_clu
 
 
 async def test_a_topic_that_was_created_anew_survives_reads_that_show_the_deletion_of_the_old_one(
-    cluster: Cluster, broker: Broker, calls: Calls, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, broker: Broker, calls: Calls
 ) -> None:
     await calls.create_topic()
     await broker.topics.mark_deleting(TOPIC)
-    marked = await cluster.store.get(KEYSPACE.topic(TOPIC))
+    marked = cluster.store.inner.snapshot()
     await calls.admin("DeleteTopic", pb.DeleteTopicRequest(topic=TOPIC), pb.DeleteTopicResponse)
     (shard,) = (await calls.create_topic()).shards
-    get = cluster.store.get
-
-    async def from_the_past(key: str) -> Any:
-        return marked if key == KEYSPACE.topic(TOPIC) else await get(key)
-
-    with monkeypatch.context() as stale:
-        stale.setattr(cluster.store, "get", from_the_past)
-        broker.topics._missed_changes(())
-        with pytest.raises(Refused, match="being deleted"):
-            await broker.served.open(shard.shard_id)
+    cluster.store.past[KEYSPACE.topic(TOPIC)] = marked
+    broker.topics._missed_changes(())
+    with pytest.raises(Refused, match="being deleted"):
+        await broker.served.open(shard.shard_id)
+    cluster.store.heal()
     await broker.topics.read(TOPIC)
     assert (await broker.served.open(shard.shard_id)).shard_id == shard.shard_id
-
-
-async def nothing(*_: Any) -> None:
-    return None
-
-
-async def none(*_: Any) -> list[Any]:
-    return []
 
 
 class Gate:

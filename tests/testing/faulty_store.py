@@ -21,6 +21,7 @@ from magnetar.metadata.store import (
     TxnResult,
     Watch,
 )
+from testing.memory_store import MemoryStore
 
 Send = Callable[[], Awaitable[TxnResult]]
 """Delivers the transaction to the store."""
@@ -35,6 +36,7 @@ class FaultyStore:
     silent_reads    so many of the next reads get no answer
     silent_keys     so many of the next reads of this key, or under this prefix, get no answer
     lost_keys       transactions that put one of these keys do not arrive
+    past            by prefix: the store that answers reads under it; see `fall_behind`
     after_get       runs after a key was read, before the caller gets the answer
     late            requests that arrive when the test calls `arrive`
     hanging         set once a caller waits for an answer that never comes
@@ -53,6 +55,7 @@ class FaultyStore:
         self.silent_reads = 0
         self.silent_keys: Counter[str] = Counter()
         self.lost_keys: set[str] = set()
+        self.past: dict[str, MetadataStore] = {}
         self.after_get: Callable[[str], Awaitable[object]] | None = None
         self.late: list[Send] = []
         self.hanging = asyncio.Event()
@@ -70,6 +73,12 @@ class FaultyStore:
         self.silent, self.silent_reads = False, 0
         self.silent_keys.clear()
         self.lost_keys.clear()
+        self.past.clear()
+
+    def fall_behind(self, prefix: str = "") -> None:
+        """Until `heal`, reads under this prefix are stale: they show the keys and the revision of this moment."""
+        assert isinstance(self.inner, MemoryStore)
+        self.past[prefix] = self.inner.snapshot()
 
     async def arrive(self) -> list[TxnResult]:
         """Delivers the late requests."""
@@ -93,14 +102,14 @@ class FaultyStore:
 
     async def get(self, key: str) -> KeyValue | None:
         await self._read(key)
-        found = await self.inner.get(key)
+        found = await self._readable(key).get(key)
         if self.after_get is not None:
             await self.after_get(key)
         return found
 
     async def range(self, prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
         await self._read(prefix)
-        return await self.inner.range(prefix, after=after, limit=limit)
+        return await self._readable(prefix).range(prefix, after=after, limit=limit)
 
     def watch(self, prefix: str, *, from_revision: int) -> Watch:
         return self.inner.watch(prefix, from_revision=from_revision)
@@ -120,6 +129,9 @@ class FaultyStore:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.close()
+
+    def _readable(self, key: str) -> MetadataStore:
+        return next((past for prefix, past in self.past.items() if key.startswith(prefix)), self.inner)
 
     async def _reach(self) -> None:
         self.requests += 1

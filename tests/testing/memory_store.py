@@ -74,6 +74,13 @@ class MemoryStore:
         self._apply(operations)
         return TxnResult(True, self._history.revision)
 
+    def snapshot(self) -> MemoryStore:
+        """For reads only: what is stored now, with this revision."""
+        past = MemoryStore(self._clock)
+        past._current, past._keys = dict(self._current), list(self._keys)
+        past._history = History(self._history.revision, changes_max=1)
+        return past
+
     def watch(self, prefix: str, *, from_revision: int) -> HistoryWatch:
         return self._history.watch(prefix, from_revision)
 

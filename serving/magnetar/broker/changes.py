@@ -146,7 +146,7 @@ class ChangeFanOut:
 
     def _subscription_changed(self, topic: str, name: str, record: SubscriptionRecord | None) -> None:
         for shard in self._served.of_topic(topic):
-            changed = partial(shard.subscription_changed, name)
+            changed = partial(shard.subscription_changed, name, record)
             self._background.spawn_until_answered(changed, "subscription changed")
         if record is None:
             self._background.spawn_until_answered(partial(self._drop_cursors, topic, name), "subscription deleted")
@@ -179,13 +179,14 @@ class ChangeFanOut:
         if self._served.idle_count:
             await self._read_topics()
             self._sweep_wanted.set()
+        revision = await self._topics.subscriptions.revision()
         for shard in self._served:
             if await self._topics.marked(shard.topic) is not None:
                 self._deletions.remember(shard.topic)
                 self._sweep_wanted.set()
             else:
                 with suppress(LogReleased):
-                    await shard.adopt()
+                    await shard.adopt(revision)
                 layout = self._topics.known_layout(shard.topic)
                 if layout is not None and layout.layout_epoch > 1:
                     shard.layout_changed(layout)

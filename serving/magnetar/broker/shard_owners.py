@@ -235,5 +235,6 @@ class ShardOwners:
 
 
 async def _update_cursor_here(shard: ServedShard, subscription: str, consumer: str) -> AncestorState:
-    await shard.subscription_changed(subscription)
+    if not shard.is_sealed:
+        await shard.subscription_changed(subscription)
     return await shard.answer_descendant(subscription, consumer) if shard.is_sealed else AncestorState("", 0)

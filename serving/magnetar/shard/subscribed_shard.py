@@ -152,14 +152,14 @@ class SubscribedShard:
                 raise
         return await subscriptions.open(self.topic, name, kind, start)
 
-    async def adopt(self) -> None:
+    async def adopt(self, revision: int = 0) -> None:
         """Makes the shard's cursors match the topic's subscriptions: creates missing ones, drops all others.
 
-        Nothing is trimmed before that.
+        Nothing is trimmed before that. `revision`: changes up to it may not have been reported.
         """
         async with self._subscription_changes:
             # A read may be stale, and a subscription that it does not show would have no cursor to keep its messages.
-            found = await self._topics.subscriptions.all(self.topic, self.log.record_revision)
+            found = await self._topics.subscriptions.all(self.topic, max(revision, self.log.record_revision))
             records = {record.name: record for record in found}
             for name in [name for name in self.log.cursors if name not in records]:
                 await self._drop_subscription(name)
@@ -203,14 +203,19 @@ class SubscribedShard:
         for name in subscriptions if self.is_sealed else ():
             self._drained.note(name)
 
-    async def subscription_changed(self, name: str) -> None:
-        """The topic's record of this subscription may have been created, deleted, or replaced."""
+    async def subscription_changed(self, name: str, reported: SubscriptionRecord | None = None) -> None:
+        """The topic's record of this subscription may have been created, deleted, or replaced.
+
+        `reported`: the record that a watch has shown.
+        """
         async with self._subscription_changes:
-            record = await self._topics.subscriptions.get(self.topic, name)
-            if record is None:
-                await self._drop_subscription(name)
-            else:
-                await self._ensure_cursor(record)
+            await self._follow(name, await self._topics.subscriptions.current(self.topic, name, reported))
+
+    async def _follow(self, name: str, record: SubscriptionRecord | None) -> None:
+        if record is None:
+            await self._drop_subscription(name)
+        else:
+            await self._ensure_cursor(record)
 
     async def position(self, start: StartPosition) -> int:
         """The offset of this position in the shard at present, between the log's start and its end."""
@@ -490,6 +495,9 @@ class SubscribedShard:
 
     async def answer_descendant(self, name: str, consumer: str) -> AncestorState:
         """A descendant waits for this sealed shard. `consumer` should become the active one, if one is named."""
+        async with self._subscription_changes:
+            # A stale read does no harm here: the descendant asks again, and the watch reports each change.
+            await self._follow(name, await self._topics.subscriptions.get(self.topic, name))
         await self._record_drained(name)
         cursor, subscription = self.log.cursors.get(name), self.subscriptions.get(name)
         backlog = 0 if cursor is None else cursor.backlog(self.log.end_offset)

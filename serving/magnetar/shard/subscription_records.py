@@ -35,6 +35,34 @@ class SubscriptionRecords:
         found = await self._store.get(self._keyspace.subscription(topic, name))
         return None if found is None else decode_subscription(found.value)
 
+    async def current(
+        self, topic: str, name: str, reported: SubscriptionRecord | None = None
+    ) -> SubscriptionRecord | None:
+        """As `get`, but never stale: a change is reported once, and a shard that missed it would skip messages.
+
+        A transaction that writes confirms the read, unless it shows the record that a watch has `reported`.
+        Raises MetadataUnavailable, and Refused if reads stay stale.
+        """
+        key = self._keyspace.subscription(topic, name)
+        for _ in range(CAS_ATTEMPTS):
+            found = await self._store.get(key)
+            record = None if found is None else decode_subscription(found.value)
+            if record is not None and record == reported:
+                return record
+            is_present = absent(key) if found is None else unchanged(key, found.mod_revision)
+            if (await self._store.txn([is_present], self._no_change)).succeeded:
+                return record
+        raise too_many_changes("subscription", name)
+
+    async def revision(self) -> int:
+        """The present revision of the store, for `all`. Raises MetadataUnavailable."""
+        return (await self._store.txn([], self._no_change)).revision
+
+    @property
+    def _no_change(self) -> list[Delete]:
+        """A read may be stale. A transaction that writes is not, even if it deletes a key that never exists."""
+        return [Delete(self._keyspace.ledger(0))]
+
     async def created_at(self, topic: str, name: str) -> int:
         """The revision at which the subscription's record was created; 0 if there is none."""
         found = await self._store.get(self._keyspace.subscription(topic, name))
@@ -44,7 +72,6 @@ class SubscriptionRecords:
         """Whether the subscription of this id has no record, while its topic has one. Ask this before anything is
         deleted for it: if the topic is gone, too, the metadata may be restored from a backup.
 
-        A read may be stale. A transaction that writes is not, so one that deletes a key that never exists confirms it.
         Raises MetadataUnavailable, and Refused if reads stay stale.
         """
         key = self._keyspace.subscription(topic, name)
@@ -53,10 +80,10 @@ class SubscriptionRecords:
             if found is not None and decode_subscription(found.value).subscription_id == subscription_id:
                 return False
             is_present = absent(key) if found is None else unchanged(key, found.mod_revision)
-            topic_key, no_change = self._keyspace.topic(topic), [Delete(self._keyspace.ledger(0))]
-            if (await self._store.txn([is_present, exists(topic_key)], no_change)).succeeded:
+            topic_key = self._keyspace.topic(topic)
+            if (await self._store.txn([is_present, exists(topic_key)], self._no_change)).succeeded:
                 return True
-            if (await self._store.txn([absent(topic_key)], no_change)).succeeded:
+            if (await self._store.txn([absent(topic_key)], self._no_change)).succeeded:
                 return False
         raise too_many_changes("subscription", name)
 
