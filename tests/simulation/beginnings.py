@@ -5,6 +5,8 @@ Whatever its consumer has acknowledged:
 1. After a seek to the beginning all there is comes. After one to the end, what was sent after the call returned, and
    everything in shards that were created later than the seek was recorded.
 2. If an old message of a key comes again, all newer ones come again after it.
+
+Other subscriptions are created at the end of the topic while shards are cut. They keep what number 1 says of a seek.
 """
 
 from __future__ import annotations
@@ -23,6 +25,8 @@ from magnetar.metadata.codec import decode_subscription, decode_topic
 ANEW = "anew"
 SOUGHT = 0.8
 """Share of the cuts during which it is sought."""
+CREATED, CREATED_MAX = 0.3, 3
+"""Share of the cuts during which a subscription is created, and how many there are at most."""
 BEFORE_S = 0.06
 """The seek begins up to so long before the cut, or after it."""
 RECEIVE_S = 0.5
@@ -38,6 +42,8 @@ DEAF = 0.5
 DEAF_S = 0.5
 LATE = 0.5
 """Share of the seeks of which a broker hears late: it serves its shards as before."""
+STALE = 0.5
+"""Share of those in which the store answers its reads of subscriptions from before the seek."""
 LATE_S = 0.6
 """Less than the shortest lease."""
 BUFFERED_S = 2.0
@@ -66,24 +72,39 @@ class Beginnings:
         """What was sent later must come."""
         self._seeking: asyncio.Task[None] | None = None
         self._works = False
+        self._created: dict[str, asyncio.Task[float]] = {}
+        """By subscription: when the call that created it returned."""
         workload.add(ANEW, lambda actor: _Consuming(actor, self))
 
     def beside_cut(self) -> None:
         """A cut begins soon."""
         if self._works and self._rng.random() < SOUGHT and (self._seeking is None or self._seeking.done()):
             self._seeking = self._workload.world.spawn(self._process, self._seek(), "begins anew")
+        if len(self._created) < CREATED_MAX and self._rng.random() < CREATED:
+            name = f"latest{len(self._created)}"
+            self._created[name] = self._workload.world.spawn(self._process, self._create(name), "subscribes")
 
     async def stop(self) -> None:
         """Ends the seeks."""
         self._works = False
         if self._seeking is not None:
             await self._seeking
+        await asyncio.gather(*self._created.values())
 
     def received(self, place: tuple[int, int]) -> None:
         self._works = True
         self._received[place] = now = self._oracle.now()
         if not self._workload.world.certain_since(place[0], now - BUFFERED_S):
             self._unsure.add(place)
+
+    async def _create(self, name: str) -> float:
+        await asyncio.sleep(self._rng.random() * BEFORE_S)
+        async with self._workload.world.client(self._process) as client:
+            try:
+                await client.admin.subscriptions.create(KEPT, name, start=LATEST)
+            except MagnetarError as error:
+                self._oracle.fail(f"availability: a subscription was not created: {type(error).__name__} {error}")
+            return self._oracle.now()
 
     async def _seek(self) -> None:
         if self._disorder() or await self._missing(self._oracle.now() - DELIVERED_S):
@@ -106,17 +127,20 @@ class Beginnings:
         world.transcript.note("beginner sought", position)
 
     async def _isolate(self, broker: str) -> None:
-        """It reaches clients and the store, but no other broker, and its watches deliver nothing."""
-        network, behind = self._workload.world.network, self._workload.world.metadata.faults.behind
+        """It reaches clients and the store, but no other broker. Its watches deliver nothing; reads may be stale."""
+        network, metadata = self._workload.world.network, self._workload.world.metadata
         others = [other for other in self._workload.world.brokers() if other != broker]
         pairs = [pair for other in others for pair in ((broker, other), (other, broker))]
-        behind.add(broker)
+        metadata.faults.behind.add(broker)
+        if self._late.random() < STALE:
+            metadata.fall_behind(broker, self._workload.world.keyspace.subscriptions_prefix(KEPT))
         for source, target in pairs:
             network.cut(source, target)
         await asyncio.sleep(self._late.random() * LATE_S)
         for source, target in pairs:
             network.heal(source, target)
-        behind.discard(broker)
+        metadata.faults.behind.discard(broker)
+        metadata.faults.stale.pop(broker, None)
 
     async def _deafen(self) -> None:
         """The consumer hears nothing for a while, and goes on to acknowledge what it has."""
@@ -141,6 +165,11 @@ class Beginnings:
             self._oracle.fail(f"seek: it does not deliver what it must since {self._since}: {sorted(missing)[:10]}")
         if disorder := self._disorder():
             self._oracle.fail(disorder)
+        for name, created in self._created.items():
+            floors = {one.shard: one.floor for one in (await client.admin.subscriptions.describe(KEPT, name)).shards}
+            wanted = await self._wanted(name, created.result(), self._oracle.now())
+            if skipped := sorted(place for place in wanted if place[1] < floors[place[0]]):
+                self._oracle.fail(f"subscribe: {name} begins behind what it must deliver: {skipped[:10]}")
 
     def _disorder(self) -> str:
         """What number 2 forbids, unless it is still to come."""
@@ -156,16 +185,20 @@ class Beginnings:
 
     async def _missing(self, before: float) -> set[tuple[int, int]]:
         """What was sent before then, must come after the last seek, and did not."""
-        born_later = await self._born_later()
-        sent = [one for one in self._oracle.sent.values() if one.topic == KEPT and one.began < before]
-        places = {one.place for one in sent if one.place and (one.began > self._since or one.place[0] in born_later)}
+        places = await self._wanted(ANEW, self._since, before)
         return {place for place in places if self._received.get(place, -1.0) < self._began}
 
-    async def _born_later(self) -> set[int]:
+    async def _wanted(self, name: str, since: float, before: float) -> set[tuple[int, int]]:
+        """What was sent between these times, or before them into a shard that is younger than the subscription."""
+        born_later = await self._born_later(name)
+        sent = [one for one in self._oracle.sent.values() if one.topic == KEPT and one.began < before]
+        return {one.place for one in sent if one.place and (one.began > since or one.place[0] in born_later)}
+
+    async def _born_later(self, name: str) -> set[int]:
         """The shards that the present record of the subscription did not know."""
         world = self._workload.world
         topic = await world.metadata.store.get(world.keyspace.topic(KEPT))
-        record = await world.metadata.store.get(world.keyspace.subscription(KEPT, ANEW))
+        record = await world.metadata.store.get(world.keyspace.subscription(KEPT, name))
         if topic is None or record is None:
             return set()
         layout_epoch = decode_subscription(record.value).layout_epoch

@@ -3,7 +3,8 @@
 1. Whatever is deliverable is delivered, within bounded time: every call returns, every subscription gives what was not
    acknowledged, every topic can be read.
 2. What was confirmed to a producer is there, with the same bytes; a topic's offsets have no holes.
-3. Messages of one producer with one key stand in the order in which they were sent.
+3. Messages of one producer with one key stand in the order in which they were sent. The publish times of a key never
+   fall, through all its shards.
 4. What was acknowledged durably does not come again; nothing was trimmed that was not acknowledged by all.
 5. A key-ordered subscription gave each key's messages in order.
 6. The records fit together, and every entry of a closed ledger stands on an ack quorum, the same bytes everywhere.
@@ -12,6 +13,7 @@
 8. Consumers of a stream share the open shards: each shard has one of them, and shares differ by at most one.
 9. A job that always fails is in the dead letter topic, once, and once more after a seek.
 10. A subscription has lost what its topic's policy says, and nothing else.
+11. What `workers.py` says of jobs, dead letters and the operator who redrives them.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ import asyncio
 import itertools
 from collections import Counter, defaultdict
 from contextlib import AsyncExitStack
+from datetime import datetime
 
 from simulation.beginnings import Beginnings
 from simulation.dead_letters import check_dead_letters, lose_twice
@@ -93,7 +96,8 @@ async def _read_everything(world: World, workload: Workload, beginnings: Beginni
         ends = {topic: await _read(client, oracle, topic) for topic in TOPICS}
         check_stored(oracle, ends)
         drains = [_drain(client, oracle, each, ends[each.topic]) for each in oracle.subscriptions.values()]
-        await asyncio.gather(*drains, check_shares(client, oracle, world.boundaries.takeovers))
+        chores = [] if workload.chores is None else [workload.chores.check(client)]
+        await asyncio.gather(*drains, *chores, check_shares(client, oracle, world.boundaries.takeovers))
         if beginnings is not None:
             await beginnings.check(client)
         if workload.jobs is not None:
@@ -102,7 +106,7 @@ async def _read_everything(world: World, workload: Workload, beginnings: Beginni
         if workload.appearing is not None:
             await check_appeared(client, oracle, workload.appearing)
         if workload.expiring is not None:
-            await workload.expiring.check(client, clocks_agree=world.clocks_agree())
+            await workload.expiring.check(client)
 
 
 async def _read(client: Client, oracle: Oracle, topic: str) -> dict[int, tuple[int, int]]:
@@ -118,12 +122,16 @@ async def _read(client: Client, oracle: Oracle, topic: str) -> dict[int, tuple[i
 async def _read_once(client: Client, oracle: Oracle, topic: str) -> dict[int, tuple[int, int]]:
     following: dict[int, int] = {}
     first: dict[int, int] = {}
+    newest: dict[object, datetime] = {}
     async with client.reader(topic, start=EARLIEST, stop=LATEST) as reader:
         async for message in reader:
             shard, offset = place_of(message)
             oracle.stands(message.payload, shard, offset, "read at the end")
             check_dense(oracle, following, shard, offset)
             first.setdefault(shard, offset)
+            if message.key is not None and message.publish_time < newest.get(message.key, message.publish_time):
+                oracle.fail(f"publish time: that of a key fell: key={message.key!r} shard={shard} offset={offset}")
+            newest[message.key] = message.publish_time
     return {shard: (first[shard], following[shard]) for shard in following}
 
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from grpc.aio import AioRpcError
-from simulation import applications
+from simulation import applications, workers
 from simulation.beginnings import Beginnings
 from simulation.loop import Process
 from simulation.rpc import SimulatedChannel
@@ -76,11 +76,12 @@ class Cuts:
         await self._beginnings.stop()
 
     async def _run(self) -> None:
+        topics = [KEPT, *TOPICS, *([workers.TOPIC, workers.DEAD] if self._workload.chores is not None else [])]
         topic, is_made = KEPT, False
         while not self._stopping:
             if not is_made or self._rng.random() >= AT_ONCE:
                 await asyncio.sleep(self._rng.expovariate(1 / self._pause_s))
-                topic = self._rng.choice((KEPT, *TOPICS))
+                topic = self._rng.choice(topics)
             beside = self._rng.random() < BESIDE
             is_made = any(await asyncio.gather(*(self._cut(topic) for _ in range(1 + beside))))
 

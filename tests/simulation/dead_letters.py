@@ -12,6 +12,8 @@ from simulation.world import World
 from magnetar.client import EARLIEST, LATEST, Backoff, DeadLetter, Message, QueueConsumer
 from magnetar.client.client import Client
 from magnetar.client.consumer import intake_of
+from magnetar.client.dead_letters import DELIVERIES, REASON, UNSEEN_AFTER_MIN
+from magnetar.client.dead_letters_task import LOST
 
 JOBS = "public/default/jobs"
 DEAD = f"{JOBS}.work.dead"
@@ -33,12 +35,14 @@ AT_ONCE = 10
 class Jobs:
     """after       deliveries after which a job is given up
     published   payloads of confirmed ones
+    done        those that a worker has acknowledged
     """
 
     def __init__(self, rng: random.Random) -> None:
         self.after = rng.choice([1, 2, 4])
         self.key_ordered = rng.random() < 0.5
         self.published: list[bytes] = []
+        self.done: set[bytes] = set()
 
     def consumer(self, client: Client) -> QueueConsumer:
         queue = client.queue_consumer(
@@ -49,17 +53,31 @@ class Jobs:
             redelivery=Backoff(0.1, 1),
             dead_letter=DeadLetter(self.after),
         )
-        letters = intake_of(queue).letters
-        assert letters is not None
-        letters._delay_s = AGAIN_S
-        return queue
+        return hasten(queue)
+
+    def answer(self, queue: QueueConsumer, message: Message) -> None:
+        if message.payload.startswith(b"bad"):
+            queue.nack(message)
+        else:
+            self.done.add(message.payload)
+            queue.ack(message)
 
 
-def answer(queue: QueueConsumer, message: Message) -> None:
-    if message.payload.startswith(b"bad"):
-        queue.nack(message)
-    else:
-        queue.ack(message)
+def hasten(queue: QueueConsumer) -> QueueConsumer:
+    """A message whose dead letter was not stored comes again within a run."""
+    letters = intake_of(queue).letters
+    assert letters is not None
+    letters._delay_s = AGAIN_S
+    return queue
+
+
+def check_attempts(oracle: Oracle, letter: Message, after: int, *, may_fail: bool) -> None:
+    """It had all its attempts. If its handler never fails, it was lost with its consumers, or they stood still."""
+    deliveries, reason = int(letter.properties[DELIVERIES]), letter.properties[REASON]
+    if deliveries < (max(after, UNSEEN_AFTER_MIN) if reason == LOST else after):
+        oracle.fail(f"dead letters: given up after {deliveries} of {after} deliveries: {letter.payload!r} {reason}")
+    if not may_fail and reason not in (LOST, "it was not acknowledged in time"):
+        oracle.fail(f"dead letters: a job that never fails was given up: {letter.payload!r} {reason}")
 
 
 def _kind(number: int) -> str:
@@ -110,7 +128,7 @@ class Working:
                 for message in await queue.receive_batch(AT_ONCE, timeout=RECEIVE_S):
                     if message.payload.startswith(b"bad-kills"):
                         await self._actor.die()
-                    answer(queue, message)
+                    self._jobs.answer(queue, message)
                 if self._actor.rng.random() < 0.05:
                     return
                 await self._actor.pause()
@@ -149,14 +167,19 @@ async def _finish(client: Client, jobs: Jobs) -> None:
         while True:
             messages = await queue.receive_batch(AT_ONCE, timeout=RECEIVE_S)
             for message in messages:
-                answer(queue, message)
+                jobs.answer(queue, message)
             if not messages and not (await client.admin.subscriptions.describe(JOBS, "work")).backlog_messages:
                 break
 
 
 async def _check_stored(client: Client, oracle: Oracle, jobs: Jobs, times: int) -> None:
     async with client.reader(DEAD, start=EARLIEST, stop=LATEST) as reader:
-        found = Counter([message.payload async for message in reader])
+        letters = [message async for message in reader]
+    for letter in letters:
+        check_attempts(oracle, letter, jobs.after, may_fail=letter.payload.startswith(b"bad"))
+    found = Counter(letter.payload for letter in letters)
+    if unseen := sorted(set(jobs.published) - jobs.done - found.keys()):
+        oracle.fail(f"dead letters: lost, neither done nor given up: {unseen}")
     if often := [payload for payload, count in found.items() if count > times]:
         oracle.fail(f"dead letters: stored more than {times} times: {often}")
     if lost := [payload for payload in jobs.published if payload.startswith(b"bad") and found[payload] < times]:

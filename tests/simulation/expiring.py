@@ -2,6 +2,9 @@
 
 1. The TTL takes nothing that is younger, and nothing that a consumer has.
 2. At the end it takes the rest, also without a consumer. A quota leaves as much as it has room for.
+3. Each message reaches a consumer, unless a TTL or a quota that drops the oldest has taken it.
+
+In some seeds an operator changes the policy all the time, also to retention or to a quota for which producers wait.
 """
 
 from __future__ import annotations
@@ -9,12 +12,13 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from pyroaring import BitMap64
 from simulation.oracle import Oracle
 
-from magnetar.client import EARLIEST
+from magnetar.client import EARLIEST, QuotaExceeded
 from magnetar.client.client import Client
 from magnetar.managed_log.cursor import Cursor
 from magnetar.managed_log.keeping import KeepingRules
@@ -34,26 +38,38 @@ SENT_AT_END = 20
 KEPT = range(QUOTA // SIZE // 2, QUOTA // SIZE + 1)
 """Messages that the quota leaves: each takes more than its payload."""
 
+DROPPING = ({"ttl": 1.0}, {"ttl": 4.0}, {"quota_bytes": QUOTA, "quota_action": "drop-oldest"})
+POLICIES = (*DROPPING, {"quota_bytes": QUOTA, "quota_action": "wait"}, {"retention": 2.0}, {"retention_bytes": QUOTA})
+"""None has both a TTL and a quota: so it is known which of them took a message."""
+CHANGED_AFTER = 4
+"""Pauses."""
+
 Place = tuple[int, int]
 
 
 class Expiring:
-    """`lost`: when the policy took each message. `sent`: when each that was confirmed was sent."""
+    """`sent`: when each message that was confirmed was sent. `received`: by a consumer. `_lost`: to the policy."""
 
-    def __init__(self, rng: random.Random, oracle: Oracle) -> None:
-        self.ttl_s = rng.choice([0.0, 1.0, 4.0])
+    def __init__(self, rng: random.Random, oracle: Oracle, clock_spread_s: Callable[[], float]) -> None:
+        self._policy = rng.choice(DROPPING)
+        self.is_changed = rng.random() < 0.5
         self._oracle = oracle
-        self._lost: dict[Place, float] = {}
+        self._clock_spread_s = clock_spread_s
+        self._lost: set[Place] = set()
         self.sent: dict[Place, float] = {}
+        self.received: set[Place] = set()
         self._observe()
 
     async def prepare(self, client: Client) -> None:
         await client.admin.topics.create(TOPIC)
         await client.admin.subscriptions.create(TOPIC, SUBSCRIPTION, type="queue", start=EARLIEST)
-        if self.ttl_s:
-            await client.admin.topics.policy(TOPIC, ttl=self.ttl_s)
-        else:
-            await client.admin.topics.policy(TOPIC, quota_bytes=QUOTA, quota_action="drop-oldest")
+        await self.set_policy(client)
+
+    async def set_policy(self, client: Client, values: Mapping[str, Any] | None = None) -> None:
+        """Only these values apply afterwards; without any, those of the seed."""
+        values = values or self._policy
+        others = sorted({name for policy in POLICIES for name in policy} - values.keys())
+        await client.admin.topics.policy(TOPIC, unset=others, **values)
 
     def _observe(self) -> None:
         pass_below = Expiry.pass_below
@@ -67,29 +83,44 @@ class Expiring:
             pending = BitMap64() if subscription is None else _pending(subscription._core)
             result = pass_below(expiry, offset, rules, spares_pending=spares_pending)
             lost = had - _unacknowledged(cursor, offset)
-            if self.ttl_s and lost & pending:
-                self._oracle.fail(f"expiry: consumers had what the TTL took: offsets={list(lost & pending)}")
-            self._lost.update({(shard_log.shard_id, one): self._oracle.now() for one in lost})
+            self._taken([(shard_log.shard_id, one) for one in lost], rules, pending)
             return result
 
         Expiry.pass_below = observed  # type: ignore[method-assign]
 
-    async def check(self, client: Client, *, clocks_agree: bool) -> None:
-        early = sorted(place for place, at in self._lost.items() if at - self.sent.get(place, -math.inf) < self.ttl_s)
-        if self.ttl_s and not clocks_agree:
+    def _taken(self, places: list[Place], rules: KeepingRules, pending: BitMap64) -> None:
+        self._lost.update(places)
+        if rules.drops_oldest or not places:
+            return
+        if not rules.ttl_us:
+            self._oracle.fail(f"expiry: the policy drops nothing, and these are gone: {places} {rules}")
+        if had := [offset for _, offset in places if offset in pending]:
+            self._oracle.fail(f"expiry: consumers had what the TTL took: offsets={had}")
+        before = self._oracle.now() - rules.ttl_us / 1e6 + self._clock_spread_s()
+        if early := [place for place in places if self.sent.get(place, -math.inf) > before]:
+            self._oracle.fail(f"expiry: the TTL of {rules.ttl_us} us took these too early: {early}")
+
+    async def check(self, client: Client) -> None:
+        has_ttl = "ttl" in self._policy
+        if has_ttl and self._clock_spread_s():
             return  # A log that is open does not age when a clock jumps.
-        if early:
-            self._oracle.fail(f"expiry: the TTL of {self.ttl_s} s took these too early: {early}")
+        if self.is_changed:
+            await self.set_policy(client)
         async with client.producer(TOPIC) as producer:
             for _ in range(SENT_AT_END):
                 await producer.send(bytes(SIZE))
         while True:
             left = (await client.admin.subscriptions.describe(TOPIC, SUBSCRIPTION)).backlog_messages
-            if left in (range(1) if self.ttl_s else KEPT):
-                return
-            if not self.ttl_s and left < KEPT.start:
+            if left in (range(1) if has_ttl else KEPT):
+                break
+            # Until its owner hears of a change, a shard follows the policy before it.
+            if not has_ttl and left < KEPT.start:
+                if self.is_changed:
+                    break
                 self._oracle.fail(f"expiry: a quota of {QUOTA} bytes left only {left} messages of {SIZE} bytes")
             await asyncio.sleep(LOOK_S)
+        if gone := sorted(self.sent.keys() - self.received - self._lost):
+            self._oracle.fail(f"expiry: no consumer got these, and the policy did not take them: {gone}")
 
 
 def _unacknowledged(cursor: Cursor, end: int) -> BitMap64:
@@ -106,7 +137,7 @@ def _pending(core: Any) -> BitMap64:
 class Filling:
     """Publishes what may be lost."""
 
-    errors: tuple[type[Exception], ...] = ()
+    errors = (QuotaExceeded,)
 
     def __init__(self, actor: Any, expiring: Expiring) -> None:
         self._actor = actor
@@ -129,8 +160,9 @@ class Lingering:
 
     errors: tuple[type[Exception], ...] = ()
 
-    def __init__(self, actor: Any) -> None:
+    def __init__(self, actor: Any, expiring: Expiring) -> None:
         self._actor = actor
+        self._expiring = expiring
 
     async def live(self, client: Client) -> None:
         rng = self._actor.rng
@@ -139,6 +171,7 @@ class Lingering:
         async with client.queue_consumer(TOPIC, subscription=SUBSCRIPTION, prefetch=4) as queue:
             while self._actor.take():
                 messages = await queue.receive_batch(4, timeout=1.0)
+                self._expiring.received.update((one.id.shard, one.id.offset) for one in messages)
                 await self._actor.workload.pause(rng.choice([0.0, 1.0, HELD_MAX_S]) * rng.random())
                 for message in messages:
                     queue.ack(message)
@@ -146,6 +179,23 @@ class Lingering:
                     return
 
 
-def drawn(seed: int, oracle: Oracle) -> Expiring | None:
+class Changing:
+    """Sets one policy after the other, and in the end that of the seed: no producer is left waiting."""
+
+    errors: tuple[type[Exception], ...] = ()
+
+    def __init__(self, actor: Any, expiring: Expiring) -> None:
+        self._actor = actor
+        self._expiring = expiring
+
+    async def live(self, client: Client) -> None:
+        while self._actor.take():
+            await self._expiring.set_policy(client, self._actor.rng.choice(POLICIES))
+            for _ in range(CHANGED_AFTER):
+                await self._actor.pause()
+        await self._expiring.set_policy(client)
+
+
+def drawn(seed: int, oracle: Oracle, clock_spread_s: Callable[[], float]) -> Expiring | None:
     rng = random.Random(f"expiring {seed}")
-    return Expiring(rng, oracle) if rng.random() < SHARE else None
+    return Expiring(rng, oracle, clock_spread_s) if rng.random() < SHARE else None

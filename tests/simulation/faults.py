@@ -232,8 +232,8 @@ async def unreadable(world: World, rng: random.Random) -> None:
 
 
 async def jump_clock(world: World, rng: random.Random) -> None:
-    host = world.hosts[rng.choice(list(world.hosts))]
-    host.clock_offset_us += rng.choice([-1, 1]) * int(rng.random() * rng.choice([2_000_000, HOUR_US]))
+    name = rng.choice(list(world.hosts))
+    world.jump_clock(name, rng.choice([-1, 1]) * int(rng.random() * rng.choice([2_000_000, HOUR_US])))
 
 
 async def repeat_calls(world: World, rng: random.Random) -> None:

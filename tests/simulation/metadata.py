@@ -1,8 +1,8 @@
 """The boundary to the metadata store: each process reaches one store over the network, and may not.
 
 The store is the real `MemoryStore`, in a process of its own. A call without an answer raises MetadataUnavailable, and
-may still be applied, now or much later. Watches come late, in order, and are Reset at times. Leases are kept alive by
-calls, and judged lost here before the store drops them.
+may still be applied, now or much later. Reads may be stale. Watches come late, in order, and are Reset at times. Leases
+are kept alive by calls, and judged lost here before the store drops them.
 """
 
 from __future__ import annotations
@@ -53,10 +53,13 @@ class MetadataFaults:
         self.reset = 0.0
         self.behind: set[str] = set()
         """Processes whose streams, watches and keepalives, get no answers, though their calls do."""
+        self.stale: dict[str, tuple[str, MemoryStore]] = {}
+        """By process: the prefix of the keys that it reads from the past, and the store as it was then."""
 
     def mend(self) -> None:
         self.lost_request = self.lost_answer = self.reset = 0.0
         self.behind.clear()
+        self.stale.clear()
 
 
 class MetadataServer:
@@ -70,6 +73,14 @@ class MetadataServer:
         self.rng = random.Random(seed)
         self.boundaries: Boundaries | None = None
         self.moments: Moments | None = None
+
+    def fall_behind(self, name: str, prefix: str) -> None:
+        """From now on this process reads these keys as they are at this moment."""
+        self.faults.stale[name] = prefix, self.store.snapshot()
+
+    def read_by(self, name: str, key: str) -> MemoryStore:
+        prefix, past = self.faults.stale.get(name, ("", self.store))
+        return past if key.startswith(prefix) else self.store
 
     def perform(
         self, work: Callable[[], Coroutine[Any, Any, T]], answer: Callable[[T | None, Exception | None], None]
@@ -96,10 +107,13 @@ class SimulatedMetadata:
         self._closed = False
 
     async def get(self, key: str) -> KeyValue | None:
-        return await self._ask("get", key, lambda: self._server.store.get(key))
+        return await self._ask("get", key, lambda: self._readable(key).get(key))
 
     async def range(self, prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
-        return await self._ask("range", prefix, lambda: self._server.store.range(prefix, after=after, limit=limit))
+        return await self._ask("range", prefix, lambda: self._readable(prefix).range(prefix, after=after, limit=limit))
+
+    def _readable(self, key: str) -> MemoryStore:
+        return self._server.read_by(self._process.name, key)
 
     async def txn(self, compares: Sequence[Compare], operations: Sequence[Operation]) -> TxnResult:
         what = compares[0].key if compares else ""

@@ -152,6 +152,27 @@ def late_cursor_that_begins_at_the_end() -> None:
     subscribed_shard.is_born_later = lambda shard, subscription: False
 
 
+def seek_that_passes_over_a_child() -> None:
+    """What was delivered in a shard that is younger than the seek stays acknowledged."""
+    ensure_cursor = SubscribedShard._ensure_cursor
+
+    async def planted(self: SubscribedShard, record: Any, by: Any = None, *, was_lost: bool = False) -> Any:
+        cursor = self.log.cursors.get(record.name)
+        if cursor is not None and self.log.record.parents and cursor.seeks < record.seeks:
+            layout = await self._topics.layout_with(self.topic, self.shard_id)
+            shard = shard_layout.shard_of(layout, self.shard_id)
+            if shard is not None and lineage.is_born_later(shard, record):
+                await self._move_cursor(record.name, cursor.floor, record.seeks, by)
+        return await ensure_cursor(self, record, by, was_lost=was_lost)
+
+    SubscribedShard._ensure_cursor = planted  # type: ignore[method-assign]
+
+
+def child_that_forgets_its_parents_time() -> None:
+    heritage = cutter_task.heritage
+    cutter_task.heritage = lambda *arguments: replace(heritage(*arguments), last_time_us=0)
+
+
 def acknowledgement_from_before_a_seek() -> None:
     """It counts, and undoes the seek."""
     ack = Subscription.ack
@@ -178,5 +199,7 @@ PLANTS: dict[str, Callable[[], None]] = {
     "uncovered batch that keeps its old sequence": uncovered_batch_that_keeps_its_old_sequence,
     "lanes joined one after the other": lanes_joined_one_after_the_other,
     "late cursor that begins at the end": late_cursor_that_begins_at_the_end,
+    "seek that passes over a child": seek_that_passes_over_a_child,
+    "child that forgets its parents' time": child_that_forgets_its_parents_time,
     "acknowledgement from before a seek": acknowledgement_from_before_a_seek,
 }

@@ -1,4 +1,4 @@
-"""Planted bugs of dead letters."""
+"""Planted bugs of dead letters, and of workers."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from magnetar.client import Message, redriving
+from magnetar.client.client import Client
 from magnetar.client.dead_letters import Attempt
 from magnetar.client.dead_letters_task import DeadLetters
+from magnetar.client.worker_task import WorkerTask
 
 
 def acknowledged_before_the_copy_is_stored() -> None:
@@ -37,7 +40,32 @@ def copy_whose_id_ignores_seeks() -> None:
     Attempt.producer_id = property(lambda self: of(self._replace(positions=0)))  # type: ignore[assignment,method-assign]
 
 
+def redrive_that_does_not_number() -> None:
+    """One that is interrupted and begun again publishes some dead letters twice."""
+    redriving._send = lambda producer, message: producer.send_nowait(message.payload, key=message.key)
+
+
+def redriven_for_all_subscriptions() -> None:
+    redriver = Client._redriver
+    Client._redriver = lambda self, topic, name, subscription: redriver(self, topic, name, None)
+
+
+def worker_that_goes_on_behind_a_failure() -> None:
+    """With the next message of the key, as after a success."""
+
+    def planted(self: WorkerTask, message: Message, error: BaseException) -> None:
+        self._finish(message, error)
+        if (following := self._workload.succeeded(self._slot_kept_for(message))) is not None:
+            self._begin(following)
+
+    WorkerTask._waiting_behind = lambda self, slot: []
+    WorkerTask._failed = planted
+
+
 PLANTS: dict[str, Callable[[], None]] = {
+    "redrive that does not number": redrive_that_does_not_number,
+    "redriven for all subscriptions": redriven_for_all_subscriptions,
+    "worker that goes on behind a failure": worker_that_goes_on_behind_a_failure,
     "acknowledged before the dead letter is stored": acknowledged_before_the_copy_is_stored,
     "dead letter with a new id each time": copy_with_a_new_id_each_time,
     "dead letter whose id ignores seeks": copy_whose_id_ignores_seeks,

@@ -7,8 +7,11 @@ from collections.abc import Callable, Sequence
 from magnetar.broker.schedules import Schedules
 from magnetar.managed_log.outgoing import OutgoingList
 from magnetar.shard.purposes import SCHEDULE_SUBSCRIPTION
-from magnetar.shard.scheduler import ScheduledMessage
+from magnetar.shard.scheduled_batch import ScheduledBatch
+from magnetar.shard.scheduler import ScheduledMessage, Scheduler
 from magnetar.shard.scheduler_task import SchedulerTask
+
+EARLY_US = 500_000
 
 
 def list_published_before_it_is_stored() -> None:
@@ -40,7 +43,15 @@ def schedule_that_waits_for_a_client() -> None:
     Schedules.open_unowned = planted  # type: ignore[method-assign]
 
 
+def published_a_moment_before_its_time() -> None:
+    """What is due soon after it was read is not delayed."""
+    delays, messages = Scheduler.delays, ScheduledBatch.messages
+    Scheduler.delays = lambda self, due_times, now_us: delays(self, due_times, now_us + EARLY_US)
+    ScheduledBatch.messages = lambda self, now_us: messages(self, now_us + EARLY_US)
+
+
 PLANTS: dict[str, Callable[[], None]] = {
+    "published a moment before its time": published_a_moment_before_its_time,
     "list published before it is stored": list_published_before_it_is_stored,
     "new owner numbers the list anew": new_owner_numbers_the_list_anew,
     "schedule that waits for a client": schedule_that_waits_for_a_client,

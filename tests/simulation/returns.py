@@ -2,11 +2,8 @@
 
 1. The count of a message never falls, also when the shard has another owner.
    A failure that a consumer was told is stored counts.
-2. A message that was given back with a delay does not come before its time.
+2. A message that was given back with a delay does not come before its time, but for the difference of brokers' clocks.
 3. Between a nack and the message's return no later message of its key is delivered for the first time.
-
-Number 3, and that a failure counts once its storing was confirmed, are checked with `RETURNS=1 make sim` and with
-planted bugs.
 
 That what was given back comes again at all is checked at the end, as for everything without an acknowledgement.
 
@@ -16,7 +13,6 @@ know it. So a consumer is judged by what was known when it was opened.
 
 from __future__ import annotations
 
-import os
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -27,7 +23,6 @@ from simulation.oracle import Oracle
 
 Place = tuple[int, int]
 
-STRICT = bool(os.environ.get("RETURNS"))
 DELAY_LOST_S = 0.005
 """Delays are sent in milliseconds."""
 
@@ -48,12 +43,12 @@ class Returns:
         self,
         oracle: Oracle,
         subscription: str,
-        clocks_agree: Callable[[], bool],
+        clock_spread_s: Callable[[], float],
         certain_since: Callable[[int, float], bool],
     ) -> None:
         self._oracle = oracle
         self._subscription = subscription
-        self._clocks_agree = clocks_agree
+        self._clock_spread_s = clock_spread_s
         self._certain_since = certain_since
         self._known: dict[Place, Known] = {}
         self._delayed: dict[Place, Known] = {}
@@ -76,13 +71,13 @@ class Returns:
         if known is None or count > known.count:
             self._known[place] = Known(count, now)
         counted_by, counted, counted_at = self._counted.get(place, (None, 0, 0.0))
-        if STRICT and counted_by is by and count < counted and certain(counted_at):
+        if counted_by is by and count < counted and certain(counted_at):
             self._fail(f"count: it is {count}, and its {counted}. failure was stored", place)
         delayed = self._delayed.get(place)
         # It was given out after the nack if that is counted, or if its consumer is newer.
         if delayed is not None and (count >= delayed.count or (opened_at > delayed.since and certain(delayed.since))):
             early_s = delayed.due - now
-            if early_s > DELAY_LOST_S and self._clocks_agree():
+            if early_s > DELAY_LOST_S + self._clock_spread_s():
                 self._fail(f"delay: it came {early_s:.3f} s too early", place)
         key = self._key(place)
         if key is None:
@@ -90,7 +85,7 @@ class Returns:
         if place not in self._holders:
             failed = self._failed[key].items()
             earlier = [one for one, since in failed if one[1] < place[1] and self._certain_since(one[0], since)]
-            if STRICT and earlier:
+            if earlier:
                 self._fail(f"key order: it came before {earlier} came again: key={key}", place)
         self._failed[key].pop(place, None)
         self._holders[place] = by

@@ -33,7 +33,7 @@ from simulation import shortcuts  # noqa: E402
 shortcuts.take()
 
 import structlog  # noqa: E402
-from simulation import applications, entropy, planted, returns, suspects  # noqa: E402
+from simulation import applications, entropy, planted, suspects  # noqa: E402
 from simulation.beginnings import Beginnings  # noqa: E402
 from simulation.checkers import HEALED_S, verify  # noqa: E402
 from simulation.cuts import Cuts  # noqa: E402
@@ -215,14 +215,14 @@ def run_seed(seed: int, arguments: argparse.Namespace, digest: bool) -> Outcome:
     processor_time = time.process_time
     simulation = arguments.simulation(seed, arguments.calls, arguments.cuts)
     plant, verbose = arguments.plant, arguments.verbose
-    logging.disable(logging.WARNING)  # Clients warn about what the workload does on purpose.
+    logging.disable(logging.WARNING)  # Clients warn about what the workload does on purpose,
+    logging.getLogger("magnetar.client").addFilter(lambda record: record.funcName != "_failed")  # and workers.
     structlog.configure(
         processors=[simulation.log],
         wrapper_class=structlog.make_filtering_bound_logger(20 if verbose else 40),
         cache_logger_on_first_use=False,
     )
     if plant:
-        returns.STRICT = True
         arguments.plants[plant]()
     violation = simulation.run()
     world = simulation.world

@@ -1,5 +1,7 @@
 """An application that sends messages with a due time. Each that was confirmed enters its topic once, come what may.
 
+None enters it before its time, but for the difference of brokers' clocks.
+
 At the end all brokers stop in an orderly way, so that no shard has an owner, and no client comes to the schedule.
 """
 
@@ -7,21 +9,25 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections import Counter
 from datetime import timedelta
 
 from simulation.loop import Process
 from simulation.world import World
 
-from magnetar.client import EARLIEST, LATEST, MagnetarError
+from magnetar.client import EARLIEST, LATEST, MagnetarError, Message
 from magnetar.client.client import Client
 from magnetar.metadata.cluster_level import raise_level
 from magnetar.metadata.levels import NEWEST_LEVEL
 
 REMINDERS = "public/default/reminders"
 PAUSE_S = 0.3
+ROUNDING_S = 1e-5
 AHEAD_S = (0.1, 1.0, 5.0, 20.0)
 """Due times of messages, from when they are sent."""
+FAR_S = (601.0, 3 * 3600.0)
+"""In half of the seeds, too: these are read several times, and their shard becomes idle. A day passes at the end."""
 
 
 class Scheduling:
@@ -31,7 +37,8 @@ class Scheduling:
         self._world = world
         self._rng = random.Random(f"scheduling {seed}")
         self._stopping = False
-        self._tried = 0
+        self._ahead_s = AHEAD_S + (FAR_S if self._rng.random() < 0.5 else ())
+        self._due: dict[bytes, float] = {}
         self._confirmed: set[bytes] = set()
         self._process = world.client_process("scheduling")
         self._task = world.spawn(self._process, self._run(), "scheduling")
@@ -43,9 +50,9 @@ class Scheduling:
                 try:
                     async with client.producer(REMINDERS) as producer:
                         while not self._stopping:
-                            self._tried += 1
-                            payload = str(self._tried).encode()
-                            ahead = timedelta(seconds=self._rng.choice(AHEAD_S))
+                            payload = str(len(self._due)).encode()
+                            ahead = timedelta(seconds=self._rng.choice(self._ahead_s))
+                            self._due[payload] = time.time() + ahead.total_seconds()
                             await producer.send(payload, key=f"k{self._rng.randrange(5)}", deliver_after=ahead)
                             self._confirmed.add(payload)
                             await asyncio.sleep(self._rng.expovariate(1 / PAUSE_S))
@@ -59,9 +66,11 @@ class Scheduling:
         if self._process.alive:
             await asyncio.wait({self._task}, timeout=healed_s)
         await self._restart_brokers()
-        self._world.pass_due_times()
+        spread_s = self._world.clock_spread_s()
+        if spread_s or self._ahead_s != AHEAD_S:
+            self._world.pass_a_day()
         reader = self._world.client_process("scheduled reader")
-        reading = self._world.spawn(reader, self._read(reader), "read what was scheduled")
+        reading = self._world.spawn(reader, self._read(reader, spread_s), "read what was scheduled")
         done, _ = await asyncio.wait({reading}, timeout=healed_s)
         if not done:
             return f"schedule: not all of {len(self._confirmed)} messages entered their topic within {healed_s} s"
@@ -73,21 +82,24 @@ class Scheduling:
         for name in brokers:
             self._world.start_host(name)
 
-    async def _read(self, reader: Process) -> str:
+    async def _read(self, reader: Process, spread_s: float) -> str:
         if self._process.alive:
             await self._task
-        found: Counter[bytes] = Counter()
+        found: list[Message] = []
         async with self._world.client(reader) as client:
-            while self._confirmed - found.keys():
+            while self._confirmed - {message.payload for message in found}:
                 await asyncio.sleep(1.0)
                 found = await self._all(client)
             if self._confirmed:
                 await asyncio.sleep(max(AHEAD_S))  # A second copy may be on its way.
                 found = await self._all(client)
         self._world.transcript.note("scheduled", len(self._confirmed), "messages")
-        twice = sorted(payload for payload, times in found.items() if times > 1)
+        for message in found:
+            if (early_s := self._due[message.payload] - message.publish_time.timestamp()) > spread_s + ROUNDING_S:
+                return f"schedule: published {early_s:.3f} s before its time: {message.payload!r}"
+        twice = sorted(payload for payload, times in Counter(one.payload for one in found).items() if times > 1)
         return f"schedule: published more than once: {twice}" if twice else ""
 
-    async def _all(self, client: Client) -> Counter[bytes]:
+    async def _all(self, client: Client) -> list[Message]:
         async with client.reader(REMINDERS, start=EARLIEST, stop=LATEST) as reader:
-            return Counter([message.payload async for message in reader])
+            return [message async for message in reader]

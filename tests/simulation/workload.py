@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from simulation import expiring, patterns
+from simulation import expiring, patterns, workers
 from simulation.dead_letters import JOBS, SHARE, WORKERS, Jobs, Ordering, Working
 from simulation.loop import Process
 from simulation.oracle import Oracle, Sent, SubscriptionOracle
@@ -53,6 +53,8 @@ RECEIVE_S = 1.0
 READ_AT_ONCE = 40
 FORGOTTEN = 0.3
 SENT_AGAIN_MAX = 10
+ACKS = 0.8
+"""Share of their batches after which most consumers of streams acknowledge."""
 AGAIN_S = 1.5
 """A killed client is started again after up to this time."""
 
@@ -66,11 +68,14 @@ class Scene:
     shards: dict[str, int]
     contested: str
     """The topic in which some contend for a producer's name."""
+    stream_acks: float
+    """Share of their batches after which the consumers of `stream` acknowledge."""
 
     @classmethod
     def draw(cls, rng: random.Random, calls: int = CALLS) -> Scene:
         shards = {KEPT: rng.choice([1, 2, 3]), TRIMMED: rng.choice([1, 2]), QUIET: 1}
-        return cls(calls, rng.choice([0.2, 0.5, 0.8]), shards, rng.choice([KEPT, QUIET, QUIET]))
+        pause_s, contested = rng.choice([0.2, 0.5, 0.8]), rng.choice([KEPT, QUIET, QUIET])
+        return cls(calls, pause_s, shards, contested, rng.choice([ACKS, ACKS, 0.1, 0.0]))
 
 
 SUBSCRIPTIONS = (
@@ -94,7 +99,7 @@ class Workload:
         self.left = scene.calls
         self.actors: list[Actor] = []
         self.returns = {
-            (topic, name): Returns(oracle, name, world.clocks_agree, world.certain_since) if kind == "queue" else None
+            (topic, name): Returns(oracle, name, world.clock_spread_s, world.certain_since) if kind == "queue" else None
             for topic, name, kind in SUBSCRIPTIONS
         }
         self._hurry = world.loop.create_future()
@@ -119,6 +124,11 @@ class Workload:
             self.add(f"rival{number}", lambda actor: Rivalling(actor, rivals))
         self.add("reader", Reading)
         self.add("admin", Administering)
+        self._add_drawn(seed)
+
+    def _add_drawn(self, seed: int) -> None:
+        """The applications that only some seeds have."""
+        world, oracle = self.world, self.oracle
         failing = random.Random(f"letters {seed}")
         self.jobs = Jobs(failing) if failing.random() < SHARE else None
         if self.jobs is not None:
@@ -130,11 +140,19 @@ class Workload:
             self.add("founder", partial(patterns.Founding, appearing=self.appearing))
             for number in range(patterns.MEMBERS):
                 self.add(f"member{number}", partial(patterns.Belonging, appearing=self.appearing))
-        self.expiring = expiring.drawn(seed, oracle)
+        self.chores = workers.drawn(seed, oracle)
+        if self.chores is not None:
+            self.add("assigner", partial(workers.Assigning, chores=self.chores))
+            self.add("redriver", partial(workers.Operating, chores=self.chores))
+            for number in range(workers.WORKERS):
+                self.add(f"runner{number}", partial(workers.Running, chores=self.chores))
+        self.expiring = expiring.drawn(seed, oracle, world.clock_spread_s)
         if self.expiring is not None:
             self.add("filler", partial(expiring.Filling, expiring=self.expiring))
             for number in range(expiring.WORKERS):
-                self.add(f"lingerer{number}", expiring.Lingering)
+                self.add(f"lingerer{number}", partial(expiring.Lingering, expiring=self.expiring))
+            if self.expiring.is_changed:
+                self.add("policies", partial(expiring.Changing, expiring=self.expiring))
 
     def add(self, name: str, role: Callable[[Actor], Any]) -> None:
         """One more application."""
@@ -155,6 +173,8 @@ class Workload:
                 if self.jobs is not None:
                     await client.admin.topics.create(JOBS)
                     await client.admin.subscriptions.create(JOBS, HOLD, type="queue", start=EARLIEST)
+                if self.chores is not None:
+                    await self.chores.prepare(client)
                 if self.expiring is not None:
                     await self.expiring.prepare(client)
 
@@ -489,7 +509,8 @@ class Consuming:
             if back:
                 await self._give_back(consumer, back)
         else:
-            acked = [rng.choice(messages)] if rng.random() < 0.8 else []
+            acks = self._actor.workload.scene.stream_acks if self._subscription == "stream" else ACKS
+            acked = [rng.choice(messages)] if rng.random() < acks else []
         world, began = self._actor.world, self._actor.oracle.now()
         waiting = []
         for message in acked:

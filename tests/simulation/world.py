@@ -115,6 +115,7 @@ class World:
         """Starts what a bookie's process does beside storing; what it returns is stopped in its stead."""
         self.on_served: Callable[[int, Mapping[str, Cursor]], None] = lambda shard, cursors: None
         """Hears of each shard that has a new owner, and of the cursors that it found."""
+        self._broker_offsets_us = {0}
         self._replaced_at: dict[int, float] = {}
         self._dead: list[Any] = []
         """Tasks of killed processes: were they let go, Python would run their clean-up code."""
@@ -318,15 +319,20 @@ class World:
         served = None if running is None else running.served.get(shard)
         return None if served is None else served.subscriptions.get(subscription)
 
-    def clocks_agree(self) -> bool:
-        """None has jumped so far."""
-        return all(host.clock_offset_us == 0 for host in self.hosts.values())
+    def jump_clock(self, name: str, by_us: int) -> None:
+        host = self.hosts[name]
+        host.clock_offset_us += by_us
+        if name in self.brokers():
+            self._broker_offsets_us.add(host.clock_offset_us)
 
-    def pass_due_times(self) -> None:
-        """Clocks that had jumped may have set them hours ahead: from now on it is a day later everywhere."""
-        if not self.clocks_agree():
-            for host in self.hosts.values():
-                host.clock_offset_us = DAY_US
+    def clock_spread_s(self) -> float:
+        """By how much the clocks of brokers have differed so far, from each other and from those of clients."""
+        return (max(self._broker_offsets_us) - min(self._broker_offsets_us)) / 1e6
+
+    def pass_a_day(self) -> None:
+        """All servers have the same time again, later than any that a clock has jumped to."""
+        for name, host in self.hosts.items():
+            self.jump_clock(name, DAY_US - host.clock_offset_us)
 
     # --- servers ---
 
