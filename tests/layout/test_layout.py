@@ -172,7 +172,9 @@ def test_every_module_says_what_it_is() -> None:
 
 def test_the_source_has_none_of_the_words_that_the_field_has_terms_for() -> None:
     """docs/contributing.md lists the terms. A docstring that begins with "Of" says nothing without its name."""
-    private = re.compile(r'(?<![a-z])(heirs?|anew|whoever|somebody|mended)(?![a-z])|(?-i:"""Of |// Of )', re.IGNORECASE)
+    private = re.compile(
+        r'(?<![a-z])(heirs?|anew|whoever|somebody|mended)(?![a-z])|(?-i:("""|// |# |help=")Of )', re.IGNORECASE
+    )
     protos = sorted((ROOT / "proto").rglob("*.proto"))
     found = {path.name: word[0] for path in [*sources(), *protos] if (word := private.search(path.read_text()))}
     assert found == {}

@@ -85,10 +85,15 @@ def revoke(
     ] = None,
     topics: Annotated[
         str | None,
-        typer.Argument(parser=not_empty, metavar="TOPICS", help="As it was granted; without it, on all topics."),
+        typer.Argument(
+            parser=not_empty, metavar="TOPICS", help="The topics as the grant names them; default: all topics."
+        ),
     ] = None,
     subscription: Annotated[
-        str | None, typer.Option("--subscription", parser=not_empty, metavar="TEXT", help="As it was granted.")
+        str | None,
+        typer.Option(
+            "--subscription", parser=not_empty, metavar="TEXT", help="The subscription as the grant names it."
+        ),
     ] = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
@@ -246,7 +251,7 @@ add_list(
 
 @tokens.command("revoke")
 def revoke_token(
-    id: Annotated[str, typer.Argument(help="As `access token list` shows it.")],
+    id: Annotated[str, typer.Argument(help="The id that `access token list` shows.")],
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,

@@ -81,7 +81,7 @@ def peek(
 
 
 def locate(
-    id: Annotated[str, typer.Argument(metavar="ID", help="Of the message, such as 7:88123, as programs log it.")],
+    id: Annotated[str, typer.Argument(metavar="ID", help="The message id as programs log it, such as 7:88123.")],
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
@@ -124,8 +124,10 @@ def _text(value: str | bytes | None) -> str | None:
 def skip(
     topic: TopicArgument,
     subscription: SubscriptionArgument,
-    count: Annotated[int | None, typer.Option("--count", "-n", "-c", min=1, help="So many, the oldest first.")] = None,
-    until: Annotated[str | None, typer.Option(help="Those that were published before this ISO 8601 time.")] = None,
+    count: Annotated[
+        int | None, typer.Option("--count", "-n", "-c", min=1, help="Skip this number of messages, the oldest first.")
+    ] = None,
+    until: Annotated[str | None, typer.Option(help="Skip messages published before this ISO 8601 time.")] = None,
     id: Annotated[str | None, typer.Option("--id", help="One message, by its id: see `peek`.")] = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,

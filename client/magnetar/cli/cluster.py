@@ -145,7 +145,9 @@ def check_rollout(
 
 @app.command()
 def traffic(
-    count: Annotated[int, typer.Option("--count", "-n", "-c", min=1, max=1000, help="Of each, at most so many.")] = 20,
+    count: Annotated[
+        int, typer.Option("--count", "-n", "-c", min=1, max=1000, help="The most rows in each list.")
+    ] = 20,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,

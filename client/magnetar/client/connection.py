@@ -202,7 +202,7 @@ class BrokerStream(ABC, Generic[HandleT]):
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        # Of two failures, the broker's own reason says more. The reader has it.
+        # If both tasks fail, the broker's own reason is the more useful one. The reader has it.
         failures = [error for task in done if not task.cancelled() and (error := task.exception()) is not None]
         raise max(failures, key=lambda error: isinstance(error, BrokerRefusal) and error.final)
 

@@ -136,7 +136,7 @@ class DeadLetters:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        for done in self._copies.values():  # Of tasks that had not begun.
+        for done in self._copies.values():  # Their tasks had not begun.
             done.end(_closed())
 
     # --- messages ---

@@ -99,7 +99,7 @@ def _native_threads() -> list[str]:
 
 def _before_fork() -> None:
     if not _connected and _grpc_runs():
-        # Of closed clients, only cycles of references can be left.
+        # Closed clients can only be left in cycles of references.
         gc.collect()
         _at_fork.extend([POLLER] if _grpc_runs() else [])
     _at_fork.extend(_connected)

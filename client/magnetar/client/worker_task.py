@@ -187,7 +187,7 @@ class WorkerTask:
             # Something in the handler was cancelled, not the handler.
             self._failed(message, error)
         except (KeyboardInterrupt, GeneratorExit):
-            raise  # Of the program, which ends.
+            raise  # The program ends.
         except BaseException as error:
             self._failed(message, error)
         else:

@@ -21,7 +21,7 @@ def avro_value(text: str, payload: bytes) -> bytes:
     """Decoded with this Avro schema. Raises ValueError, SchemaMismatch."""
     schema = Schema.avro(text)
     values, writer = values_of(schema), WriterSchema(schema, {})
-    if schema_id_of(payload):  # Of another registry, unless the data only looks so.
+    if schema_id_of(payload):  # The id is from another registry, unless the data only looks like one.
         try:
             return as_json(values.decoded(writer, payload[PREFIX_BYTES:]))
         except SchemaMismatch:

@@ -15,11 +15,11 @@ cluster: magnetar
 metadata:
   # etcd: three members. external: an etcd that runs already. single: one `magnetar metadata`, for trials.
   kind: etcd
-  # Of `external`: host:port of each member.
+  # For `external`: host:port of each member.
   endpoints: []
-  # Of `etcd`. Older versions can answer with old data.
+  # For `etcd`. Older versions can answer with old data.
   image: quay.io/coreos/etcd:v3.5.36
-  # Of `etcd` and `single`, for each member.
+  # For each member of `etcd` and `single`.
   volume: {size: 10Gi, storageClass: ""}
   memory: 1Gi
   cpu: 100m
@@ -60,7 +60,7 @@ outside:
   domain: ""
   # The networks that may connect, such as 203.0.113.0/24. Empty: all.
   networks: []
-  # Of the Services: what the load balancers of your cloud need.
+  # Annotations of the Services: what the load balancers of your cloud need.
   annotations: {}
 
 # Only servers reach bookies and metadata; clients of this namespace, and of those that NOTES.txt names, reach brokers.

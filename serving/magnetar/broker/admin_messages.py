@@ -264,8 +264,8 @@ async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) 
     response = pb.SkipMessagesResponse()
     for first, last in ranges:
         first, last = max(first, cursor.floor, start), min(last, end)
-        # Of what a schedule is publishing, its topic may have something already. Its next list may begin while a part
-        # is stored.
+        # Messages that a schedule is publishing are not skipped: some may be in their topic already. The schedule may
+        # begin its next list while this loop waits, so the list is read for each part.
         while part := next(_without(cursor.outgoing.offsets, first, last), None):
             unacked = cursor.backlog(part[1]) - cursor.backlog(part[0])
             response.messages += unacked if request.dry_run else await shard.skip(name, *part)

@@ -228,7 +228,7 @@ class GroupShard:
         due_s = known.core.due_at()
         known.timer = None if due_s is None else self._loop.call_at(due_s, self._tick, group)
         if due_s is None and not (known.core.generation or known.core.members or known.offsets):
-            del self.groups[group]  # Of a request that was refused, or a client that did not come back.
+            del self.groups[group]  # Its request was refused, or its client did not come back.
         self._note_use()
 
     def _tick(self, group: str) -> None:

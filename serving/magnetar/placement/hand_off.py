@@ -10,7 +10,7 @@
       |  one transaction: owner = the target's session, next epoch, the new ledger linked;
       |  compares that session and every record it changes
     HANDED OFF                                    owns it: SERVING, without recovery
-      | TakeShard(passed on, consumers, state) ---> serves it; queues wait for the named consumers
+      | TakeShard(handed off, consumers, state) --> serves it; queues wait for the named consumers
     -
 
 A closed shard needs none of this: there are no unstored messages and no clients. The source makes the transaction that

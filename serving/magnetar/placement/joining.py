@@ -1,6 +1,6 @@
 """When a broker that joined gets its part of the shards. Pure.
 
-A broker starts without shards, and would get only those of new topics. So the elected broker gives it an even part:
+A broker starts without shards, and would get only those of new topics. So the elected broker moves an even part to it:
 
 1. It waits until no broker has joined or left for `quiet_s`. Brokers that start together get their parts together, and
    nothing moves between the steps of a rolling restart, of which the next one would move it again.

@@ -1,4 +1,4 @@
-"""Gives brokers that joined their part of the shards, while this broker is elected (`joining.py` decides when).
+"""Moves a share of the shards to brokers that joined, while this broker is elected (`joining.py` decides when).
 
 The moves are those of a plan to rebalance brokers (`shard_plan.py`) that have such a broker as their target. They are
 hand-offs, one after the other. An operator's rebalancing comes first.
@@ -63,17 +63,17 @@ class JoiningTask:
             due = joining.due(now_s())
             if due and not self._is_busy():
                 try:
-                    given = await self._give_parts(due)
+                    moved = await self._move_shards(due)
                 except Exception:
                     log.exception("brokers that joined got no shards")
-                    given = False
-                if given:
+                    moved = False
+                if moved:
                     joining.had_their_turn(due)
                 else:
                     joining.wait_again(due, now_s())
             await asyncio.sleep(min(LOOK_S, self._quiet_s / LOOKS))
 
-    async def _give_parts(self, due: Collection[str]) -> bool:
+    async def _move_shards(self, due: Collection[str]) -> bool:
         """False if the brokers must wait for another turn."""
         if not newcomers(due, self._snapshot().placed()):
             return True

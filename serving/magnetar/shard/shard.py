@@ -373,7 +373,7 @@ async def rebuild_producers(shard_log: ManagedLog) -> ProducerTable:
     table = ProducerTable(max(shard_log.producers_covered_offset, shard_log.start_offset))
     for chunk in shard_log.producer_chunks:
         table.restore(decode_states([chunk]))
-        await asyncio.sleep(0)  # Of many producers they take seconds.
+        await asyncio.sleep(0)  # With many producers the chunks take seconds.
     while table.covered_offset < shard_log.end_offset:
         entries = await shard_log.read(table.covered_offset, tail=False)
         for entry in entries:
