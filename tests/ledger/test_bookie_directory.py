@@ -11,9 +11,10 @@ from magnetar.ledger.bookie_rpc import AddGroup, AddStatus, BookieRpc, EntryOutc
 from magnetar.metadata.codec import encode_bookie
 from magnetar.metadata.keyspace import Keyspace
 from magnetar.metadata.records import BookieRegistration, BookieState
-from magnetar.metadata.store import Delete, MetadataError, Put, RangeResult
+from magnetar.metadata.store import Delete, MetadataError, MetadataStore, Put
+from testing.faulty_store import with_silent_watches
 from testing.ledger_world import ledger_record, registration
-from testing.memory_store import MemoryStore, SilentStore
+from testing.memory_store import MemoryStore
 
 KEYS = Keyspace("test")
 
@@ -29,7 +30,7 @@ class Connections:
 
 
 class Directory:
-    def __init__(self, store: MemoryStore) -> None:
+    def __init__(self, store: MetadataStore) -> None:
         self.store = store
         self.connections = Connections()
         self.directory = BookieDirectory(
@@ -180,35 +181,25 @@ async def test_a_removed_callback_is_not_called(world: Directory) -> None:
 
 async def test_a_change_that_the_watch_has_dropped_is_seen_later(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bookie_directory, "LISTED_AGAIN_S", 0.01)
-    world = Directory(SilentStore())
+    world = Directory(with_silent_watches())
     await world.put(registration("a"), registration("b"))
     async with world.directory:
         await world.delete("a")
         await world.until(lambda: world.names() == ["b"])
 
 
-class Refusing(SilentStore):
-    """Each second listing is refused."""
-
-    listings = 0
-
-    async def range(self, prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
-        self.listings += 1
-        if self.listings % 2 == 0:
-            raise MetadataError("the store refuses the request")
-        return await super().range(prefix, after=after, limit=limit)
-
-
 async def test_a_store_that_refuses_for_a_moment_does_not_end_the_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bookie_directory, "LISTED_AGAIN_S", 0.01)
-    world = Directory(Refusing())
+    store = with_silent_watches()
+    store.refuses_read = lambda number: number % 2 == 0
+    world = Directory(store)
     async with world.directory:
         await world.put(registration("a"))
         await world.until(lambda: world.names() == ["a"])
 
 
 async def test_a_store_that_refuses_the_first_listing_is_reported() -> None:
-    store = Refusing()
-    store.listings = 1
+    store = with_silent_watches()
+    store.refuses_read = lambda number: number == 1
     with pytest.raises(MetadataError, match="refuses"):
         await Directory(store).directory.start()

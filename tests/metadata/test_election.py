@@ -12,8 +12,7 @@ from magnetar.metadata.codec import decode_text
 from magnetar.metadata.election import Election
 from magnetar.metadata.keyspace import Keyspace
 from magnetar.metadata.store import Delete, MetadataStore, Put
-from testing.faulty_store import lose_reply, lose_request, refuse
-from testing.memory_store import SilentStore
+from testing.faulty_store import lose_reply, lose_request, refuse, with_silent_watches
 
 Sleep = Callable[[float], Awaitable[None]]
 Candidate = Callable[[str], Election]
@@ -119,7 +118,7 @@ async def test_a_candidate_whose_lease_ended_while_it_waited_gets_a_new_one(cand
 
 async def test_a_leader_whose_end_the_watch_has_dropped_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(election, "LISTED_AGAIN_S", 0.01)
-    async with SilentStore() as store:
+    async with with_silent_watches() as store:
         ann, bob = (Election(store, Keyspace("test"), "balancer", name) for name in ("ann", "bob"))
         await ann.campaign()
         waiting = asyncio.create_task(bob.campaign())

@@ -11,12 +11,13 @@ from magnetar.metadata import follow
 from magnetar.metadata.follow import Follower
 from magnetar.metadata.listing import PAGE_KEYS
 from magnetar.metadata.store import Change, Delete, KeyValue, Put, RangeResult
-from testing.memory_store import MemoryStore, SilentStore
+from testing.faulty_store import with_silent_watches
+from testing.memory_store import MemoryStore
 
 
 async def test_a_deletion_that_the_watch_has_dropped_is_seen_later(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follow, "LISTED_AGAIN_S", 0.01)
-    store, gone = SilentStore(), asyncio.Event()
+    store, gone = with_silent_watches(), asyncio.Event()
     await store.txn([], [Put("brokers/a", b""), Put("brokers/b", b"")])
 
     def listed(items: Sequence[KeyValue]) -> None:

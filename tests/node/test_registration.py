@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from structlog.testing import capture_logs
 
-from magnetar.metadata.store import Lease, MetadataUnavailable, Put
+from magnetar.metadata.store import MetadataUnavailable, Put
 from magnetar.node.registration import IdInUse, Registration
 from testing.faulty_store import FaultyStore, before, delay_request, refuse
 from testing.memory_store import MemoryStore
@@ -45,17 +45,11 @@ async def test_an_id_in_use_is_refused_after_one_lease() -> None:
         await first.close()
 
 
-class GenerousStore(MemoryStore):
-    """Grants twice the requested time, as etcd does for short leases."""
-
-    async def grant_lease(self, ttl_s: float) -> Lease:
-        return await super().grant_lease(2 * ttl_s)
-
-
 async def test_a_successor_waits_as_long_as_the_store_granted() -> None:
-    async with GenerousStore() as store:
+    async with FaultyStore(memory := MemoryStore()) as store:
+        store.lease_factor = 2
         # This lease is not renewed: its holder was killed.
-        await store.txn([], [Put(KEY, b"killed", await store.grant_remote_lease(2 * LEASE_S))])
+        await store.txn([], [Put(KEY, b"killed", await memory.grant_remote_lease(2 * LEASE_S))])
         second = Registration(store, KEY, b"second", LEASE_S)
         assert await second.register()
         await second.close()

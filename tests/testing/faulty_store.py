@@ -35,6 +35,9 @@ class FaultyStore:
     silent          no call is answered, and none arrives
     silent_reads    so many of the next reads get no answer
     silent_keys     so many of the next reads of this key, or under this prefix, get no answer
+    silent_watches  watches that begin now deliver nothing
+    refuses_read    whether the store refuses the read with this number, counted from 1
+    lease_factor    leases last so many times as long as requested, as short ones do in etcd
     lost_keys       transactions that put one of these keys do not arrive
     past            by prefix: the store that answers reads under it; see `fall_behind`
     after_get       runs after a key was read, before the caller gets the answer
@@ -54,6 +57,10 @@ class FaultyStore:
         self.silent = False
         self.silent_reads = 0
         self.silent_keys: Counter[str] = Counter()
+        self.silent_watches = False
+        self.refuses_read: Callable[[int], bool] = lambda number: False
+        self.lease_factor = 1
+        self._reads = 0
         self.lost_keys: set[str] = set()
         self.past: dict[str, MetadataStore] = {}
         self.after_get: Callable[[str], Awaitable[object]] | None = None
@@ -112,11 +119,11 @@ class FaultyStore:
         return await self._readable(prefix).range(prefix, after=after, limit=limit)
 
     def watch(self, prefix: str, *, from_revision: int) -> Watch:
-        return self.inner.watch(prefix, from_revision=from_revision)
+        return self.inner.watch("nothing/" if self.silent_watches else prefix, from_revision=from_revision)
 
     async def grant_lease(self, ttl_s: float) -> Lease:
         await self._read("")
-        self.leases.append(await self.inner.grant_lease(ttl_s))
+        self.leases.append(await self.inner.grant_lease(self.lease_factor * ttl_s))
         return self.leases[-1]
 
     async def close(self) -> None:
@@ -141,12 +148,21 @@ class FaultyStore:
 
     async def _read(self, key: str) -> None:
         await self._reach()
+        self._reads += 1
+        if self.refuses_read(self._reads):
+            raise MetadataError("the store refuses the request")
         if self.silent_reads > 0:
             self.silent_reads -= 1
             raise MetadataUnavailable("no answer")
         if self.silent_keys[key] > 0:
             self.silent_keys[key] -= 1
             raise MetadataUnavailable("no answer")
+
+
+def with_silent_watches() -> FaultyStore:
+    store = FaultyStore(MemoryStore())
+    store.silent_watches = True
+    return store
 
 
 # What can happen to a transaction.

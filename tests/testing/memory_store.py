@@ -212,10 +212,3 @@ class MemoryStore:
             keys.discard(item.key)
             if not keys:
                 del self._leased[item.lease_id]
-
-
-class SilentStore(MemoryStore):
-    """Its watches deliver nothing."""
-
-    def watch(self, prefix: str, *, from_revision: int) -> HistoryWatch:
-        return super().watch("nothing/", from_revision=from_revision)
