@@ -323,7 +323,14 @@ async def test_the_bookie_stops_reading_from_a_client_that_reads_no_answers(
 
 async def test_a_call_without_an_answer_in_time_ends_without_one(bookie: Any, held_disk: Any, writer: Any) -> None:
     client = GrpcBookie("bookie0", bookie.address, timeout_s=0.3)
-    assert (await client.add(writer(7).add(0))).status is AddStatus.OK
+
+    async def store(entry: int) -> None:
+        """On a busy machine a call may take longer than this client waits."""
+        async with asyncio.timeout(30):
+            while (status := (await client.add(writer(7).add(entry))).status) is not AddStatus.OK:
+                assert status is AddStatus.NO_ANSWER
+
+    await store(0)
     held_disk.hold()
     add, fence, lac = await asyncio.gather(
         client.add(writer(7).add(1)),
@@ -334,7 +341,7 @@ async def test_a_call_without_an_answer_in_time_ends_without_one(bookie: Any, he
     assert fence.answers[0].outcome is EntryOutcome.UNKNOWN
     assert lac.outcome is EntryOutcome.UNKNOWN
     held_disk.release()
-    assert (await client.add(writer(7).add(1))).status is AddStatus.OK
+    await store(1)
     await client.close()
 
 

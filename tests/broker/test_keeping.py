@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -11,7 +12,17 @@ from typing import Any
 import pytest
 
 from magnetar.broker.broker import Broker
-from magnetar.client import EARLIEST, LATEST, Batching, Client, InvalidArgument, OrderRefused, QuotaExceeded, connect
+from magnetar.client import (
+    EARLIEST,
+    LATEST,
+    Batching,
+    Client,
+    ClusterUnavailable,
+    InvalidArgument,
+    OrderRefused,
+    QuotaExceeded,
+    connect,
+)
 from magnetar.managed_log.keeping import KeepingRules
 from magnetar.metadata.codec import encode_counter
 from magnetar.metadata.records import Anchor, SubscriptionType
@@ -40,6 +51,16 @@ async def consume(client: Client, topic: str, count: int = len(PAYLOADS)) -> lis
             got.append(message.payload)
             await consumer.ack(message)
     return got
+
+
+async def publish_hastily(broker: Broker, topic: str, name: str | None) -> None:
+    """With a short timeout. On a busy machine that may end before the broker has answered: then with a longer one."""
+    for timeout_s in (0.25, 2.0, PATIENCE_S):
+        with suppress(ClusterUnavailable):
+            async with connect(broker.address, timeout=timeout_s) as client, client.producer(topic, name=name) as one:
+                if name is None:  # One with a name is refused when it is opened.
+                    await one.send(b"x")
+                return
 
 
 async def followed(broker: Broker, topic: str, shard: ServedShard | None = None) -> ServedShard:
@@ -292,12 +313,9 @@ async def test_producers_wait_at_the_quota_and_the_error_names_the_subscription_
         shard = await followed(broker, "full")
         await shard.log.ack("done", floor=1)
         await shard.expire()
-        async with connect(broker.address, timeout=0.5) as hasty:
+        for name in (None, "one"):
             with pytest.raises(QuotaExceeded, match="subscription s is behind"):
-                await publish(hasty, "full")
-            with pytest.raises(QuotaExceeded, match="subscription s is behind"):
-                async with hasty.producer("full", name="one"):
-                    pass
+                await publish_hastily(broker, "full", name)
         [described] = (await client.admin.topics.describe("full")).shards
         assert "subscription s is behind" in (described.stalled_because or "")
         cause = (await client.admin.subscriptions.explain("full"))[0]

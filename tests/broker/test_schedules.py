@@ -227,10 +227,11 @@ async def test_a_message_whose_schedule_cannot_be_opened_fails_when_its_producer
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ScheduledSends, "_open", lambda _: asyncio.sleep(PATIENCE_S))
-    async with connect(broker.address, timeout=0.1) as client:
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
         async with client.producer("orders") as producer:
             sending = asyncio.create_task(producer.send(b"1", deliver_after=timedelta(hours=1)))
             await asyncio.sleep(0)
+            monkeypatch.setattr(producer, "_timeout_s", 0.01)  # For closing only: opening may take long.
         with pytest.raises(ClientClosed, match="the message is not stored"):
             await sending
 

@@ -224,12 +224,12 @@ async def test_what_is_not_acknowledged_in_time_comes_again_elsewhere(
         mine = [await first.receive() for _ in range(KEYS)]
         async with stream(client) as second:
             await eventually(lambda: are_even(cluster, 2))
-            theirs = [await second.receive()]
-            while messages := await second.receive_batch(timeout=0.05):
-                theirs += messages
-            moved = {message.id.shard for message in theirs}
+            theirs, moved = set(), set()
+            while len(moved) < SHARDS // 2 or theirs != {m.id for m in mine if m.id.shard in moved}:
+                theirs.add((await second.receive()).id)
+                moved = {id.shard for id in theirs}
             assert len(moved) == SHARDS // 2
-            assert {m.id for m in theirs} == {m.id for m in mine if m.id.shard in moved}
+            assert await second.receive_batch(timeout=0.01) == []
             assert await first.receive_batch(timeout=0.01) == []
 
 
