@@ -5,6 +5,7 @@ Whatever its consumer has acknowledged:
 1. After a seek to the beginning all there is comes. After one to the end, what was sent after the call returned, and
    everything in shards that were created later than the seek was recorded.
 2. If an old message of a key comes again, all newer ones come again after it.
+3. After each seek, the first deliveries of a key are in order.
 
 Other subscriptions are created at the end of the topic while shards are cut. They keep what number 1 says of a seek.
 """
@@ -13,12 +14,13 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import defaultdict
 
 from simulation.loop import Process
 from simulation.oracle import Oracle
-from simulation.workload import KEPT, Actor, Workload, place_of
+from simulation.workload import ACKED, KEPT, Actor, Workload, place_of
 
-from magnetar.client import EARLIEST, LATEST, MagnetarError
+from magnetar.client import EARLIEST, LATEST, MagnetarError, Message
 from magnetar.client.client import Client
 from magnetar.metadata.codec import decode_subscription, decode_topic
 
@@ -66,6 +68,8 @@ class Beginnings:
         """When each message came last."""
         self._unsure: set[tuple[int, int]] = set()
         """Maybe from a broker that was replaced and does not know it: it repeats what was acknowledged elsewhere."""
+        self._since_seek: dict[tuple[int, object], set[int]] = defaultdict(set)
+        """The offsets that came, by the number of seeks and the key."""
         self._began = 0.0
         """The last seek."""
         self._since = 0.0
@@ -96,6 +100,14 @@ class Beginnings:
         self._received[place] = now = self._oracle.now()
         if not self._workload.world.certain_since(place[0], now - BUFFERED_S):
             self._unsure.add(place)
+
+    def check_order(self, message: Message) -> None:
+        """Number 3, for a message that the consumer has taken just now."""
+        seeks, (shard, offset) = message.batch.source._progress.times_sought, place_of(message)
+        if seeks and message.key is not None and offset not in (came := self._since_seek[seeks, message.key]):
+            if offset < max(came, default=0):
+                self._oracle.fail(f"seek: {offset} came after {max(came)}: {message.key} shard={shard} seeks={seeks}")
+            came.add(offset)
 
     async def _create(self, name: str) -> float:
         await asyncio.sleep(self._rng.random() * BEFORE_S)
@@ -206,7 +218,7 @@ class Beginnings:
 
 
 class _Consuming:
-    """Acknowledges all that it gets, at once or with what follows."""
+    """Acknowledges all that it gets, at once or with what follows; in some seeds rarely or never."""
 
     errors: tuple[type[MagnetarError], ...] = ()
 
@@ -216,14 +228,17 @@ class _Consuming:
 
     async def live(self, client: Client) -> None:
         workload, rng = self._actor.workload, self._actor.rng
+        acks = workload.scene.stream_acks / ACKED
         async with client.stream_consumer(KEPT, subscription=ANEW, start=EARLIEST) as consumer:
             while workload.left > 0:
                 messages = await consumer.receive_batch(100, timeout=RECEIVE_S)
                 for message in messages:
                     self._actor.oracle.stands(message.payload, *place_of(message), "received anew")
                     self._beginnings.received(place_of(message))
+                    self._beginnings.check_order(message)
                 for message in messages[-1 :: -max(1, len(messages) // ACKS)][::-1]:
                     await asyncio.sleep(rng.random() * HANDLED_S)
-                    consumer.ack(message)
+                    if rng.random() < acks:
+                        consumer.ack(message)
                 if rng.random() < 0.03:
                     return

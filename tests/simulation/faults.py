@@ -108,6 +108,27 @@ async def ambush(world: World, rng: random.Random) -> None:
     await strike(world, rng, name)
 
 
+async def lose_nack(world: World, rng: random.Random) -> None:
+    """A consumer gives a message back: its connection breaks, or both it and the owner die before that is stored."""
+    client, shard = await world.moments.next_nack()
+    record = world.boundaries.shard(shard)
+    if record is None or record.owner is None:
+        return
+    owner = record.owner.broker_id
+    if rng.random() < 0.7:
+        world.network.lose(client, owner)
+        return
+    for bookie in world.bookies():
+        world.network.cut(owner, bookie)
+    await asyncio.sleep(2 * rng.random())
+    world.kill_client(client)
+    world.kill(owner)
+    for bookie in world.bookies():
+        world.network.lose(owner, bookie)
+        world.network.heal(owner, bookie)
+    world.start_host(owner)
+
+
 async def usurp(world: World, rng: random.Random) -> None:
     """A broker is alone with the bookies and its clients: its session ends, and it does not hear of it."""
     await _usurp(world, rng, rng.choice(world.brokers()))
@@ -255,6 +276,7 @@ KINDS: dict[str, tuple[Strike, float]] = {
     "partition": (partition, 2.0),
     "cut one": (cut_one, 1.0),
     "cut metadata": (cut_metadata, 1.0),
+    "lose nack": (lose_nack, 0.1),
     "usurp": (usurp, 1.0),
     "split": (split, 1.0),
     "still streams": (still_streams, 1.0),

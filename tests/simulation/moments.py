@@ -1,4 +1,5 @@
-"""Moments at which a strike does most harm: a broker asks the metadata store for a change, or has just made it.
+"""Moments at which a strike does most harm: a broker asks the metadata store for a change, or has just made it; or a
+consumer gives a message back.
 
 What stands between two transactions lasts milliseconds: what strikes at any time hardly ever meets it.
 """
@@ -29,6 +30,7 @@ class Moments:
         self._keyspace = keyspace
         self._boundaries = boundaries
         self._awaited: dict[tuple[str, bool], asyncio.Future[str]] = {}
+        self._nack: asyncio.Future[tuple[str, int]] | None = None
         self.changes: tuple[str, ...] = CHANGES
         """Those at which something may strike in this run."""
 
@@ -38,6 +40,17 @@ class Moments:
         if moment not in self._awaited:
             self._awaited[moment] = asyncio.get_running_loop().create_future()
         return await asyncio.shield(self._awaited[moment])
+
+    async def next_nack(self) -> tuple[str, int]:
+        """The next client that gives a message back, and its shard. The request is not sent yet."""
+        if self._nack is None:
+            self._nack = asyncio.get_running_loop().create_future()
+        return await asyncio.shield(self._nack)
+
+    def gives_back(self, client: str, shard: int) -> None:
+        if self._nack is not None:
+            self._nack.set_result((client, shard))
+            self._nack = None
 
     def reached(self, by: str, operations: Sequence[Operation], *, applied: bool) -> None:
         """This process asks for these changes, or they are applied now."""

@@ -1,9 +1,11 @@
 """What a queue gave, and what its consumers gave back: with delays, failures, and deaths.
 
 1. The count of a message never falls, also when the shard has another owner.
-   A failure that a consumer was told is stored counts.
+   A failure that a consumer was told is stored counts. While the shard keeps its owner, every nack counts, also if its
+   connection broke.
 2. A message that was given back with a delay does not come before its time, but for the difference of brokers' clocks.
 3. Between a nack and the message's return no later message of its key is delivered for the first time.
+4. No message is delivered while its count is being stored.
 
 That what was given back comes again at all is checked at the end, as for everything without an acknowledgement.
 
@@ -13,6 +15,7 @@ know it. So a consumer is judged by what was known when it was opened.
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -20,6 +23,11 @@ from typing import Any
 
 from simulation.entropy import EPOCH_S
 from simulation.oracle import Oracle
+
+from magnetar.managed_log.cursor import Cursor
+from magnetar.managed_log.log import ManagedLog
+from magnetar.managed_log.returned import CursorReturned
+from magnetar.shard.queue_dispatch import QueueDispatch
 
 Place = tuple[int, int]
 
@@ -45,15 +53,19 @@ class Returns:
         subscription: str,
         clock_spread_s: Callable[[], float],
         certain_since: Callable[[int, float], bool],
+        served_alone: Callable[[int], int],
     ) -> None:
         self._oracle = oracle
         self._subscription = subscription
         self._clock_spread_s = clock_spread_s
         self._certain_since = certain_since
+        self._served_alone = served_alone
         self._known: dict[Place, Known] = {}
         self._delayed: dict[Place, Known] = {}
         self._counted: dict[Place, tuple[object, int, float]] = {}
         """What a consumer gave back last, how often it had been delivered then, and when that was."""
+        self._nacked: dict[Place, tuple[object, int, int]] = {}
+        """The consumer that gave the message back last while it had it, the count then, and the shard's epoch."""
         self._holders: dict[Place, object] = {}
         """The consumer that got the message last."""
         self._acknowledged: set[Place] = set()
@@ -73,6 +85,9 @@ class Returns:
         counted_by, counted, counted_at = self._counted.get(place, (None, 0, 0.0))
         if counted_by is by and count < counted and certain(counted_at):
             self._fail(f"count: it is {count}, and its {counted}. failure was stored", place)
+        nacked_by, nacked, epoch = self._nacked.get(place, (None, 0, 0))
+        if nacked_by is by and count <= nacked and 0 != epoch == self._served_alone(place[0]):
+            self._fail(f"count: it is {count} again after a nack", place)
         delayed = self._delayed.get(place)
         # It was given out after the nack if that is counted, or if its consumer is newer.
         if delayed is not None and (count >= delayed.count or (opened_at > delayed.since and certain(delayed.since))):
@@ -97,7 +112,9 @@ class Returns:
             self._failed[key].pop(place, None)
             self._holders[place] = None
 
-    def gives_back(self, place: Place, by: object) -> None:
+    def gives_back(self, place: Place, by: object, count: int) -> None:
+        """It is pending at this consumer, as the shard's owner knows it."""
+        self._nacked[place] = by, count, self._served_alone(place[0])
         key = self._key(place)
         if key is not None and self._holders.get(place) is by and place not in self._acknowledged:
             self._failed[key][place] = self._oracle.now()
@@ -119,3 +136,26 @@ class Returns:
 
     def _fail(self, words: str, place: Place) -> None:
         self._oracle.fail(f"{words}: subscription={self._subscription} shard={place[0]} offset={place[1]}")
+
+
+def observe(oracle: Oracle) -> None:
+    """Number 4, for all queues from now on."""
+    give_back, deliver = ManagedLog.give_back, QueueDispatch._deliver_pending
+    storing: dict[Cursor, list[tuple[CursorReturned, asyncio.Future[None]]]] = defaultdict(list)
+
+    def given_back(shard_log: ManagedLog, name: str, change: CursorReturned) -> asyncio.Future[None]:
+        stored = give_back(shard_log, name, change)
+        if change.count:
+            storing[shard_log.cursors[name]].append((change, stored))
+        return stored
+
+    def delivered(core: QueueDispatch, consumer: Any, batch: Any, bits: int) -> Any:
+        if changes := storing.get(core.cursor):
+            changes[:] = [(change, stored) for change, stored in changes if not stored.done()]
+            offsets = {offset - batch.first_offset for change, _ in changes for offset in change.offsets}
+            if early := sorted(batch.first_offset + at for at in offsets if at >= 0 and bits >> at & 1):
+                oracle.fail(f"count: messages are delivered before it is stored: offsets={early}")
+        return deliver(core, consumer, batch, bits)
+
+    ManagedLog.give_back = given_back  # type: ignore[method-assign]
+    QueueDispatch._deliver_pending = delivered  # type: ignore[method-assign]

@@ -33,7 +33,7 @@ from simulation import shortcuts  # noqa: E402
 shortcuts.take()
 
 import structlog  # noqa: E402
-from simulation import applications, entropy, planted, suspects  # noqa: E402
+from simulation import applications, entropy, planted, returns, suspects  # noqa: E402
 from simulation.beginnings import Beginnings  # noqa: E402
 from simulation.checkers import HEALED_S, verify  # noqa: E402
 from simulation.cuts import Cuts  # noqa: E402
@@ -116,6 +116,7 @@ class Simulation:
         self.cuts = random.Random(f"cutting {seed}").random() < cut_seeds
         self.workload = Workload(self.world, self.oracle, scene, seed)
         suspects.observe(self.oracle)
+        returns.observe(self.oracle)
         self.faults = Faults(self.world, seed)
         self.moves = random.Random(f"moving {seed}").random() < MOVED_SEEDS
         self.schedules = random.Random(f"scheduling {seed}").random() < SCHEDULED_SEEDS

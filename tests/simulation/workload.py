@@ -53,7 +53,7 @@ RECEIVE_S = 1.0
 READ_AT_ONCE = 40
 FORGOTTEN = 0.3
 SENT_AGAIN_MAX = 10
-ACKS = 0.8
+ACKED = 0.8
 """Share of their batches after which most consumers of streams acknowledge."""
 AGAIN_S = 1.5
 """A killed client is started again after up to this time."""
@@ -75,7 +75,7 @@ class Scene:
     def draw(cls, rng: random.Random, calls: int = CALLS) -> Scene:
         shards = {KEPT: rng.choice([1, 2, 3]), TRIMMED: rng.choice([1, 2]), QUIET: 1}
         pause_s, contested = rng.choice([0.2, 0.5, 0.8]), rng.choice([KEPT, QUIET, QUIET])
-        return cls(calls, pause_s, shards, contested, rng.choice([ACKS, ACKS, 0.1, 0.0]))
+        return cls(calls, pause_s, shards, contested, rng.choice([ACKED, ACKED, 0.1, 0.0]))
 
 
 SUBSCRIPTIONS = (
@@ -98,8 +98,9 @@ class Workload:
         self.scene = scene
         self.left = scene.calls
         self.actors: list[Actor] = []
+        knowledge = world.clock_spread_s, world.certain_since, world.served_alone
         self.returns = {
-            (topic, name): Returns(oracle, name, world.clock_spread_s, world.certain_since) if kind == "queue" else None
+            (topic, name): Returns(oracle, name, *knowledge) if kind == "queue" else None
             for topic, name, kind in SUBSCRIPTIONS
         }
         self._hurry = world.loop.create_future()
@@ -509,7 +510,7 @@ class Consuming:
             if back:
                 await self._give_back(consumer, back)
         else:
-            acks = self._actor.workload.scene.stream_acks if self._subscription == "stream" else ACKS
+            acks = self._actor.workload.scene.stream_acks if self._subscription == "stream" else ACKED
             acked = [rng.choice(messages)] if rng.random() < acks else []
         world, began = self._actor.world, self._actor.oracle.now()
         waiting = []
@@ -538,9 +539,10 @@ class Consuming:
         world, answers = self._actor.world, []
         alone = {shard: world.served_alone(shard) != 0 for shard, _ in map(place_of, messages)}
         name = intake_of(consumer).consumer_name
+        world.moments.gives_back(self._actor.name, messages[0].id.shard)
         for message in messages:
             if returns is not None and world.has_pending(name, self._subscription, *place_of(message)):
-                returns.gives_back(place_of(message), consumer)
+                returns.gives_back(place_of(message), consumer, message.redelivery_count)
             answers.append(consumer.nack(message, delay))
         if rng.random() < 0.5:
             for message, answer in zip(messages, answers, strict=True):
