@@ -44,10 +44,11 @@ DEAF = 0.5
 DEAF_S = 0.5
 LATE = 0.5
 """Share of the seeks of which a broker hears late: it serves its shards as before."""
-STALE = 0.5
-"""Share of those in which the store answers its reads of subscriptions from before the seek."""
 LATE_S = 0.6
 """Less than the shortest lease."""
+STALE, STALE_S = 0.25, 2.0
+"""Share of the seeks that come first, and that reads of the store do not show for up to this time: the cut creates
+shards whose cursors are from before the seek."""
 BUFFERED_S = 2.0
 """What the consumer receives is not older."""
 DRAINED_S = 3.0
@@ -121,8 +122,11 @@ class Beginnings:
     async def _seek(self) -> None:
         if self._disorder() or await self._missing(self._oracle.now() - DELIVERED_S):
             return  # Another seek would hide what the last one has lost.
-        await asyncio.sleep(self._rng.random() * BEFORE_S)
         world = self._workload.world
+        if self._late.random() < STALE:
+            world.spawn(self._process, self._read_the_past(), "stale reads")
+        else:
+            await asyncio.sleep(self._rng.random() * BEFORE_S)
         if self._late.random() < LATE:
             world.spawn(self._process, self._isolate(self._late.choice(world.brokers())), "late broker")
         if self._rng.random() < DEAF:
@@ -139,24 +143,29 @@ class Beginnings:
         world.transcript.note("beginner sought", position)
 
     async def _isolate(self, broker: str) -> None:
-        """It reaches clients and the store, but no other broker. Its watches deliver nothing; reads may be stale."""
+        """It reaches clients and the store, but no other broker, and its watches deliver nothing."""
         network, metadata = self._workload.world.network, self._workload.world.metadata
         others = [other for other in self._workload.world.brokers() if other != broker]
         pairs = [pair for other in others for pair in ((broker, other), (other, broker))]
         metadata.faults.behind.add(broker)
-        if self._late.random() < STALE:
-            metadata.fall_behind(broker, self._workload.world.keyspace.subscriptions_prefix(KEPT))
         for source, target in pairs:
             network.cut(source, target)
         await asyncio.sleep(self._late.random() * LATE_S)
         for source, target in pairs:
             network.heal(source, target)
         metadata.faults.behind.discard(broker)
-        metadata.faults.stale.pop(broker, None)
+
+    async def _read_the_past(self) -> None:
+        world = self._workload.world
+        for broker in world.brokers():
+            world.metadata.fall_behind(broker, world.keyspace.subscriptions_prefix(KEPT))
+        await asyncio.sleep(self._late.random() * STALE_S)
+        world.metadata.faults.stale.clear()
 
     async def _deafen(self) -> None:
-        """The consumer hears nothing for a while, and goes on to acknowledge what it has."""
+        """The consumer hears nothing of some brokers for a while, and goes on to acknowledge what it has."""
         network, brokers = self._workload.world.network, self._workload.world.brokers()
+        brokers = self._rng.sample(brokers, self._rng.randint(1, len(brokers)))
         await asyncio.sleep(self._rng.random() * SEEK_S)
         for broker in brokers:
             network.cut(broker, ANEW)
