@@ -175,6 +175,7 @@ class Cluster:
     network    each process becomes a host of its own there; None: all on loopback
     folders    where a bookie keeps its data, if not in its place in `folder`
     kafka      brokers have a port for Kafka clients, too
+    programs   of a role: what runs in the place of `magnetar`
     """
 
     def __init__(
@@ -188,7 +189,9 @@ class Cluster:
         network: Network | None = None,
         folders: Mapping[str, Path] | None = None,
         kafka: bool = False,
+        programs: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
+        self._programs = dict(programs or {})
         self.folder = folder
         self.metadata_kind = metadata
         self.bookies = [f"bookie{number}" for number in range(bookies)]
@@ -347,7 +350,7 @@ class Cluster:
             settings["kafka_listen"] = self._kafka[name]
         settings |= self._settings.get(role, {}) | self._settings.get(name, {})
         assignments = [part for key, value in settings.items() for part in ("--set", f"{key}={value}")]
-        return [MAGNETAR, role, *assignments, "--output", "json"]
+        return [*self._programs.get(role, [MAGNETAR]), role, *assignments, "--output", "json"]
 
     def _address(self, name: str, role: str) -> str:
         if name not in self._addresses:

@@ -6,14 +6,16 @@ Three kinds of subscriptions read along. No call of a client may fail, nor a req
 from __future__ import annotations
 
 import random
+import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster.harness import Cluster, pass_time, until
+from cluster.harness import TAKEOVER_S, Cluster, pass_time, until
 from cluster.history import UNORDERED
 from cluster.load import Judge, Load
 from cluster.workload import QUEUE, STREAM
@@ -26,13 +28,22 @@ WINDOW = 32
 """Also the producer of single messages has its part of the rate then."""
 PARTS_MAX = 3
 QUIET_S = 1.0
+ROUNDS = 20
 REQUEST_S = 180.0
 """For an operator's request. One that fails was not repeated, or never would have succeeded."""
+ORDER = "die-in-step"
+"""See `dying_broker.py`."""
+STEPS = {
+    "split": ("prepared", "paused", "cut", "served", "spreading"),
+    "merge": ("gathered", "prepared", "paused", "cut", "served"),
+}
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), brokers=3) as cluster:
+    folder = tmp_path_factory.mktemp("cluster")
+    dying = [sys.executable, "-P", str(Path(__file__).with_name("dying_broker.py")), str(folder / ORDER)]
+    with Cluster(folder, brokers=3, programs={"broker": dying}) as cluster:
         yield cluster
 
 
@@ -115,6 +126,46 @@ def test_a_topic_grows_and_shrinks_to_one_shard(
     judge(load)
 
 
+@pytest.mark.parametrize(
+    ("steps", "pause_s"),
+    [
+        pytest.param([("split", "cut"), ("merge", "paused")], 2 * TAKEOVER_S, id="two"),
+        pytest.param(
+            [(kind, step) for kind, steps in STEPS.items() for step in steps],
+            TAKEOVER_S,
+            id="all",
+            marks=[pytest.mark.long, pytest.mark.timeout(1200)],
+        ),
+    ],
+)
+def test_a_broker_dies_in_a_step_of_a_split_or_merge(
+    cluster: Cluster, load: Load, operator: Operator, judge: Judge, steps: list[tuple[str, str]], pause_s: float
+) -> None:
+    """The request succeeds all the same. On a quiet machine producers wait no longer than in any takeover."""
+    load.run(QUIET_S)
+    for kind, step in steps:
+        if kind == "merge" and len(operator.shards) == 1:
+            operator.split()
+        with load.fault(f"SIGKILL in a {kind}: {step}", redelivers=True):
+            (cluster.folder / ORDER).write_text(step)
+            getattr(operator, kind)()
+            victim = until(f"a broker dies: {step}", lambda: dead_broker(cluster))
+            replace_dead(cluster, load, operator, victim)
+    judge(load)
+    assert load.history.longest_pause() < pause_s
+
+
+def dead_broker(cluster: Cluster) -> str | None:
+    return next((broker for broker in cluster.brokers if not cluster.processes[broker].alive), None)
+
+
+def replace_dead(cluster: Cluster, load: Load, operator: Operator, victim: str) -> None:
+    """It starts again when the others have its shards."""
+    until("every shard has a living owner", lambda: {None, victim}.isdisjoint(operator.owners()))
+    load.run_until_answered(1000)
+    cluster.restart(victim)
+
+
 def seconds_of(change: Callable[[], None]) -> float:
     began = time.monotonic()
     change()
@@ -130,20 +181,19 @@ def killed_during(cluster: Cluster, load: Load, operator: Operator, change: Call
         when = "after" if changing.done() else "during"
         cluster.kill(victim)
         changing.result()
-        until("every shard has a living owner", lambda: {None, victim}.isdisjoint(operator.owners()))
-        load.run_until_answered(1000)
-        cluster.restart(victim)
+        replace_dead(cluster, load, operator, victim)
     return f"SIGKILL {victim} {when} it"
 
 
-@pytest.mark.parametrize("rounds", [2, pytest.param(20, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
+@pytest.mark.long
+@pytest.mark.timeout(3600)
 def test_a_kill_in_the_middle_of_a_split_or_merge(
-    cluster: Cluster, load: Load, operator: Operator, judge: Judge, rounds: int
+    cluster: Cluster, load: Load, operator: Operator, judge: Judge
 ) -> None:
-    """The kill may meet every step: it comes within the time that such a change takes without one."""
+    """At any moment, also between steps: the kill comes within the time that such a change takes without one."""
     load.run(QUIET_S)
     changes = [(change, seconds_of(change)) for change in (operator.split, operator.merge)]
-    for _ in range(rounds):
+    for _ in range(ROUNDS):
         for change, within_s in changes:
             print(change.__name__, killed_during(cluster, load, operator, change, within_s))
     judge(load)
