@@ -16,8 +16,9 @@ from typing import NoReturn
 from magnetar.client import forks
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
 
-TURN_S = 0.005
-"""As long as messages are buffered, other tasks of the event loop run at least this often."""
+TURN_S = 0.025
+"""As long as messages are buffered, other tasks of the event loop run at least this often. One of them sends the
+acknowledgements, and each group of these costs an fsync: with shorter turns a fast queue doubles the servers' work."""
 
 
 TIMEOUT_S_MAX = 86_400.0
