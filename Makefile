@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo screenshots test test-other-python cluster-test kafka-clients lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
+.PHONY: help demo screenshots test test-fast test-other-python cluster-test kafka-clients lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
 .PHONY: check proto proto-check kafka-tables deploy-check clean
 
 help: ## List the recipes
@@ -21,8 +21,11 @@ demo: $(VENV)/.server ## Publish and read 27,004 real flights, split and merge s
 screenshots: $(VENV)/.dev ## Take the README's picture of the console, with Debian's chromium
 	PYTHONPATH=tests $(BIN)/python tests/screenshots.py
 
-test: $(VENV)/.dev $(BIN)/helm ## The fast test suite
+test: $(VENV)/.dev $(BIN)/helm ## All tests but those of clusters under load
 	$(BIN)/python -m pytest -n 4 --dist worksteal  # on two cores, too: many tests wait for processes and timeouts
+
+test-fast: $(VENV)/.dev ## The tests of brokers, bookies and the client alone
+	$(BIN)/python -m pytest -n 4 --dist worksteal $(addprefix tests/,wire rpc node ledger bookie repair managed_log shard placement broker client)
 
 test-other-python: $(VENV)/.dev $(OTHER_VENV)/.ready ## The client's tests on the newest other Python of this machine
 	$(OTHER_VENV)/bin/python -m pytest -n 2 tests/client

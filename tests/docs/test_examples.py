@@ -49,7 +49,7 @@ NOT_RUN = {
     "access.md": [
         "magnetar access token create ann --expires 365d --server broker0.example:7850 --certificate pki/operator/ann"
     ],
-    "README.md": ["git clone URL magnetar", "make test      # the fast tests"],
+    "README.md": ["git clone URL magnetar", "make test      # all tests but those of clusters under load"],
     "client.md": ["pip install 'magnetar @ git+URL'"],
     "debezium.md": [  # tests/kafka/clients/test_debezium.py uses these settings
         "curl -X PUT -H 'Content-Type: application/json' http://localhost:8083/connectors/items/config -d '{"
