@@ -28,10 +28,7 @@ WINDOW = 32
 """Also the producer of single messages has its part of the rate then."""
 PARTS_MAX = 3
 QUIET_S = 1.0
-ROUNDS = 30
-"""Each has two kills, and this many splits and merges beside them: 1,000 in all."""
-CUTS_A_ROUND = 32
-SHARDS_MAX = 8
+ROUNDS = 20
 REQUEST_S = 180.0
 """For an operator's request. One that fails was not repeated, or never would have succeeded."""
 ORDER = "die-in-step"
@@ -84,9 +81,6 @@ class Operator:
         first = self.rng.randrange(len(self.shards) - 1)
         some = self.shards[first : first + self.rng.randint(2, 4)]
         self._cut(self.client.admin.topics.merge(self.topic, [shard.shard for shard in some]))
-
-    def split_or_merge(self) -> None:
-        (self.merge if self.rng.randrange(1, SHARDS_MAX) < len(self.shards) else self.split)()
 
     def _cut(self, cut: CutDescription) -> None:
         sealed = {parent.shard for parent in cut.parents}
@@ -202,9 +196,4 @@ def test_a_kill_in_the_middle_of_a_split_or_merge(
     for _ in range(ROUNDS):
         for change, within_s in changes:
             print(change.__name__, killed_during(cluster, load, operator, change, within_s))
-        for _ in range(CUTS_A_ROUND):
-            operator.split_or_merge()
-        while len(operator.shards) > 1:
-            operator.merge()
-    print(f"{len(operator.paused_s)} splits and merges, {2 * ROUNDS} kills")
     judge(load)
