@@ -209,14 +209,15 @@ async def test_a_watched_broker_that_hangs_is_left_while_something_is_pending(
 ) -> None:
     """When the owner changes, the layout is pushed by a broker that works."""
     monkeypatch.setattr(client_links, "SILENCE_S", 0.05)
-    monkeypatch.setattr(any_broker, "SILENCE_S_MAX", 0.05)
     async with client.producer("clicks") as producer:
         await producer.send(b"0")
         await world.watched(world.b)
-        world.b.answering.clear()
-        world.cluster.on_batch = lambda shard, header: Fate.DROP
-        receipt = producer.send_nowait(b"1")
-        await world.cluster.until(lambda: len(world.a.watches) == 1)
+        with monkeypatch.context() as hasty:  # Only now: on a busy machine a broker that works takes longer, too.
+            hasty.setattr(any_broker, "SILENCE_S_MAX", 0.05)
+            world.b.answering.clear()
+            world.cluster.on_batch = lambda shard, header: Fate.DROP
+            receipt = producer.send_nowait(b"1")
+            await world.cluster.until(lambda: len(world.a.watches) == 1)
         assert not receipt.done()
         world.b.answering.set()
         world.cluster.on_batch = lambda shard, header: Fate.STORE
