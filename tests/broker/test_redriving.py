@@ -7,9 +7,11 @@ from collections.abc import AsyncIterator
 import pytest
 
 from magnetar.broker.broker import Broker
+from magnetar.broker.shard_owners import ShardOwners
 from magnetar.client import (
     EARLIEST,
     Client,
+    ClusterUnavailable,
     DeadLetter,
     InvalidArgument,
     Message,
@@ -17,6 +19,7 @@ from magnetar.client import (
     SubscriptionNotFound,
     TopicNotFound,
     connect,
+    redriving,
 )
 from testing.broker_world import PATIENCE_S, Cluster
 
@@ -109,6 +112,24 @@ async def test_another_topic_gets_those_whose_subscription_is_gone(client: Clien
     assert redriven.targets == (RedriveTarget("public/default/second", None, 1),)
     async with client.stream_consumer("second", subscription="any", start=EARLIEST) as consumer:
         assert (await consumer.receive(PATIENCE_S)).payload == b"1"
+
+
+async def test_it_waits_for_a_shard_whose_owner_does_not_answer(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await fail(client, b"1", b"2")
+    describe, silent = ShardOwners.describe, [None, None]
+
+    async def after_a_while(owners: ShardOwners, request):
+        return silent.pop() if silent else await describe(owners, request)
+
+    monkeypatch.setattr(ShardOwners, "describe", after_a_while)
+    monkeypatch.setattr(redriving, "WAIT_S", 0.01)
+    assert (await client.admin.topics.redrive(DEAD)).messages == 2
+    silent.append(None)
+    monkeypatch.setattr(client, "_timeout_s", 0.0)
+    with pytest.raises(ClusterUnavailable, match="dead letters may be left"):
+        await client.admin.topics.redrive(DEAD)
 
 
 async def test_what_is_no_dead_letter_needs_a_target(client: Client) -> None:

@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -16,10 +17,11 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import TYPE_CHECKING, NamedTuple
 
-from magnetar.client.admin_results import Redriven, RedriveTarget
+from magnetar.client.admin_results import Redriven, RedriveTarget, SubscriptionDescription
 from magnetar.client.consumer import StreamConsumer, intake_of
 from magnetar.client.dead_letters import PROPERTIES, SUBSCRIPTION, TOPIC
 from magnetar.client.errors import (
+    ClusterUnavailable,
     InvalidArgument,
     MagnetarError,
     RetriableError,
@@ -97,18 +99,32 @@ class Redriving:
 
     async def _unfinished(self, before: dict[int, int]) -> dict[int, int]:
         """The end of each shard that has dead letters below it; `before`: of these shards only, with these ends."""
-        try:
-            described = await self._client.admin.subscriptions.describe(self._topic, REDRIVE)
-        except SubscriptionNotFound:
-            raise SubscriptionNotFound(
-                f"the topic has no subscription `{REDRIVE}`, so it is not for dead letters, or the subscription was "
-                f"deleted: topic=`{self._topic}`"
-            ) from None
+        described = await self._described()
         ends = {cursor.shard: cursor.end_offset for cursor in described.shards if cursor.backlog_messages}
         if not before:
             return ends
         floors = {cursor.shard: cursor.floor for cursor in described.shards}
         return {shard: end for shard, end in before.items() if shard in ends and floors[shard] < end}
+
+    async def _described(self) -> SubscriptionDescription:
+        """The subscription in all its shards. One whose owner does not answer would seem to have no dead letters."""
+        deadline = time.monotonic() + self._client._timeout_s
+        while True:
+            try:
+                described = await self._client.admin.subscriptions.describe(self._topic, REDRIVE)
+            except SubscriptionNotFound:
+                raise SubscriptionNotFound(
+                    f"the topic has no subscription `{REDRIVE}`, so it is not for dead letters, or the subscription "
+                    f"was deleted: topic=`{self._topic}`"
+                ) from None
+            if not described.uncounted_shards:
+                return described
+            if time.monotonic() >= deadline:
+                raise ClusterUnavailable(
+                    "the owner of a shard does not answer, so dead letters may be left: try again: "
+                    f"topic=`{self._topic}`"
+                )
+            await asyncio.sleep(WAIT_S)
 
     def _check_standby(self, came_at: float) -> None:
         if time.monotonic() - came_at > STANDBY_S_MAX:
