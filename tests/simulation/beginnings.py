@@ -16,6 +16,7 @@ import asyncio
 import random
 from collections import defaultdict
 
+from simulation.backlogs import counted
 from simulation.loop import Process
 from simulation.oracle import Oracle
 from simulation.workload import ACKED, KEPT, Actor, Workload, place_of
@@ -187,7 +188,7 @@ class Beginnings:
         if disorder := self._disorder():
             self._oracle.fail(disorder)
         for name, created in self._created.items():
-            floors = {one.shard: one.floor for one in (await client.admin.subscriptions.describe(KEPT, name)).shards}
+            floors = {one.shard: one.floor for one in (await counted(client, KEPT, name)).shards}
             wanted = await self._wanted(name, created.result(), self._oracle.now())
             if skipped := sorted(place for place in wanted if place[1] < floors[place[0]]):
                 self._oracle.fail(f"subscribe: {name} begins behind what it must deliver: {skipped[:10]}")

@@ -6,6 +6,7 @@ import random
 from collections import Counter
 from typing import Any
 
+from simulation.backlogs import counted
 from simulation.oracle import Oracle
 from simulation.world import World
 
@@ -168,7 +169,7 @@ async def _finish(client: Client, jobs: Jobs) -> None:
             messages = await queue.receive_batch(AT_ONCE, timeout=RECEIVE_S)
             for message in messages:
                 jobs.answer(queue, message)
-            if not messages and not (await client.admin.subscriptions.describe(JOBS, "work")).backlog_messages:
+            if not messages and not (await counted(client, JOBS, "work")).backlog_messages:
                 break
 
 

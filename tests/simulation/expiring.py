@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from pyroaring import BitMap64
+from simulation.backlogs import counted
 from simulation.oracle import Oracle
 
 from magnetar.client import EARLIEST, QuotaExceeded
@@ -110,7 +111,7 @@ class Expiring:
             for _ in range(SENT_AT_END):
                 await producer.send(bytes(SIZE))
         while True:
-            left = (await client.admin.subscriptions.describe(TOPIC, SUBSCRIPTION)).backlog_messages
+            left = (await counted(client, TOPIC, SUBSCRIPTION)).backlog_messages
             if left in (range(1) if has_ttl else KEPT):
                 break
             # Until its owner hears of a change, a shard follows the policy before it.

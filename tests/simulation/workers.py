@@ -22,6 +22,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
+from simulation.backlogs import counted
 from simulation.dead_letters import check_attempts, hasten
 from simulation.entropy import EPOCH_S
 from simulation.oracle import Oracle
@@ -121,7 +122,7 @@ class Chores:
     async def _finish(self, client: Client) -> None:
         async with self.consumer(client) as queue:
             working = asyncio.create_task(self.run(queue, KEYS * 2, 0.0, partial(_fail, "it would have died")))
-            while not working.done() and (await client.admin.subscriptions.describe(TOPIC, WORK)).backlog_messages:
+            while not working.done() and (await counted(client, TOPIC, WORK)).backlog_messages:
                 await asyncio.wait({working}, timeout=LOOK_S)
             queue.stop()
             await working
@@ -141,7 +142,7 @@ class Chores:
             self._oracle.fail(f"redrive: missing {dict(expected - found)}, too often {dict(found - expected)}")
         seen: dict[str, bytes] = {}
         async with client.queue_consumer(TOPIC, subscription=BYSTANDER, prefetch=1000) as queue:
-            while (await client.admin.subscriptions.describe(TOPIC, BYSTANDER)).backlog_messages:
+            while (await counted(client, TOPIC, BYSTANDER)).backlog_messages:
                 for message in await queue.receive_batch(1000, timeout=LOOK_S):
                     seen[str(message.id)] = message.payload
                     queue.ack(message)

@@ -1,0 +1,17 @@
+"""What a subscription has left, for the checks at the end of a run."""
+
+from __future__ import annotations
+
+import asyncio
+
+from magnetar.client.admin_results import SubscriptionDescription
+from magnetar.client.client import Client
+
+AGAIN_S = 0.2
+
+
+async def counted(client: Client, topic: str, subscription: str) -> SubscriptionDescription:
+    """In all shards. A session can end after the last fault, and a shard without an owner would seem to be empty."""
+    while (described := await client.admin.subscriptions.describe(topic, subscription)).uncounted_shards:  # noqa: ASYNC110
+        await asyncio.sleep(AGAIN_S)
+    return described
