@@ -58,6 +58,33 @@ async def test_what_all_subscriptions_acknowledged_is_deleted_and_no_more(cluste
     assert await successor.read_all() == [b"%040d" % n for n in range(segments[3].first_offset, owner.log.end_offset)]
 
 
+async def test_the_last_publish_time_is_known_though_its_message_is_trimmed_while_it_is_read(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A new owner reads it before its first append, which would fail."""
+    owner = await filled(cluster, 2)
+    await owner.log.create_cursor("s", 1, QUEUE, 0)
+    last_us = await owner.log.last_time_us()
+    log = (await cluster.take_over(owner)).log
+    closed_ledger, reached, trimmed = log._reads._closed_ledger, asyncio.Event(), asyncio.Event()
+
+    async def late_once(ledger_id: int):
+        if not reached.is_set():
+            reached.set()
+            await trimmed.wait()
+        return await closed_ledger(ledger_id)
+
+    log._reads._sources.clear()
+    monkeypatch.setattr(log._reads, "_closed_ledger", late_once)
+    finding = asyncio.create_task(log.find_last_time())
+    await reached.wait()
+    await log.ack("s", floor=log.end_offset)
+    await log.trim()
+    await until(lambda: log.start_offset == log.end_offset)
+    trimmed.set()
+    assert await finding == last_us
+
+
 async def test_nothing_is_deleted_while_a_subscription_may_have_no_cursor_yet(cluster: Cluster) -> None:
     owner = await filled(cluster, 4)
     await owner.log.create_cursor("known", 1, QUEUE, 0)

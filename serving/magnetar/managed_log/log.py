@@ -279,7 +279,11 @@ class ManagedLog:
         self._replay.segment_ended(self._loop.time())
 
     async def find_last_time(self) -> int:
-        return max(await self._reads.last_time_us(), self._shard.record.floor_time_us)
+        try:
+            found_us = await self._reads.last_time_us()
+        except OffsetTrimmed:
+            found_us = 0  # The last message was trimmed meanwhile, and that has stored its time in the record.
+        return max(found_us, self._shard.record.floor_time_us)
 
     # --- reading ---
 
