@@ -19,6 +19,7 @@ from cluster.rebalancing import until_ended, until_moved
 
 from magnetar.client.sync import Client
 
+ROUNDS = 4
 KILLED_WITHIN_S = 0.4
 QUIET_S = 1.0
 IDLE_TOPICS = 6
@@ -55,17 +56,16 @@ def check_one_owner_each(cluster: Cluster, client: Client) -> None:
     assert served == sum(brokers.values()) == len(owned)
 
 
-@pytest.mark.parametrize("rounds", [2, pytest.param(4, marks=pytest.mark.long)])
 @pytest.mark.parametrize("victim", [SOURCE, TARGET])
 def test_a_kill_in_the_middle_of_hand_offs(
-    cluster: Cluster, load: Load, client: Client, judge: Judge, victim: str, rounds: int
+    cluster: Cluster, load: Load, client: Client, judge: Judge, victim: str
 ) -> None:
     seed = random.randrange(1 << 32)
     rng = random.Random(seed)
     print(f"\nseed {seed}")
     shards = sorted(owners(client, load.topic))
     bystander = cluster.servers.split(",")[cluster.brokers.index(BYSTANDER)]
-    for _ in range(rounds):
+    for _ in range(ROUNDS):
         asyncio.run(moved(bystander, shards, SOURCE))
         load.run(QUIET_S)
         with load.fault(f"SIGKILL {victim}", redelivers=True):

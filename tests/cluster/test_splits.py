@@ -28,7 +28,6 @@ WINDOW = 32
 """Also the producer of single messages has its part of the rate then."""
 PARTS_MAX = 3
 QUIET_S = 1.0
-ROUNDS = 20
 REQUEST_S = 180.0
 """For an operator's request. One that fails was not repeated, or never would have succeeded."""
 ORDER = "die-in-step"
@@ -185,15 +184,14 @@ def killed_during(cluster: Cluster, load: Load, operator: Operator, change: Call
     return f"SIGKILL {victim} {when} it"
 
 
-@pytest.mark.long
-@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("rounds", [2, pytest.param(20, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
 def test_a_kill_in_the_middle_of_a_split_or_merge(
-    cluster: Cluster, load: Load, operator: Operator, judge: Judge
+    cluster: Cluster, load: Load, operator: Operator, judge: Judge, rounds: int
 ) -> None:
     """At any moment, also between steps: the kill comes within the time that such a change takes without one."""
     load.run(QUIET_S)
     changes = [(change, seconds_of(change)) for change in (operator.split, operator.merge)]
-    for _ in range(ROUNDS):
+    for _ in range(rounds):
         for change, within_s in changes:
             print(change.__name__, killed_during(cluster, load, operator, change, within_s))
     judge(load)
