@@ -4,7 +4,7 @@ Whatever its consumer has acknowledged:
 
 1. After a seek to the beginning all there is comes. After one to the end, what was sent after the call returned, and
    everything in shards that were created later than the seek was recorded.
-2. If an old message of a key comes again, all newer ones come again after it.
+2. If an old message of a key comes again, all newer ones come again after it, unless a later seek skips them.
 3. After each seek, the first deliveries of a key are in order.
 
 Other subscriptions are created at the end of the topic while shards are cut. They keep what number 1 says of a seek.
@@ -68,6 +68,8 @@ class Beginnings:
         self._process = Process("beginner")
         self._received: dict[tuple[int, int], float] = {}
         """When each message came last."""
+        self._seeks_before: dict[tuple[int, int], int] = {}
+        """How many seeks its shard had applied by then."""
         self._unsure: set[tuple[int, int]] = set()
         """Maybe from a broker that was replaced and does not know it: it repeats what was acknowledged elsewhere."""
         self._since_seek: dict[tuple[int, object], set[int]] = defaultdict(set)
@@ -76,6 +78,7 @@ class Beginnings:
         """The last seek."""
         self._since = 0.0
         """What was sent later must come."""
+        self._seeks = 0
         self._seeking: asyncio.Task[None] | None = None
         self._works = False
         self._created: dict[str, asyncio.Task[float]] = {}
@@ -97,8 +100,10 @@ class Beginnings:
             await self._seeking
         await asyncio.gather(*self._created.values())
 
-    def received(self, place: tuple[int, int]) -> None:
+    def received(self, message: Message) -> None:
         self._works = True
+        place = place_of(message)
+        self._seeks_before[place] = message.batch.source._progress.times_sought
         self._received[place] = now = self._oracle.now()
         if not self._workload.world.certain_since(place[0], now - BUFFERED_S):
             self._unsure.add(place)
@@ -140,6 +145,7 @@ class Beginnings:
                 await client.admin.subscriptions.seek(KEPT, ANEW, position)
             except MagnetarError as error:
                 self._oracle.fail(f"availability: a seek failed: {type(error).__name__} {error}")
+        self._seeks += 1
         self._since = self._oracle.now() if position is LATEST else 0.0
         world.transcript.note("beginner sought", position)
 
@@ -180,7 +186,7 @@ class Beginnings:
         async with client.stream_consumer(KEPT, subscription=ANEW, start=EARLIEST) as consumer:
             while messages := await consumer.receive_batch(10_000, timeout=QUIET_S if missing else DRAINED_S):
                 for message in messages:
-                    self.received(place_of(message))
+                    self.received(message)
                 missing.difference_update(map(place_of, messages))
                 await consumer.ack(messages[-1])
         if missing:
@@ -195,14 +201,17 @@ class Beginnings:
 
     def _disorder(self) -> str:
         """What number 2 forbids, unless it is still to come."""
-        newest: dict[str, tuple[float, int]] = {}
-        for (shard, offset), came in sorted(self._received.items(), key=lambda one: one[0][1]):
-            key = self._oracle.sent[self._oracle.log[shard][offset]].key
-            if key is not None and (shard, offset) not in self._unsure:
-                before, older = newest.get(key, (0.0, 0))
-                if came < before:
-                    return f"seek: {older} came again at {before} and {offset} did not: {key} shard={shard}"
-                newest[key] = came, offset
+        newest: dict[str, tuple[int, int]] = {}
+        for place, came in sorted(self._received.items(), key=lambda one: one[0][1]):
+            shard, offset = place
+            sent = self._oracle.sent[self._oracle.log[shard][offset]]
+            if sent.key is None or place in self._unsure:
+                continue
+            older = newest.get(sent.key, place)
+            if came >= (before := self._received[older]):
+                newest[sent.key] = place
+            elif sent.began > self._since or self._seeks_before[older] >= self._seeks:
+                return f"seek: {older[1]} came again at {before} and {offset} did not: {sent.key} shard={shard}"
         return ""
 
     async def _missing(self, before: float) -> set[tuple[int, int]]:
@@ -244,7 +253,7 @@ class _Consuming:
                 messages = await consumer.receive_batch(100, timeout=RECEIVE_S)
                 for message in messages:
                     self._actor.oracle.stands(message.payload, *place_of(message), "received anew")
-                    self._beginnings.received(place_of(message))
+                    self._beginnings.received(message)
                     self._beginnings.check_order(message)
                 for message in messages[-1 :: -max(1, len(messages) // ACKS)][::-1]:
                     await asyncio.sleep(rng.random() * HANDLED_S)
