@@ -2,9 +2,9 @@
 
     python tests/performance/bench.py [--quick] [--check] [--only WORDS] [--data-dir DIR] [--json FILE]
 
-Each row starts clusters of its own by `magnetar bench --local`: 3 bookies, 3 copies of which 2 must be synced, one
-broker process and one client process if it says nothing else. The table is Markdown. With --check only ratios of one
-run are judged, against limits that no noise of a machine explains, and the exit code is 1 if one is not kept.
+Each row starts clusters of its own, most by `magnetar bench --local`: 3 bookies, 3 copies of which 2 must be synced,
+one broker process and one client process if it says nothing else. The table is Markdown. With --check only ratios of
+one run are judged, against limits that no noise of a machine explains, and the exit code is 1 if one is not kept.
 """
 
 from __future__ import annotations
@@ -23,8 +23,13 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent))
+sys.path.insert(0, str(Path(__file__).parent / "peers"))
 
+import run as peers
+import servers
+import tls
 from churn import churn
+from split_speed import gain_of_a_split
 
 from magnetar.cli.bench.target import check_disk
 from magnetar.cli.command import CommandFailed
@@ -72,6 +77,10 @@ class Bench:
             print(f"magnetar bench {line}", file=sys.stderr, flush=True)
             self.results[line] = self._run([verb, *words])
         return self.results[line]
+
+    def folder(self) -> tempfile.TemporaryDirectory[str]:
+        """For a row that starts its clusters itself."""
+        return tempfile.TemporaryDirectory(dir=self.data_dir.resolve())
 
     def _run(self, arguments: list[str]) -> Result:
         command = [sys.executable, "-m", "magnetar.cli.main", "bench", *arguments]
@@ -253,6 +262,34 @@ def queues(bench: Bench) -> Judged:
     return f"{rates[0]:,.0f} / {rates[1]:,.0f} /s", min(rates) >= 200_000
 
 
+# --- splits, TLS and the port for Kafka clients ---
+
+
+def after_a_split(bench: Bench) -> Judged:
+    with bench.folder() as folder:
+        gain = gain_of_a_split(Path(folder), int(bench.length.of(16, 2)))
+    return f"{gain:.2f}x", gain >= (1.7 if (os.cpu_count() or 1) >= 8 else 0.95)
+
+
+def encrypted(bench: Bench) -> Judged:
+    with bench.folder() as folder:
+        found = tls.compared(Path(folder), int(bench.length.of(5, 1)))
+    rates = [with_tls / plain for (_, name), (plain, with_tls) in found.items() if name != "CPU s"]
+    costs = [with_tls / plain for (_, name), (plain, with_tls) in found.items() if name == "CPU s"]
+    return ", CPU ".join(" / ".join(f"{ratio:.2f}x" for ratio in ratios) for ratios in (rates, costs)), None
+
+
+def kafka_port(bench: Bench) -> Judged:
+    peer = peers.Peer("confluent-kafka", servers.magnetar, "", queues=False, seeks=True)
+    with bench.folder() as folder:
+        try:
+            row = peers.peer_row(peer, Path(folder), True, bench.length.of(10.0, 1.0), sys.executable)
+        except peers.Failed as failed:
+            raise Failed(str(failed)) from None
+    small, consumed, _, large, read, p50, _ = row
+    return f"publish {small:,.0f} / {large:,.0f} /s, consume {consumed:,.0f} / {read:,.0f} /s, p50 {p50:.1f} ms", None
+
+
 # --- faults ---
 
 
@@ -287,6 +324,9 @@ ROWS = (
     Row("queue, 100 B, individual acks, 1 / 8 consumers", "200,000 / 200,000 /s", queues),
     Row("1,000 topics, 10 messages/s each", "p99 60 ms, 512 MiB", thousand_producers),
     Row("two brokers against one: CPU per message", "1.15x, both as busy", two_workers),
+    Row("a busy shard split over two brokers, by an unsplit one", "0.95x; 1.7x with 8 cores", after_a_split),
+    Row("TLS on all links, by plain: 1 KiB / 100 B / p50 of one at a time", "-", encrypted),
+    Row("confluent-kafka at the Kafka port: 100 B / 1 KiB", "-", kafka_port),
     Row("broker with a backlog: growth of memory", "150 MB with 10 GB", long_backlog),
     Row("200 topics, half deleted: bytes written per byte and copy", "2.3, disk 1.6x", churned),
     Row("broker killed: pause", "lease + 1 s = 6 s", killed_broker),
@@ -352,7 +392,7 @@ def table(bench: Bench, rows: list[Row]) -> bool:
         except Failed as failed:
             text, met = f"failed: {failed}", False
             measured_all = False
-        print(f"| {row.what} | {row.target} | {text} | {'yes' if met else 'no'} |", flush=True)
+        print(f"| {row.what} | {row.target} | {text} | {'-' if met is None else 'yes' if met else 'no'} |", flush=True)
     return measured_all
 
 

@@ -33,6 +33,8 @@ HOST = "127.0.0.1"
 IN_FLIGHT = 8
 
 Figures: TypeAlias = dict[str, float]
+Compared: TypeAlias = dict[tuple[str, str], list[float]]
+"""By load and figure: plain, and with TLS."""
 
 
 def encrypted(folder: Path) -> tuple[dict[str, dict[str, object]], str, Path]:
@@ -99,7 +101,7 @@ LOADS: dict[str, Callable[[Client], Awaitable[Figures]]] = {
 }
 
 
-async def measure(targets: dict[str, tuple[Cluster, str, Path | None]], turns: int) -> None:
+async def measure(targets: dict[str, tuple[Cluster, str, Path | None]], turns: int) -> Compared:
     found: dict[tuple[str, str, str], list[float]] = defaultdict(list)
     async with AsyncExitStack() as stack:
         clients = {
@@ -116,22 +118,25 @@ async def measure(targets: dict[str, tuple[Cluster, str, Path | None]], turns: i
                     figures["CPU s"] = cpu_s(targets[name][0]) - before
                     for figure, value in figures.items():
                         found[load, figure, name].append(value)
-    for load, figure in dict.fromkeys((load, figure) for load, figure, _ in found):
-        plain, tls = (median(found[load, figure, name]) for name in targets)
-        print(f"{load:22} {figure:8} plain {plain:8.2f}  TLS {tls:8.2f}  ratio {tls / plain:.2f}")
+    return {(load, figure): [median(found[load, figure, name]) for name in targets] for load, figure, _ in list(found)}
+
+
+def compared(folder: Path, turns: int) -> Compared:
+    with ExitStack() as stack:
+        plain = stack.enter_context(Cluster(folder / "plain", brokers=1))
+        settings, servers, ca = encrypted(folder)
+        tls = stack.enter_context(Cluster(folder / "tls", brokers=1, settings=settings))
+        admit_all(str(settings["broker"]["internal_listen"]), folder / "pki")
+        return asyncio.run(measure({"plain": (plain, plain.servers, None), "TLS": (tls, servers, ca)}, turns))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--turns", type=int, default=5)
     turns = parser.parse_args().turns
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
-        plain = stack.enter_context(Cluster(folder / "plain", brokers=1))
-        settings, servers, ca = encrypted(folder)
-        tls = stack.enter_context(Cluster(folder / "tls", brokers=1, settings=settings))
-        admit_all(str(settings["broker"]["internal_listen"]), folder / "pki")
-        asyncio.run(measure({"plain": (plain, plain.servers, None), "TLS": (tls, servers, ca)}, turns))
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
+        for (load, figure), (plain, tls) in compared(Path(folder), turns).items():
+            print(f"{load:22} {figure:8} plain {plain:8.2f}  TLS {tls:8.2f}  ratio {tls / plain:.2f}")
 
 
 if __name__ == "__main__":

@@ -76,11 +76,12 @@ class Failed(Exception):
     """A workload that did not end well; the message is one line."""
 
 
-def peer_row(peer: Peer, folder: Path, fsync: bool, seconds: float) -> Row:
+def peer_row(peer: Peer, folder: Path, fsync: bool, seconds: float, python: str = "") -> Row:
+    """`python` has the peer's client; by default it is fetched."""
     with peer.cluster(folder, fsync=fsync) as addresses:
 
         def figures(workload: str, size: int = 0, last: float = 0) -> dict[str, float]:
-            command = [str(fetching.python()), str(CLIENTS), peer.client, workload, "--servers", addresses]
+            command = [python or str(fetching.python()), str(CLIENTS), peer.client, workload, "--servers", addresses]
             return ran([*command, "--size", str(size), "--seconds", str(seconds), "--last", str(last)])
 
         figures("prepare")
