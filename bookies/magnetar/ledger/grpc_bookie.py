@@ -72,28 +72,38 @@ class StreamLost(Exception):
     """The stream ended, or cannot be opened; the message has the reason."""
 
 
-class _Call(Generic[ItemT, ResultT]):
-    """A call from when it is queued until it is answered.
+class _Call(PromptAnswer[ResultT], Generic[ItemT, ResultT]):
+    """A call from when it is queued until it is answered. It is its own answer: each entry has several of them.
 
     frame_bytes   size of its item in a frame
     held_bytes    memory for the item and its answer
     """
 
-    __slots__ = ("answer", "frame_bytes", "held_bytes", "item", "since")
+    __slots__ = ("frame_bytes", "held_bytes", "item", "since")
 
-    def __init__(
-        self, item: ItemT, frame_bytes: int, held_bytes: int, answer: PromptAnswer[ResultT] | asyncio.Future[ResultT]
-    ) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, item: ItemT, frame_bytes: int, held_bytes: int) -> None:
+        self._loop, self._listener, self._result = loop, None, None  # Without the cost of a call.
         self.item = item
         self.frame_bytes = frame_bytes
         self.held_bytes = held_bytes
-        self.answer = answer
         self.since = 0.0
 
-    def end(self, result: ResultT) -> None:
-        """Called once; does nothing if the caller has stopped waiting."""
-        with suppress(asyncio.InvalidStateError):
-            self.answer.set_result(result)
+
+class _AwaitedCall(_Call[ItemT, ResultT]):
+    """A call whose caller awaits a future, and may stop waiting."""
+
+    __slots__ = ("future",)
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, item: ItemT, held_bytes: int) -> None:
+        super().__init__(loop, item, ITEM_OVERHEAD_BYTES, held_bytes)
+        self.future: asyncio.Future[ResultT] = loop.create_future()
+
+    def done(self) -> bool:
+        return self.future.done()
+
+    def set_result(self, result: ResultT) -> None:
+        if not self.future.done():
+            self.future.set_result(result)
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,19 +197,19 @@ class GrpcBookie:
         size_bytes = ITEM_OVERHEAD_BYTES
         for entry in group.entries:
             size_bytes += len(entry) + ITEM_OVERHEAD_BYTES
-        answer: PromptAnswer[AddResult] = PromptAnswer(self._loop)
-        self._adds.submit(_Call(group, size_bytes, size_bytes, answer))
-        return answer
+        call: _Call[AddGroup, AddResult] = _Call(self._loop, group, size_bytes, size_bytes)
+        self._adds.submit(call)
+        return call
 
     def read(self, group: ReadGroup) -> asyncio.Future[ReadResult]:
-        future: asyncio.Future[ReadResult] = self._loop.create_future()
-        self._reads.submit(_Call(group, ITEM_OVERHEAD_BYTES, ANSWER_BYTES + group.max_bytes, future))
-        return future
+        call: _AwaitedCall[ReadGroup, ReadResult] = _AwaitedCall(self._loop, group, ANSWER_BYTES + group.max_bytes)
+        self._reads.submit(call)
+        return call.future
 
     def read_lac(self, query: LacQuery) -> asyncio.Future[LacResult]:
-        future: asyncio.Future[LacResult] = self._loop.create_future()
-        self._lacs.submit(_Call(query, ITEM_OVERHEAD_BYTES, ANSWER_BYTES, future))
-        return future
+        call: _AwaitedCall[LacQuery, LacResult] = _AwaitedCall(self._loop, query, ANSWER_BYTES)
+        self._lacs.submit(call)
+        return call.future
 
     async def close(self) -> None:
         """Ends the streams; waiting calls complete without an answer."""
@@ -244,11 +254,11 @@ class _Pipe(Generic[ItemT, ResultT]):
     def submit(self, call: _Call[ItemT, ResultT]) -> None:
         """The call completes with the bookie's answer, or without one after the timeout or when the stream is lost."""
         if self._closed:
-            call.end(self._kind.lost("the connection is closed"))
+            call.set_result(self._kind.lost("the connection is closed"))
             return
         held_bytes = self._held_bytes + call.held_bytes
         if self._held_bytes > 0 and held_bytes > self._held_bytes_max:
-            call.end(self._kind.refused("too many calls wait for this bookie"))
+            call.set_result(self._kind.refused("too many calls wait for this bookie"))
             return
         if not self._queue:
             self._work.set()
@@ -275,7 +285,7 @@ class _Pipe(Generic[ItemT, ResultT]):
     def _lose(self, waiting: Iterable[_Call[ItemT, ResultT]], reason: str) -> None:
         for one in waiting:
             self._held_bytes -= one.held_bytes
-            one.end(self._kind.lost(reason))
+            one.set_result(self._kind.lost(reason))
 
     def _end_late(self) -> None:
         """Completes calls that wait longer than the timeout, without an answer."""
@@ -373,7 +383,7 @@ class _Pipe(Generic[ItemT, ResultT]):
             if items and size_with_it > FRAME_BYTES_MAX:
                 break
             self._queue.popleft()
-            if one.answer.done():
+            if one.done():
                 self._held_bytes -= one.held_bytes
                 continue
             size_bytes = size_with_it
@@ -394,10 +404,7 @@ class _Pipe(Generic[ItemT, ResultT]):
                 one = sent.pop(request_id, None)
                 if one is not None:
                     self._held_bytes -= one.held_bytes
-                    try:
-                        one.answer.set_result(result)
-                    except asyncio.InvalidStateError:
-                        continue  # The caller has stopped waiting.
+                    one.set_result(result)
             self._answered.set()
 
     def _parse(self, data: Any) -> Any:

@@ -485,7 +485,8 @@ class WriterCore:
         member.resends = 0
         if member.state is PROBING:
             self._restore(member, now)
-        self._advance(now)
+        if chunk.last > self.lac:
+            self._advance(now)
 
     def _restore(self, member: Member, now: float) -> None:
         member.become(LIVE)

@@ -434,6 +434,8 @@ class Lanes:
 
     def unseen(self) -> MagnetarError | None:
         """The failure of a message whose receipt was not awaited, once."""
+        if not self.failed:
+            return None
         failed, self.failed = self.failed, []
         errors = (batch.error for batch in failed if batch.listened < batch.count)
         return None if (error := next(errors, None)) is None else error.again()

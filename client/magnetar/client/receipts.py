@@ -10,38 +10,49 @@ import asyncio
 from bisect import bisect_right
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import accumulate
 from threading import get_ident
-from typing import overload
+from typing import TypeVar, overload
 
 from magnetar.client.batching import Batch
 from magnetar.client.completion import Completion
 from magnetar.client.errors import MagnetarError
 from magnetar.client.message_id import MessageId
 
+T = TypeVar("T")
+
 
 def wait_for_end(completion: Completion, members: int = 1) -> Generator[object, None, None]:
     """Wait until it ends, or other ones take its place, in any event loop. Use it with `yield from`."""
     if not completion.ended:
-        loop, thread = asyncio.get_running_loop(), get_ident()
-        future: asyncio.Future[None] = loop.create_future()
-
-        def end() -> None:
-            if not future.done():
-                future.set_result(None)
-
-        def notify() -> None:
-            if get_ident() == thread:
-                end()
-            else:
-                with suppress(RuntimeError):  # The loop of this wait is closed.
-                    loop.call_soon_threadsafe(end)
-
-        completion.listen(notify, members)
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        completion.listen(partial(_end_wait, future, get_ident()), members)
         if completion.ended:
-            # In another thread, before it had the listener.
-            end()
+            _resolve(future)  # It ended in another thread, before it had the listener.
         yield from future.__await__()
+
+
+def _end_wait(future: asyncio.Future[None], thread: int) -> None:
+    """Called from any thread. `thread` runs the future's event loop."""
+    if get_ident() == thread:
+        _resolve(future)
+    else:
+        with suppress(RuntimeError):  # The loop of this wait is closed.
+            future.get_loop().call_soon_threadsafe(_resolve, future)
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
+
+
+def _call_soon(loop: asyncio.AbstractEventLoop, thread: int, callback: Callable[[T], object], argument: T) -> None:
+    """Called from any thread. `thread` runs the loop, and needs no system call to wake it."""
+    if get_ident() == thread:
+        loop.call_soon(callback, argument)
+    else:
+        loop.call_soon_threadsafe(callback, argument)
 
 
 class EndOf:
@@ -108,16 +119,16 @@ class Receipt:
     """
 
     __slots__ = ("_batch", "_index", "_seen")
-    _seen: Batch
-    """In which its outcome counts as seen. It has none before that: receipts are made for each message."""
 
     def __init__(self, batch: Batch, index: int) -> None:
         self._batch = batch
         self._index = index
+        self._seen: Batch | None = None
+        """The batch in which its outcome counts as seen."""
 
     def _see(self, batch: Batch) -> int:
         """The user gets the outcome of this message. Returns how many of the batch that adds: others may be unseen."""
-        if getattr(self, "_seen", None) is batch:
+        if self._seen is batch:
             return 0
         self._seen = batch
         return 1
@@ -152,12 +163,12 @@ class Receipt:
 
     def add_done_callback(self, callback: Callable[[Receipt], object]) -> None:
         """Call the function with this receipt, from the event loop, soon after the outcome is known."""
-        loop = asyncio.get_running_loop()
+        loop, thread = asyncio.get_running_loop(), get_ident()
 
         def notify() -> None:
             batch = self._locate()
             if batch.ended:
-                loop.call_soon_threadsafe(callback, self)
+                _call_soon(loop, thread, callback, self)
             else:
                 batch.listen(notify, self._see(batch))
 
@@ -250,12 +261,7 @@ class Acknowledgement:
 
     def add_done_callback(self, callback: Callable[[Acknowledgement], object]) -> None:
         """Call the function with this object, from the event loop, soon after the outcome is known."""
-        loop = asyncio.get_running_loop()
-
-        def notify() -> None:
-            loop.call_soon_threadsafe(callback, self)
-
-        self._group.listen(notify)
+        self._group.listen(partial(_call_soon, asyncio.get_running_loop(), get_ident(), callback, self))
 
     def __await__(self) -> Generator[object, None, None]:
         yield from wait_for_end(self._group)

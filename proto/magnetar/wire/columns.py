@@ -21,7 +21,6 @@ import struct
 import sys
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from io import BytesIO
 from itertools import accumulate, chain, compress
@@ -278,8 +277,10 @@ def _encode_lengths(lengths: list[int]) -> bytes:
     """The column of lengths, in the smallest width that holds them all."""
     for width, typecode in _TYPECODES.items():
         # Too small a width fails at the first number that does not fit: cheaper than a search for the largest.
-        with suppress(OverflowError):
+        try:
             return bytes((width, 0, 0, 0)) + _little_endian(typecode, lengths)
+        except OverflowError:
+            continue
     raise ValueError(f"value is too long: bytes=`{max(lengths)}`")
 
 

@@ -77,8 +77,9 @@ class AppendedEntry:
 
     def __init__(self, entry_id: int, first_offset: int, publish_time_us: int, batches: list[PendingBatch]) -> None:
         self.entry_id = entry_id
-        self.first_offset = first_offset
-        self.end_offset = first_offset + sum([batch.count for batch in batches])
+        self.first_offset = self.end_offset = first_offset
+        for batch in batches:
+            self.end_offset += batch.count
         self.publish_time_us = publish_time_us
         self.batches = batches
 
