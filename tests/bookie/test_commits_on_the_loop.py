@@ -75,6 +75,20 @@ def test_commits_are_short_after_a_row_of_short_ones() -> None:
     assert not times.are_short
 
 
+@pytest.mark.parametrize(
+    ("slow", "needed"),
+    [([1.5], 2), ([9.5], 10), ([1.5, 1.5, 1.5], 6), ([1000.0], SHORT_COMMITS), ([1.5] * 1000, SHORT_COMMITS)],
+)
+def test_the_slower_commits_were_the_more_short_ones_are_needed(slow: list[float], needed: int) -> None:
+    times = CommitTimes()
+    for duration in [1.0] * SHORT_COMMITS + slow:
+        times.add(duration * SHORT_S)
+    for _ in range(needed):
+        assert not times.are_short
+        times.add(SHORT_S)
+    assert times.are_short
+
+
 async def test_a_fence_holds_whenever_an_add_comes(bookie: Any, disk: Disk, writer: Any) -> None:
     """The answer to a fencing read stays true: an add that it denies is refused, also if it comes turns later."""
     local, stored = bookie.local(), set[bool]()
