@@ -17,16 +17,18 @@ SOURCES = ("client", "proto", "metadata", "serving", "bookies")
 REPOSITORY = Path(__file__).parents[2]
 
 
-def released_environment(folder: Path) -> dict[str, str]:
-    """The variables by which Python imports the released sources, which are stored in `folder`.
-
-    Skips the test if this checkout has no history.
-    """
-    command = ["git", "-C", str(REPOSITORY), "archive", RELEASED, *SOURCES]
+def unpack_released(folder: Path, *paths: str) -> None:
+    """Stores these files and folders of the release in `folder`. Skips the test if this checkout has no history."""
+    command = ["git", "-C", str(REPOSITORY), "archive", RELEASED, *paths]
     archive = subprocess.run(command, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"this checkout lacks commit {RELEASED}, fetch it whole: {archive.stderr.decode().strip()}")
     with TarFile(fileobj=BytesIO(archive.stdout)) as files:
         unpack(files, folder)
+
+
+def released_environment(folder: Path) -> dict[str, str]:
+    """The variables by which Python imports the released sources, which are stored in `folder`."""
+    unpack_released(folder, *SOURCES)
     roots = os.pathsep.join(str(folder / source) for source in SOURCES)
     return {"PYTHONPATH": roots, "PYTHONDONTWRITEBYTECODE": "1"}
