@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
+import gc
 import random
+from collections import defaultdict
 from itertools import pairwise
 
 import pytest
@@ -10,7 +13,7 @@ from pyroaring import BitMap64
 
 from magnetar.managed_log.cursor import Cursor, CursorTable
 from magnetar.managed_log.cursor_codec import encode_part
-from magnetar.managed_log.returned import CursorReturned
+from magnetar.managed_log.returned import CursorReturned, Returned
 from magnetar.metadata.records import SubscriptionType
 from magnetar.shard.scheduler import (
     EXACT_US,
@@ -214,3 +217,32 @@ def test_a_message_far_from_others_is_read_alone() -> None:
     assert world.core.next_step(world.now_us) == ReadAt(0, alone=True)
     world.read(0)
     assert world.core.next_step(world.now_us) == ReadAt(NEAR_MESSAGES + 1, alone=False)
+
+
+class MallocInfo(ctypes.Structure):
+    _fields_ = (("_before", ctypes.c_size_t * 4), ("mapped", ctypes.c_size_t), ("_between", ctypes.c_size_t * 2),
+                ("used", ctypes.c_size_t), ("_after", ctypes.c_size_t * 2))  # fmt: skip
+
+
+def allocated_bytes() -> int:
+    """By the C library, from which bitmaps take their memory. Python's own objects here take a twentieth of that."""
+    mallinfo2 = ctypes.CDLL(None).mallinfo2
+    mallinfo2.restype = MallocInfo
+    info = mallinfo2()
+    return info.used + info.mapped
+
+
+@pytest.mark.parametrize(("over_us", "bytes_max"), [(30 * DAY_US, 10), (3600 * SECOND_US, 15)], ids=["month", "hour"])
+def test_a_million_waiting_messages_take_a_few_bytes_each(over_us: int, bytes_max: int) -> None:
+    """Those of the next ten minutes take more: each tenth of a second has a bitmap."""
+    rng, messages = random.Random(1), 1_000_000
+    by_time: dict[int, list[int]] = defaultdict(list)
+    for offset in range(messages):
+        by_time[look_at(NOW_US, NOW_US + int(rng.random() * over_us))].append(offset)
+    gc.collect()
+    before, returned = allocated_bytes(), Returned()
+    for at_us, offsets in by_time.items():
+        returned.apply(CursorReturned(BitMap64(offsets), due_us=at_us))
+    used_bytes = allocated_bytes() - before
+    assert len(returned.delayed) == messages
+    assert 2 <= used_bytes / messages <= bytes_max
