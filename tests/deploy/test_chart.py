@@ -5,22 +5,26 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
+from functools import reduce
+from operator import getitem
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
+from docs.manual import ROOT, blocks_of
 
 from magnetar.node.lifecycle import STOP_S
 from magnetar.node.settings_loading import load_settings
 from magnetar.roles.process import SETTINGS
 from magnetar.rpc.address import split_address
+from magnetar.rpc.version import VERSION
 from testing.command_tree import command_tree
 from testing.helm import CHART, HELM, VARIANTS, environment, rendered, workloads
 
-ROOT = Path(__file__).resolve().parents[2]
 pytestmark = pytest.mark.skipif(not HELM.exists(), reason="Helm is missing: run `make .venv/bin/helm`")
 every_variant = pytest.mark.parametrize("variant", VARIANTS)
 
@@ -114,13 +118,58 @@ def test_commands_have_options_that_exist(variant: str) -> None:
         else:
             calls = [words] if container["image"].startswith("r/m:") else []
         for call in calls:
-            verb = command_tree()
-            for word in call:
-                if not hasattr(verb, "commands"):
-                    break
-                verb = verb.commands[word]
-            known = {name for parameter in verb.params for name in parameter.opts}
-            assert {word for word in call if word.startswith("--")} <= known, component
+            assert unknown_options(call) == set(), component
+
+
+def unknown_options(call: list[str]) -> set[str]:
+    """Among the arguments of `magnetar`. Raises KeyError for an unknown verb."""
+    verb = command_tree()
+    for word in call:
+        if not hasattr(verb, "commands"):
+            break
+        verb = verb.commands[word]
+    known = {name for parameter in verb.params for name in parameter.opts}
+    return {word for word in call if word.startswith("--")} - known
+
+
+def commands_of_the_manual() -> str:
+    """Tests have no Docker or Kubernetes: Helm renders the chart, and the other commands are compared with that."""
+    return "".join(block.text for block in blocks_of(ROOT / "docs/kubernetes.md")).replace("\\\n", " ")
+
+
+def test_helm_accepts_the_commands_of_the_manual() -> None:
+    calls = re.findall(r"^helm (install|upgrade) (.*)$", commands_of_the_manual(), re.MULTILINE)
+    assert len(calls) == 3
+    values = yaml.safe_load((CHART / "values.yaml").read_text())
+    for verb, arguments in calls:
+        for name in re.findall(r"--set ([\w.]+)=", arguments):
+            reduce(getitem, name.split("."), values)
+        if verb == "install":
+            installed = shlex.split(arguments)
+            words = installed
+        else:
+            words = [*installed, *shlex.split(arguments.partition("--reuse-values")[2])]
+        assert subprocess.run([HELM, "template", *words], cwd=ROOT, capture_output=True, check=True).stdout
+
+
+def test_the_commands_of_the_manual_name_what_the_chart_and_the_command_have() -> None:
+    commands = commands_of_the_manual()
+    made = {(one["kind"].lower(), one["metadata"]["name"]): one for one in rendered("default")}
+    named = {*re.findall(r"\b(cronjob)/(\S+)", commands)}
+    named |= {("deployment", name) for name in re.findall(r"\bdeploy/(magnetar\S+)", commands)}
+    for names in re.findall(r"statefulset ((?:magnetar\S+ ?)+)", commands):
+        named |= {("statefulset", name) for name in names.split()}
+    assert len(named) == 5
+    assert named <= set(made)
+    metadata = made["statefulset", "magnetar-metadata"]["spec"]
+    [volume] = [claim["metadata"]["name"] for claim in metadata["volumeClaimTemplates"]]
+    claims = " ".join(f"{volume}-magnetar-metadata-{number}" for number in range(metadata["replicas"]))
+    assert f"kubectl delete pvc {claims}\n" in commands
+    assert "RESTORE" in yaml.safe_dump(made["cronjob", "magnetar-backup"])
+    calls = re.findall(r"(?:^|-- )magnetar (.*)$", commands, re.MULTILINE)
+    assert len(calls) == 6
+    assert [unknown_options(shlex.split(call)) for call in calls] == [set()] * len(calls)
+    assert f"magnetar:{VERSION.removesuffix('.dev0')} " in commands
 
 
 @every_variant

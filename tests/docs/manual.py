@@ -16,7 +16,7 @@ CLUSTER_SESSIONS = (OPERATIONS, ("secure-cluster.md",), ("backup.md",))
 """Pages whose commands need a network and processes of their own: `tests/cluster/test_operations.py` runs them."""
 RUN_ELSEWHERE = {page for session in CLUSTER_SESSIONS for page in session}
 
-BLOCK = re.compile(r"^(<!-- not run: [^\n]+ -->\n)?```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+BLOCK = re.compile(r"^(?:<!-- tested in (\S+) -->\n)?```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SAVED_AS = re.compile(r"`([\w.]+\.py)`[^`\n]*:\n+$")
 
 
@@ -24,15 +24,20 @@ SAVED_AS = re.compile(r"`([\w.]+\.py)`[^`\n]*:\n+$")
 class Block:
     """A fenced block.
 
-    is_run     a reader does not see the comment that says it is not
+    tested_in  the file that tests it instead of its page's session, from a comment that readers do not see
     saved_as   name of the file that the text above tells the reader to put it into; empty: none
     """
 
     language: str
     text: str
     line: int
-    is_run: bool
+    tested_in: str
     saved_as: str
+
+    @property
+    def is_run(self) -> bool:
+        """In the session of its page."""
+        return not self.tested_in
 
 
 def text_of(pages: tuple[str, ...]) -> str:
@@ -47,7 +52,7 @@ def blocks_of(page: Path) -> list[Block]:
             language=match[2],
             text=match[3],
             line=text.count("\n", 0, match.start()) + 1,
-            is_run=match[1] is None,
+            tested_in=match[1] or "",
             saved_as=named[1] if (named := SAVED_AS.search(text, 0, match.start())) else "",
         )
         for match in BLOCK.finditer(text)

@@ -45,33 +45,7 @@ HTTP_PORT = "7651"
 PAGE_S = 300
 STOP_S = 20
 BIN = Path(sys.executable).parent
-NOT_RUN = {
-    "access.md": [
-        "magnetar access token create ann --expires 365d --server broker0.example:7850 --certificate pki/operator/ann"
-    ],
-    "README.md": ["git clone URL magnetar", "make test      # all tests but those of clusters under load"],
-    "client.md": ["pip install 'magnetar @ git+URL'"],
-    "debezium.md": [  # tests/kafka/clients/test_debezium.py uses these settings
-        "curl -X PUT -H 'Content-Type: application/json' http://localhost:8083/connectors/items/config -d '{"
-    ],
-    "engines.md": [  # tests/kafka/clients/test_spark.py runs the program
-        "from pyspark.sql import SparkSession",
-        "pip install 'magnetar[pipelines]' pyspark==4.3.0",
-        "+-------------------+-----+-----+",
-    ],
-    "kafka.md": ["cat >move.properties <<'END'"],  # tests/kafka/clients/test_mirror_maker.py uses these settings
-    "kubernetes.md": [
-        "docker build --file deploy/Dockerfile --tag REGISTRY/magnetar:0.2.0 .",
-        "kubectl exec deploy/magnetar-console -- magnetar cluster health",
-        "kubectl apply --filename - <<'END'",
-        "kubectl get services --selector app.kubernetes.io/instance=magnetar",
-        "kubectl exec deploy/magnetar-console -- magnetar access token create console --expires 365d >token",
-        "kubectl scale statefulset magnetar-broker magnetar-bookie magnetar-metadata --replicas 0",
-        "kubectl create job restore --from cronjob/magnetar-backup --dry-run=client --output yaml |",
-    ],
-    "performance.md": ["magnetar bench publish --local 3,1 --data-dir /mnt/disk --size 100"],
-}
-"""The first line of each block that is marked, by page."""
+CI = ".ci/run"
 
 
 @pytest.fixture
@@ -134,9 +108,15 @@ def session(blocks: list[Block], folder: Path, server: dict[str, str]) -> str:
     return "\n".join(lines)
 
 
-def test_only_these_blocks_are_not_run() -> None:
-    marked = {page.name: [b.text.partition("\n")[0] for b in blocks_of(page) if not b.is_run] for page in PAGES}
-    assert {name: lines for name, lines in marked.items() if lines} == NOT_RUN
+def test_a_block_that_its_page_does_not_run_names_a_test_that_reads_the_page() -> None:
+    for page in PAGES:
+        assert page.read_text().count("<!--") == sum(not block.is_run for block in blocks_of(page)), page
+        for block in blocks_of(page):
+            if block.tested_in == CI:
+                commands = [line.partition("#")[0].strip() for line in block.text.splitlines()]
+                assert all(re.search(rf"^ *{one}( |$)", (ROOT / CI).read_text(), re.MULTILINE) for one in commands)
+            elif block.tested_in:
+                assert f'"{page.relative_to(ROOT)}"' in (ROOT / block.tested_in).read_text(), (page, block.line)
 
 
 def test_no_block_has_a_language_that_is_not_run() -> None:

@@ -85,7 +85,8 @@ async def test_the_program_of_the_manual_counts_each_row_once_past_a_kill(broker
     python = fetching.python("spark", (SPARK,))
     blocks = blocks_of(ROOT / "docs/engines.md")
     [rows] = [block.text for block in blocks if "magnetar produce visits" in block.text]
-    [program, _, shown] = [block.text for block in blocks if not block.is_run]
+    [program, commands, shown] = [block.text for block in blocks if not block.is_run]
+    assert {SPARK, CONNECTOR} <= set(commands.split())
     await native.admin.topics.create("visits", partitions=4)
     async with native.producer("visits") as producer:
         await producer.send_many([line.encode() for line in rows.splitlines() if line.startswith("{")])
