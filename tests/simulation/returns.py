@@ -24,7 +24,8 @@ from typing import Any
 from simulation.entropy import EPOCH_S
 from simulation.oracle import Oracle
 
-from magnetar.managed_log.cursor import Cursor
+from magnetar.managed_log.cursor import Cursor, CursorTable
+from magnetar.managed_log.cursor_ledger import CursorLedger
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.returned import CursorReturned
 from magnetar.shard.queue_dispatch import QueueDispatch
@@ -138,24 +139,48 @@ class Returns:
         self._oracle.fail(f"{words}: subscription={self._subscription} shard={place[0]} offset={place[1]}")
 
 
+@dataclass(slots=True)
+class Storing:
+    """A count on its way to the cursor ledger. A group that is being formed takes it along, and makes it durable before
+    it is `answered` with the next one."""
+
+    table: CursorTable
+    cursor: Cursor
+    change: CursorReturned
+    answered: asyncio.Future[None]
+    is_taken: bool = False
+
+
 def observe(oracle: Oracle) -> None:
     """Number 4, for all queues from now on."""
     give_back, deliver = ManagedLog.give_back, QueueDispatch._deliver_pending
-    storing: dict[Cursor, list[tuple[CursorReturned, asyncio.Future[None]]]] = defaultdict(list)
+    take, answer = CursorTable.take, CursorLedger._answer
+    storing: list[Storing] = []
 
     def given_back(shard_log: ManagedLog, name: str, change: CursorReturned) -> asyncio.Future[None]:
-        stored = give_back(shard_log, name, change)
+        answered = give_back(shard_log, name, change)
         if change.count:
-            storing[shard_log.cursors[name]].append((change, stored))
-        return stored
+            storing.append(Storing(shard_log._cursors.table, shard_log.cursors[name], change, answered))
+        return answered
+
+    def taken(table: CursorTable) -> Any:
+        for one in storing:
+            one.is_taken |= one.table is table
+        return take(table)
+
+    def durable(ledger: CursorLedger) -> None:
+        storing[:] = [one for one in storing if not (one.is_taken and one.table is ledger.table)]
+        answer(ledger)
 
     def delivered(core: QueueDispatch, consumer: Any, batch: Any, bits: int) -> Any:
-        if changes := storing.get(core.cursor):
-            changes[:] = [(change, stored) for change, stored in changes if not stored.done()]
-            offsets = {offset - batch.first_offset for change, _ in changes for offset in change.offsets}
-            if early := sorted(batch.first_offset + at for at in offsets if at >= 0 and bits >> at & 1):
-                oracle.fail(f"count: messages are delivered before it is stored: offsets={early}")
+        storing[:] = [one for one in storing if not one.answered.done()]
+        changes = [one.change for one in storing if one.cursor is core.cursor]
+        offsets = {offset - batch.first_offset for change in changes for offset in change.offsets}
+        if early := sorted(batch.first_offset + at for at in offsets if at >= 0 and bits >> at & 1):
+            oracle.fail(f"count: messages are delivered before it is stored: offsets={early}")
         return deliver(core, consumer, batch, bits)
 
     ManagedLog.give_back = given_back  # type: ignore[method-assign]
     QueueDispatch._deliver_pending = delivered  # type: ignore[method-assign]
+    CursorTable.take = taken  # type: ignore[method-assign]
+    CursorLedger._answer = durable  # type: ignore[method-assign]
