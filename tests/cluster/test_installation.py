@@ -18,7 +18,7 @@ STARTS = (
 
 def commands_of(page: str) -> str:
     [block] = [block for block in blocks_of(ROOT / page) if block.tested_in.endswith(Path(__file__).name)]
-    return block.text.replace("URL", ROOT.as_uri())
+    return block.text.replace("URL", f"file://localhost{ROOT}")  # Older versions of pip need the host.
 
 
 def output_of(script: str, folder: Path) -> str:
