@@ -1,6 +1,6 @@
 """This checkout beside the first release: the loads of `magnetar bench`, in turns of half a second.
 
-    python tests/performance/released.py [--only WORDS] [--turns 20] [--data-dir DIR] [--against CHECKOUT]
+    python tests/performance/released.py [--only WORDS] [--turns 24] [--data-dir DIR] [--against CHECKOUT]
 
 Each version has a cluster and a client of its own, and both clusters run all the time. The speed of a virtual machine
 can change by half within seconds, so only turns that follow each other are compared: a figure is the median of their
@@ -121,7 +121,7 @@ def main() -> None:
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", help="loads whose name has this text")
-    parser.add_argument("--turns", type=int, default=20, help="of each version, at least 2")
+    parser.add_argument("--turns", type=int, default=24, help="of each version, at least 2")
     parser.add_argument("--data-dir", type=Path, default=Path(), help="on the disk to measure")
     parser.add_argument("--against", type=Path, help="another checkout, instead of the first release")
     asked = parser.parse_args()
