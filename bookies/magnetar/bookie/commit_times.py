@@ -1,8 +1,8 @@
 """Decides whether the next commit may block the event loop: only while the disk is fast. Pure.
 
 Reads, and the renewal of the bookie's lease, wait for such a commit. So the first slow one sends those after it to a
-thread, until some were short again: the slower it was, the more. On a busy machine some commits in a hundred are a
-little slow, and a long wait after each of them would keep most commits in the thread.
+thread, until enough of them were short again. The number grows with the time that the slow commit took: on a busy
+machine a few commits in a hundred are slightly slow, and a high number for each would keep most commits in the thread.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from math import ceil
 
 SHORT_S = 0.002
 SHORT_COMMITS = 32
-"""The most short commits that it takes. A disk that is slow once a second keeps the loop waiting once for each."""
+"""Short commits that are needed at the start, and after a stall. The next stall then blocks the loop again."""
 
 
 class CommitTimes:

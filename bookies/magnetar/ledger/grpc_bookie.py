@@ -73,7 +73,7 @@ class StreamLost(Exception):
 
 
 class _Call(PromptAnswer[ResultT], Generic[ItemT, ResultT]):
-    """A call from when it is queued until it is answered. It is its own answer: each entry has several of them.
+    """A call from when it is queued until it is answered. It also holds the answer, which saves an object.
 
     frame_bytes   size of its item in a frame
     held_bytes    memory for the item and its answer
@@ -82,7 +82,7 @@ class _Call(PromptAnswer[ResultT], Generic[ItemT, ResultT]):
     __slots__ = ("frame_bytes", "held_bytes", "item", "since")
 
     def __init__(self, loop: asyncio.AbstractEventLoop, item: ItemT, frame_bytes: int, held_bytes: int) -> None:
-        self._loop, self._listener, self._result = loop, None, None  # Without the cost of a call.
+        self._loop, self._listener, self._result = loop, None, None  # As PromptAnswer.__init__, without a call.
         self.item = item
         self.frame_bytes = frame_bytes
         self.held_bytes = held_bytes

@@ -156,8 +156,6 @@ class Lane(ShardLink[ProduceStream]):
     def _new_part(self, batch: Batch) -> Batch | None:
         """The batch, if all of it is new. Otherwise it is divided: new parts go back to the outbox, others are not
         sent."""
-        if not batch.numbered:
-            return batch
         runs = self.chain.runs(batch)
         if len(runs) == 1 and runs[0][0] is Known.NEW:
             return batch

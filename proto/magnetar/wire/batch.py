@@ -259,7 +259,7 @@ def parse_header(data: bytes | memoryview, *, check: bool = True) -> BatchHeader
         raise MalformedBatch(f"batch has unknown flags or an unknown codec: flags=`{flags}` codec=`{codec}`")
     header = BatchHeader(length, crc, flags, _CODECS[codec], count, *rest)
     _check_header(header)
-    if check and header.body_offset > HEADER_SIZE:
+    if check and header.body_offset > HEADER_SIZE:  # Slots and extensions lie between the header and the body.
         _check_slots(data, header)
         _check_extensions(data, header)
     return header
