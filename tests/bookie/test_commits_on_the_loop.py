@@ -21,7 +21,8 @@ LEASE_S = 1.0
 class Disk:
     """What the bookie writes after each fsync passes here.
 
-    threads   those that have committed
+    threads     those that have committed
+    meanwhile   is called in the next commit, before that ends
     """
 
     def __init__(self, write: Callable[..., int]) -> None:
@@ -30,11 +31,14 @@ class Disk:
         self._free.set()
         self.threads: list[int] = []
         self.slow = False
+        self.meanwhile: list[Callable[[], None]] = []
 
     def __call__(self, descriptor: int, data: bytes, offset: int) -> int:
         self.threads.append(threading.get_ident())
         if self.slow:
             time.sleep(2 * SHORT_S)
+        while self.meanwhile:
+            self.meanwhile.pop()()
         assert self._free.wait(60.0)
         return self._write(descriptor, data, offset)
 
@@ -134,3 +138,27 @@ async def test_only_the_first_slow_commit_keeps_the_lease_from_being_renewed(
     assert await metadata.get(keyspace.bookie(bookie.id)) is not None
     disk.release()
     assert (await waiting).status is AddStatus.OK
+
+
+async def test_a_stall_on_the_loop_that_outlasts_the_lease_loses_nothing(
+    bookie: Any, disk: Disk, writer: Any, metadata: Any, keyspace: Any
+) -> None:
+    """The bookie answers late and registers again. A fence that came during the stall finds the entry."""
+    local, key = bookie.local(), keyspace.bookie(bookie.id)
+    lease_id = (await metadata.get(key)).lease_id
+    fences = []
+
+    def stall() -> None:
+        fences.append(asyncio.ensure_future(local.read(writer(8, 2).read(0, 0, fence=True))))
+        time.sleep(1.5 * LEASE_S)
+        metadata._end_lease(lease_id)  # This store shares the loop. One in another process would have ended it.
+
+    disk.meanwhile.append(stall)
+    assert (await local.add(writer(8).add(0))).status is AddStatus.OK
+    assert [answer.outcome for answer in (await fences[0]).answers] == [EntryOutcome.HAVE]
+    assert (await local.add(writer(8).add(1))).status is AddStatus.FENCED
+    assert [thread == threading.get_ident() for thread in disk.threads] == [True, False]
+    async with asyncio.timeout(60.0):
+        while (registered := await metadata.get(key)) is None:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    assert registered.lease_id != lease_id
