@@ -39,7 +39,7 @@ kafka-clients: $(VENV)/.dev ## Kafka's clients and tools, which are downloaded, 
 lake-engines: $(VENV)/.dev ## Spark and ClickHouse, which are downloaded, read the lakes that a killed pipeline wrote
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/pipelines/engines)
 
-full-size: $(VENV)/.dev ## Kafka clients through 1,000 lost answers and 500 moves, and ten that read 4 GB at once; needs 15 GB of disk
+full-size: $(VENV)/.dev ## Kafka clients through 1,000 lost answers and 500 moves, ten that read 4 GB at once, an hour of splits and kills; needs 15 GB of disk
 	FULL_SIZE=1 $(BIN)/python -m pytest -s -m full_size $(or $(ONLY),tests/kafka/test_faults.py tests/cluster)
 
 sim: $(VENV)/.dev ## Simulated clusters with faults: SEEDS=n (FIRST=x sets the first), or SEED=x to repeat one

@@ -5,28 +5,25 @@ Three kinds of subscriptions read along. No call of a client may fail, nor a req
 
 from __future__ import annotations
 
-import random
 import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import pytest
+from cluster.cuts import Operator
 from cluster.harness import TAKEOVER_S, Cluster, pass_time, until
 from cluster.history import UNORDERED
 from cluster.load import Judge, Load
 from cluster.workload import QUEUE, STREAM
 
-from magnetar.client import CutDescription, CutPart
 from magnetar.client.sync import Client
 
 MESSAGES_PER_S = 5_000
 WINDOW = 32
 """Also the producer of single messages has its part of the rate then."""
-PARTS_MAX = 3
 QUIET_S = 1.0
 REQUEST_S = 180.0
 """For an operator's request. One that fails was not repeated, or never would have succeeded."""
@@ -57,48 +54,9 @@ def load_options() -> dict[str, Any]:
     return {"shards": 1, "per_s": MESSAGES_PER_S, "window": WINDOW, "consumers": {STREAM: 2, QUEUE: 3, UNORDERED: 2}}
 
 
-@dataclass
-class Operator:
-    """Splits and merges the topic's shards at random. `shards`: the open ones, by slot; `paused_s`: by each cut."""
-
-    client: Client
-    topic: str
-    rng: random.Random
-    shards: list[CutPart]
-    paused_s: list[float] = field(default_factory=list)
-
-    def split(self, parts_max: int = PARTS_MAX) -> None:
-        """In equal parts, or at any slot."""
-        rng, topics = self.rng, self.client.admin.topics
-        shard = rng.choice([shard for shard in self.shards if shard.slots[1] - shard.slots[0] >= parts_max])
-        if rng.random() < 0.5:
-            self._cut(topics.split(self.topic, shard.shard, parts=rng.randint(2, parts_max)))
-        else:
-            self._cut(topics.split(self.topic, shard.shard, at=[rng.randint(shard.slots[0] + 1, shard.slots[1])]))
-
-    def merge(self) -> None:
-        first = self.rng.randrange(len(self.shards) - 1)
-        some = self.shards[first : first + self.rng.randint(2, 4)]
-        self._cut(self.client.admin.topics.merge(self.topic, [shard.shard for shard in some]))
-
-    def _cut(self, cut: CutDescription) -> None:
-        sealed = {parent.shard for parent in cut.parents}
-        left = [shard for shard in self.shards if shard.shard not in sealed]
-        self.shards = sorted([*left, *cut.children], key=lambda shard: shard.slots)
-        self.paused_s.append(cut.paused_s)
-
-    def owners(self) -> list[str | None]:
-        """Of the open shards, by slot."""
-        found = self.client.admin.topics.describe(self.topic).shards
-        return [shard.owner for shard in sorted(found, key=lambda shard: shard.slots) if shard.state == "OPEN"]
-
-
 @pytest.fixture
 def operator(load: Load, client: Client) -> Operator:
-    seed = random.randrange(1 << 32)
-    print(f"\nseed {seed}")
-    shards = [CutPart(shard.shard, shard.slots, None) for shard in client.admin.topics.describe(load.topic).shards]
-    return Operator(client, load.topic, random.Random(seed), shards)
+    return Operator.of(client, load.topic)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,9 @@
 The cluster is real processes: `magnetar metadata`, three bookies, two brokers. A producer sends messages of 100 bytes
 at the rate, with 16 keys; a stream and two queue consumers with order by key take them. Again and again the topic's
 shard is split in two, and these are merged: every second time one of them has moved to the other broker before. The
-pause is the longest time between two confirmations of a key, from just before a split or merge until the next one.
+pause is the longest time between two confirmations of a key, from just before a split or merge until the next one. The
+owner's pause is the part of it in which the broker accepted nothing. For comparison the shard is also handed off, and
+left alone for the same time.
 
 Beside that load each consumer opens a subscription with a message on each side of a split or merge, so many `turns`.
 What counts is the time from its acknowledgement of the first one until it has the second. The stream consumer follows,
@@ -26,22 +28,26 @@ import sys
 import tempfile
 import time
 from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Awaitable
 from itertools import pairwise
 from pathlib import Path
 from random import Random
+from statistics import median
+from typing import Any
 
 import grpc.aio
+import psutil
 import structlog
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from cluster.harness import METADATA, Cluster
+from cluster.cuts import records_bytes
+from cluster.harness import Cluster
 from hand_off import BETWEEN_S, KEYS, TOPIC, Figures, Load, check_received, percentiles_ms
 from takeover import rss_bytes
 
 from magnetar.client import EARLIEST, Client, Message, connect
-from magnetar.metadata import listing
-from magnetar.metadata.etcd import EtcdMetadata
 from magnetar.shard.slot_sample import SlotSample
 from magnetar.v1 import admin_pb2
 from magnetar.wire.batch import Columns, encode_batch, parse_header, slots
@@ -49,8 +55,6 @@ from testing.broker_world import Calls
 
 TIMEOUT_S = 60.0
 WARM_UP_S = 2.0
-RETIRED_S = 60.0
-LOOK_S = 0.2
 FULL_SPEED = 10_000
 """Batches that a broker stores in a second."""
 SAMPLED_MESSAGES = 1_000
@@ -85,21 +89,31 @@ class Operator:
         self._calls = calls
         self._brokers = brokers
         self.made: list[tuple[str, float]] = []
+        self.owners_pauses_s: dict[str, list[float]] = defaultdict(list)
 
     async def split_and_merge(self, *, apart: bool) -> None:
         [shard] = [shard for shard in (await self._topics.describe(TOPIC)).shards if shard.state == "OPEN"]
-        self.made.append(("split", time.monotonic()))
-        children = [child.shard for child in (await self._topics.split(TOPIC, shard.shard)).children]
-        await asyncio.sleep(BETWEEN_S)
-        if apart:
-            [other] = [broker for broker in self._brokers if broker != shard.owner]
-            self.made.append(("moved child", time.monotonic()))
-            request = admin_pb2.MoveShardRequest(shard_id=children[1], to_broker_id=other, reason="measured")
-            await self._calls.admin("MoveShard", request, admin_pb2.MoveShardResponse)
+        [other] = [broker for broker in self._brokers if broker != shard.owner]
+        if not apart:
+            self.made.append(("quiet", time.monotonic()))
             await asyncio.sleep(BETWEEN_S)
-        self.made.append(("merge of two brokers" if apart else "merge", time.monotonic()))
-        await self._topics.merge(TOPIC, children)
+            await self._note("hand off", self._move(shard.shard, other))
+        split = await self._note("split", self._topics.split(TOPIC, shard.shard))
+        children = [child.shard for child in split.children]
+        if apart:
+            await self._note("moved child", self._move(children[1], other))
+        await self._note("merge of two brokers" if apart else "merge", self._topics.merge(TOPIC, children))
+
+    async def _move(self, shard: int, broker: str) -> admin_pb2.MoveShardResponse:
+        request = admin_pb2.MoveShardRequest(shard_id=shard, to_broker_id=broker, reason="measured")
+        return await self._calls.admin("MoveShard", request, admin_pb2.MoveShardResponse)
+
+    async def _note(self, kind: str, change: Awaitable[Any]) -> Any:
+        self.made.append((kind, time.monotonic()))
+        done = await change
+        self.owners_pauses_s[kind].append(done.paused_s)
         await asyncio.sleep(BETWEEN_S)
+        return done
 
 
 async def seconds_behind_cut(client: Client, topic: str, turns: int, *, stream: bool) -> list[float]:
@@ -152,13 +166,7 @@ def sample_share() -> float:
 
 async def size_at_rest(cluster: Cluster) -> tuple[int, int]:
     """Bytes of all records, and of both brokers' memory, once the sealed shards are gone."""
-    deadline = time.monotonic() + RETIRED_S
-    while any(cluster.metric(broker, "magnetar_broker_sealed_shards") for broker in cluster.brokers):
-        assert time.monotonic() < deadline, "sealed shards are kept that all subscriptions have finished"
-        await asyncio.sleep(LOOK_S)
-    async with await EtcdMetadata.open(f"etcd://{cluster.address(METADATA)}") as store:
-        records = sum([len(item.key) + len(item.value) async for item in listing.items(store, "")])
-    return records, sum(rss_bytes(cluster.pid(broker)) for broker in cluster.brokers)
+    return await records_bytes(cluster), sum(rss_bytes(cluster.pid(broker)) for broker in cluster.brokers)
 
 
 async def measure(cluster: Cluster, client: Client, calls: Calls, splits: int, turns: int, rate: float) -> Figures:
@@ -175,12 +183,13 @@ async def measure(cluster: Cluster, client: Client, calls: Calls, splits: int, t
             work.create_task(load.consume(queue, "queue"))
         await asyncio.sleep(WARM_UP_S)
         before = (0, 0)
+        psutil.cpu_percent()
         for number in range(splits):
             if number == splits // 10:
                 before = await size_at_rest(cluster)
             await operator.split_and_merge(apart=number % 2 == 1)
         after = await size_at_rest(cluster)
-        end = time.monotonic()
+        end, busy = time.monotonic(), psutil.cpu_percent()
         followed = await seconds_behind_cut(client, "followed", turns, stream=True)
         waited = await seconds_behind_cut(client, "waited", turns, stream=False)
         load.end()
@@ -191,8 +200,11 @@ async def measure(cluster: Cluster, client: Client, calls: Calls, splits: int, t
         moments = pairwise([*operator.made, ("", end)])
         pauses = [load.pause_s(begin, until) for (made, begin), (_, until) in moments if made == kind]
         figures |= percentiles_ms(kind.replace(" ", "_"), pauses)
+    for kind, pauses in operator.owners_pauses_s.items():
+        figures[f"{kind.replace(' ', '_')}_owners_p50_ms"] = 1000 * median(pauses)
     return {
         **figures,
+        "processors_busy_percent": busy,
         **percentiles_ms("behind_cut_stream", followed),
         **percentiles_ms("behind_cut_queue", waited),
         "records_growth_percent": 100 * (after[0] / before[0] - 1),
