@@ -20,6 +20,7 @@ from magnetar.client import (
 )
 from magnetar.client.consumer import intake_of
 from magnetar.client.positions import start_position
+from magnetar.client.refusal import unavailable
 from magnetar.client.shares_task import OnShards
 from magnetar.v1 import broker_pb2
 from testing.scripted_broker import OPEN, Fate, ScriptedBroker, ScriptedCluster, Shard, Stream, Topic, error
@@ -163,6 +164,33 @@ async def test_an_acknowledgement_outlasts_an_outage_of_an_ancestor(
         cluster.on_open = lambda shard: None
         await cluster.until(lambda: middle.subscriptions["s"].floor == 15)
         assert oldest.subscriptions["s"].floor == 10
+
+
+async def test_an_acknowledgement_fails_if_an_ancestor_was_closed_before(
+    client: Client, generations: list[Shard]
+) -> None:
+    """A consumer closes its shards one after the other."""
+    async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
+        messages = await take(consumer, 25)
+        consumer._intake.feeds[generations[0].shard_id].abandon()
+        with pytest.raises(ClusterUnavailable, match="was closed"):
+            await consumer.ack(messages[-1])
+        with pytest.raises(ClusterUnavailable, match="was closed"):
+            await consumer.close()  # That of the shard between them was not awaited.
+    assert [shard.subscriptions["s"].floor for shard in generations] == [0, 10, 20]
+
+
+async def test_a_long_outage_of_several_ancestors_does_not_multiply_what_waits_for_them(
+    cluster: ScriptedCluster, client: Client, generations: list[Shard]
+) -> None:
+    async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
+        messages = await take(consumer, 25)
+        consumer.ack(messages[-1])
+        *ancestors, newest = (consumer._intake.feeds[shard.shard_id] for shard in generations)
+        for feed in ancestors * 10:
+            feed._timed_out(unavailable("the test lets the timeout pass"))
+        assert newest._sent_first == len(ancestors)
+        await cluster.until(lambda: [shard.subscriptions["s"].floor for shard in generations] == [10, 20, 25])
 
 
 async def test_a_consumer_whose_parent_shard_goes_to_another_one_waits_for_it(

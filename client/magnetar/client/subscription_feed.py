@@ -74,6 +74,8 @@ class SubscriptionFeed(Feed):
         """The user has taken all ancestors to their ends, under this number of seeks."""
         self._sent_first = 0
         """Acknowledgements in ancestors that have to end before those here are sent."""
+        self._is_ancestor_late = False
+        """One of these has timed out, and may not be durable."""
         self._release_ends: asyncio.TimerHandle | None = None
         """While another consumer waits for the shard."""
 
@@ -116,17 +118,22 @@ class SubscriptionFeed(Feed):
     def _acknowledge_ancestors(self) -> None:
         for first in self._consumer.acknowledge_ancestors(self, self._progress.times_sought):
             self._sent_first += 1
-            first.listen(partial(self._ancestor_answered, first))
+            # It has ended already if the ancestor's feed has: asking again would get the same answer.
+            first.listen(partial(self._ancestor_answered, first, is_final=first.ended))
 
-    def _ancestor_answered(self, first: Completion) -> None:
+    def _ancestor_answered(self, first: Completion, *, is_final: bool) -> None:
         self._sent_first -= 1
-        if isinstance(first.error, ClusterUnavailable) and not self._dead:
-            # It is late, and will be sent again.
-            self._acknowledge_ancestors()
+        if isinstance(first.error, ClusterUnavailable) and not is_final:
+            self._is_ancestor_late = True
         elif first.error is not None:
             # Sent all the same, they could outlive those of older messages.
             for group in self._acks.take_all():
                 self._end(group, first.error)
+        # All ancestors are asked again together. Doing so for each late one would multiply the waits in an outage.
+        if self._is_ancestor_late and not self._sent_first:
+            self._is_ancestor_late = False
+            if self._acks:
+                self._acknowledge_ancestors()
         self.wake()
 
     def acknowledge_end(self, offset: int) -> Completion:
