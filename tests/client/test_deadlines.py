@@ -12,6 +12,7 @@ from magnetar.client import EARLIEST, Backoff, Client, InvalidArgument, Message,
 from magnetar.client.deadlines import AckDeadlines
 from magnetar.client.timed_feed import TimedFeed
 from magnetar.client.worker_task import WorkerTask
+from testing.broker_world import eventually
 from testing.scripted_broker import Fate, ScriptedCluster
 
 SOON_S = 0.5
@@ -226,6 +227,29 @@ async def test_a_thread_that_hangs_does_not_keep_the_messages_of_its_key(
     async with queue:
         await queue.run(handle, stop_on=())
     assert ended_by == [True]
+
+
+async def test_threads_that_hang_leave_their_places_to_others_up_to_a_limit(
+    queue: QueueConsumer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(worker, "LEFT_RUNNING_MAX", 1)
+    released = threading.Event()
+    attempts: list[int] = []
+
+    def handle(message: Message) -> None:
+        attempts.append(message.id.offset)
+        released.wait(60.0)
+
+    async with queue:
+        running = asyncio.create_task(queue.run(handle, concurrency=1, stop_on=()))
+        try:
+            await eventually(lambda: "because 2 handlers run on after their time" in caplog.text)
+            assert attempts == [0, 0]
+        finally:
+            released.set()
+        await eventually(lambda: 2 in attempts)
+        queue.stop()
+        await running
 
 
 async def test_wrong_times_are_refused(client: Client, queue: QueueConsumer) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from magnetar.client.worker import WAITING_MAX, Workload
+from magnetar.client.worker import LEFT_RUNNING, LEFT_RUNNING_MAX, WAITING_MAX, Workload
 
 
 def test_no_more_messages_are_taken_than_can_be_handled() -> None:
@@ -52,10 +52,24 @@ def test_the_next_message_does_not_wait_for_a_handler_that_was_left_running() ->
         load.took(message, 7)
     assert load.leave_running(7) == ["a2"]
     assert load.took("a1 again", 7)
-    assert not load.has_room
-    assert load.succeeded(None) is None
+    assert load.succeeded(LEFT_RUNNING) is None
     assert not load.took("a2", 7)
     assert load.succeeded(7) == "a2"
+
+
+def test_handlers_that_were_left_running_take_places_only_above_their_limit() -> None:
+    load: Workload[int] = Workload(2)
+    for number in range(LEFT_RUNNING_MAX + 2):
+        assert (load.has_room, load.is_stuck) == (True, False)
+        load.took(number, None)
+        load.leave_running(None)
+    assert (load.has_room, load.is_stuck) == (False, True)
+    for _ in range(LEFT_RUNNING_MAX + 1):
+        load.failed(LEFT_RUNNING)
+    for number in range(2):
+        assert load.has_room
+        load.took(number, None)
+    assert not load.has_room
 
 
 def test_a_slot_with_many_messages_cannot_fill_the_memory() -> None:

@@ -1,6 +1,7 @@
 """Which messages a worker handles at once, and which of them wait. Pure.
 
-1. At most `concurrency` messages are handled at the same time.
+1. At most `concurrency` messages are handled at the same time. Up to LEFT_RUNNING_MAX handlers that run on after their
+   messages were given back do not count: else a few jobs that hang would stop the worker.
 2. With key order, a message waits while an earlier one of its slot is handled. So each key has its order.
 3. When a message fails, those that wait behind it in its slot are given back with it: they come again after it.
 4. Once the worker stops, nothing new begins, and what waits is given back.
@@ -15,6 +16,12 @@ from typing import Generic, TypeVar
 WAITING_MAX = 1000
 """Messages that wait behind others of their slots. With more, the worker takes none from its consumer."""
 
+LEFT_RUNNING_MAX = 100
+"""Handlers that may never end, and take no place from others. Each is a thread."""
+
+LEFT_RUNNING = "left running"
+"""The slot of such a handler: no message waits for it."""
+
 MessageT = TypeVar("MessageT")
 
 TopicSlot = tuple[str, int]
@@ -28,6 +35,8 @@ class Workload(Generic[MessageT]):
         self._concurrency = concurrency
         self._handled = 0
         self._waiting = 0
+        self.left_running = 0
+        """Handlers that run on, although their messages were given back."""
         self._slots: dict[Hashable, deque[MessageT]] = {}
         """For each slot of which a message is handled: what waits behind it."""
         self._stopped = False
@@ -35,7 +44,13 @@ class Workload(Generic[MessageT]):
     @property
     def has_room(self) -> bool:
         """The worker can take another message."""
-        return not self._stopped and self._handled < self._concurrency and self._waiting < WAITING_MAX
+        places = self._concurrency + min(self.left_running, LEFT_RUNNING_MAX)
+        return not self._stopped and self._handled < places and self._waiting < WAITING_MAX
+
+    @property
+    def is_stuck(self) -> bool:
+        """Handlers that were left running have every place."""
+        return self.left_running >= self._concurrency + LEFT_RUNNING_MAX
 
     def took(self, message: MessageT, slot: Hashable) -> bool:
         """A message came. Returns whether its handling begins; else it waits. Call it only if there is room."""
@@ -50,7 +65,7 @@ class Workload(Generic[MessageT]):
 
     def succeeded(self, slot: Hashable) -> MessageT | None:
         """A message of this slot was handled. Returns the one that begins now."""
-        if slot is not None and self._slots[slot]:
+        if self._slots.get(slot):
             self._waiting -= 1
             return self._slots[slot].popleft()
         self._end(slot)
@@ -71,8 +86,9 @@ class Workload(Generic[MessageT]):
     def leave_running(self, slot: Hashable) -> list[MessageT]:
         """A message of this slot was given back, and its handler may never end: the next one does not wait for it.
 
-        Returns those that have to follow it. The handler counts until `failed` or `succeeded`, without a slot.
+        Returns those that have to follow it. Its end is `failed` or `succeeded` with the slot LEFT_RUNNING.
         """
+        self.left_running += 1
         behind = self.give_back(slot)
         self._slots.pop(slot, None)
         return behind
@@ -87,6 +103,7 @@ class Workload(Generic[MessageT]):
 
     def _end(self, slot: Hashable) -> list[MessageT]:
         self._handled -= 1
+        self.left_running -= slot is LEFT_RUNNING
         behind = self._slots.pop(slot, ()) if slot is not None else ()
         self._waiting -= len(behind)
         return list(behind)

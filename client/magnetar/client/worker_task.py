@@ -9,7 +9,7 @@ import asyncio
 import logging
 import signal
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
@@ -29,7 +29,7 @@ from magnetar.client.message import Message
 from magnetar.client.message_id import MessageId
 from magnetar.client.subscription_feed import SubscriptionFeed
 from magnetar.client.timed_feed import TimedFeed
-from magnetar.client.worker import TopicSlot, Workload
+from magnetar.client.worker import LEFT_RUNNING, LEFT_RUNNING_MAX, TopicSlot, Workload
 
 if TYPE_CHECKING:
     from magnetar.client.consumer import QueueConsumer
@@ -68,7 +68,9 @@ class WorkerTask:
         self._is_async = iscoroutinefunction(handle) or iscoroutinefunction(getattr(handle, "__call__", None))  # noqa: B004
         self._grace_s = grace_s
         self._workload: Workload[Message] = Workload(concurrency)
-        self._threads = None if self._is_async else ThreadPoolExecutor(concurrency, "magnetar-worker")
+        self._threads = (
+            None if self._is_async else ThreadPoolExecutor(concurrency + LEFT_RUNNING_MAX, "magnetar-worker")
+        )
         self._tasks: dict[asyncio.Task[None], tuple[Message, Coroutine[Any, Any, None]]] = {}
         self._tasks_of: dict[MessageId, list[asyncio.Task[None]]] = {}
         """Several, if a message came again while a handler of it runs on."""
@@ -201,9 +203,9 @@ class WorkerTask:
                     source.restart(following.batch, following.index)
                 self._begin(following)
 
-    def _slot_kept_for(self, message: Message) -> TopicSlot | None:
+    def _slot_kept_for(self, message: Message) -> Hashable:
         """The slot whose next message waits for the handler of this one, which is the current task."""
-        return None if asyncio.current_task() in self._overdue else self._slot_of(message)
+        return LEFT_RUNNING if asyncio.current_task() in self._overdue else self._slot_of(message)
 
     async def _call(self, message: Message) -> None:
         if self._threads is None:
@@ -238,7 +240,7 @@ class WorkerTask:
         if self._queue._lifetime.over is None:  # Else the consumer is closed, and the message comes again.
             message._finish(error)
 
-    def _give_back_with_rest(self, message: Message, slot: TopicSlot | None) -> None:
+    def _give_back_with_rest(self, message: Message, slot: Hashable) -> None:
         self._intake.give_back([message, *self._workload.failed(slot)])
 
     # --- the end ---
@@ -272,6 +274,12 @@ class WorkerTask:
                 self._overdue.add(task)
                 self._room.set()
                 self._intake.give_back(self._workload.leave_running(self._slot_of(message)))
+                if self._workload.is_stuck:
+                    log.error(
+                        "the worker takes no more messages, because %d handlers run on after their time and threads "
+                        "cannot be cancelled: give the calls that hang a timeout, and restart it: subscription=`%s`",
+                        self._workload.left_running, self._queue.subscription,
+                    )  # fmt: skip
 
     def _give_up(self) -> None:
         """Handlers that ignore that they were cancelled run on. Threads cannot be cancelled."""
