@@ -20,6 +20,7 @@ from magnetar.client import (
     SubscriptionNotFound,
     TopicNotFound,
     connect,
+    several_topics,
 )
 from magnetar.client.consumer import Consumer, intake_of
 from magnetar.client.sync import connect as connect_blocking
@@ -64,7 +65,7 @@ async def test_a_topic_that_appeared_while_no_consumer_ran_begins_at_its_first_m
     await publish(client, "metrics-a", b"old")
     async with client.queue_consumer("metrics-*", subscription="s", start=LATEST):
         pass
-    assert "1 messages before it are not delivered" in caplog.text
+    assert "1 message before it is not delivered" in caplog.text
     caplog.clear()
     await publish(client, "metrics-b", b"1")
     await publish(client, "metrics-a", b"2")
@@ -92,6 +93,37 @@ async def test_urgent_messages_come_before_prefetched_ones(client: Client) -> No
         await eventually(lambda: intake_of(queue).inbox._turns.last_rank == 0)  # type: ignore[attr-defined]
         assert await received(queue, 2) == [("mails.urgent", b"now"), ("mails", b"2")]
         assert len(await received(queue, 17)) == 17
+
+
+async def test_urgent_messages_that_are_still_at_the_broker_come_first(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The buffer of a topic begins with room for one message. The broker's notice ends the wait, not the time."""
+    monkeypatch.setattr(several_topics, "URGENT_S", 10 * PATIENCE_S)
+    for topic in ("mails", "mails.urgent"):
+        async with client.producer(topic) as producer:
+            await producer.send_many([b""] * 40)
+    handled: list[str] = []
+
+    async def handle(message: Message) -> None:
+        handled.append(message.topic.rpartition("/")[2])
+        if len(handled) == 80:
+            queue.stop()
+
+    queue = client.queue_consumer(["mails.urgent", "mails"], by_priority=True, subscription="s", start=EARLIEST)
+    async with queue, asyncio.timeout(PATIENCE_S):
+        await queue.run(handle, stop_on=())
+    assert handled == ["mails.urgent"] * 40 + ["mails"] * 40
+
+
+async def test_urgent_messages_that_only_another_consumer_can_get_hold_up_no_others(client: Client) -> None:
+    await publish(client, "mails.urgent", b"1", b"2", b"3", key="ann")
+    await publish(client, "mails", b"newsletter")
+    options = {"subscription": "s", "start": EARLIEST, "key_ordered": True, "prefetch": 1}
+    async with client.queue_consumer("mails.urgent", **options) as other:
+        await other.receive(PATIENCE_S)
+        async with client.queue_consumer(["mails.urgent", "mails"], by_priority=True, **options) as queue:
+            assert await received(queue, 1) == [("mails", b"newsletter")]
 
 
 async def test_topics_take_turns(client: Client) -> None:

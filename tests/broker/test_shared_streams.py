@@ -298,3 +298,12 @@ def test_a_blocking_member_is_told_in_its_own_thread(tmp_path: Any) -> None:
             while len(shards) == 2:
                 first.receive_batch(timeout=0.05)
             assert threads == {threading.get_ident()}
+
+
+async def test_a_member_that_waits_hears_of_a_shard_without_messages(client: Client) -> None:
+    gained: list[int] = []
+    async with stream(client) as first, stream(client, on_shards=lambda new, _: gained.extend(new)) as second:
+        waiting = asyncio.create_task(second.receive())
+        await first.close()
+        await eventually(lambda: len(gained) == SHARDS)
+        waiting.cancel()

@@ -193,8 +193,10 @@ class Intake:
         """A new subscription that begins at the end may surprise its user."""
         if passed := self.passed_messages:
             log.warning(
-                "the new subscription begins at the end: %s messages before it are not delivered; start=EARLIEST "
-                "delivers them: topic=`%s` subscription=`%s`", f"{passed:,}", self.topic, self.subscription,
+                "the new subscription begins at the end: %s not delivered; start=EARLIEST delivers from the beginning: "
+                "topic=`%s` subscription=`%s`",
+                "1 message before it is" if passed == 1 else f"{passed:,} messages before it are",
+                self.topic, self.subscription,
             )  # fmt: skip
 
     async def _opened(self, shards: Callable[[], Iterable[int]]) -> None:
@@ -459,6 +461,7 @@ class Intake:
             return  # Only streams have an active consumer.
         if self.shares is not None and feed.is_active and feed.shard_id in self._open:
             self.shares.gain(feed.shard_id)
+            self.changed.set()
         self._ancestors.opened(feed.shard_id, delivers=feed.is_active)
         if not feed.is_active:
             self._unfollow(self._ancestors.withdraw(feed.shard_id))
@@ -475,7 +478,7 @@ class Intake:
             self._unfollow(self._ancestors.withdraw(feed.shard_id))
 
     def caught_up(self, feed: Feed) -> None:
-        """Only readers in the order of time need it."""
+        """Only readers in the order of time, and consumers with priorities, need it."""
 
     def feed_moved(self, feed: Feed) -> None:
         self._unfollow(self._ancestors.moved(feed.shard_id))

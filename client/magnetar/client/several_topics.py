@@ -22,6 +22,7 @@ from magnetar.client.intake import BUFFER_BYTES, FeedKind, Intake
 from magnetar.client.layouts import Layout
 from magnetar.client.lifetime import Lifetime
 from magnetar.client.links import LinkContext
+from magnetar.client.message import MessageBatch
 from magnetar.client.names import full_topic
 from magnetar.client.positions import EARLIEST, start_position
 from magnetar.client.refusal import BrokerRefusal
@@ -41,6 +42,10 @@ OPENING_MAX = 100
 
 TOPIC_BYTES_MIN = 128 << 10
 """That each shard may buffer, however many there are."""
+
+URGENT_S = 0.1
+"""How long other topics wait for a more urgent one whose broker has not reported that everything is delivered. It may
+have messages that only other consumers can get, or be slow."""
 
 RETRY_S = 1.0
 NAMED_MAX = 3
@@ -149,6 +154,14 @@ class TopicIntake(Intake):
         super().reached(feed)
         self._whole.reached(feed)
 
+    def arrived(self, batch: MessageBatch) -> None:
+        self._whole.restart_wait(self.topic)
+        super().arrived(batch)
+
+    def caught_up(self, feed: Feed) -> None:
+        if self.inbox.is_waiting:
+            self.changed.set()
+
     def feed_failed(self, error: MagnetarError) -> None:
         if self._is_open:
             self._whole.topic_failed(self, error)
@@ -190,7 +203,7 @@ class SeveralTopics(Intake):
     ) -> None:
         """Raises InvalidArgument."""
         self._ranks: dict[str, int] = {}
-        inbox = TopicsInbox(self._ranks, lambda: self.take_fetched(), chunk_messages)
+        inbox = TopicsInbox(self._ranks, lambda: self.take_fetched(), self._has_to_wait, chunk_messages)
         super().__init__(cluster, lifetime, _shown(topics), kind, inbox=inbox, **settings)
         if self._start.HasField("shards"):
             raise InvalidArgument("several topics cannot start at a message: use EARLIEST, LATEST or a time")
@@ -202,6 +215,8 @@ class SeveralTopics(Intake):
         self.number = max(1, len(self._names))
         self._wanted = WantedTopics(self._names)
         self._by_priority = [TopicPatterns([topic]) for topic in self._topics] if by_priority else []
+        self._awaited: dict[str, asyncio.TimerHandle | None] = {}
+        """Urgent topics for whose next delivery others wait; None: the time for that is over."""
         self._openings: dict[str, asyncio.Task[None]] = {}
         self._at_once = asyncio.Semaphore(OPENING_MAX)
         self._listed = asyncio.Event()
@@ -379,6 +394,7 @@ class SeveralTopics(Intake):
         """Forgets the topic."""
         del self._shards[topic]
         self._ranks.pop(topic, None)
+        self.restart_wait(topic)
         if (opening := self._openings.pop(topic, None)) is not None:
             opening.cancel()
         part = self.parts.pop(topic, None)
@@ -390,6 +406,27 @@ class SeveralTopics(Intake):
             if self.shares is not None:
                 self.shares.lose(shard_id)
         self._in_background(part.stop())
+        self.changed.set()
+
+    # --- priorities ---
+
+    def restart_wait(self, topic: str) -> None:
+        """The next wait for this topic has its whole time."""
+        if (timer := self._awaited.pop(topic, None)) is not None:
+            timer.cancel()
+
+    def _has_to_wait(self, rank: int) -> bool:
+        """A more urgent topic may have messages that are not here yet: its buffer holds only some of them."""
+        has_to_wait = False
+        for topic, part in self.parts.items():
+            if self._ranks[topic] < rank and any(feed.is_open and not feed.is_caught_up for feed in part.all_feeds):
+                if topic not in self._awaited:
+                    self._awaited[topic] = asyncio.get_running_loop().call_later(URGENT_S, self._end_wait, topic)
+                has_to_wait = has_to_wait or self._awaited[topic] is not None
+        return has_to_wait
+
+    def _end_wait(self, topic: str) -> None:
+        self._awaited[topic] = None
         self.changed.set()
 
     # --- all topics as one ---

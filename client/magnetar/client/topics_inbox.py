@@ -1,7 +1,7 @@
 """Deliveries of several topics that the user has not received. Pure.
 
 Topics take turns, one delivery each. With ranks, those of the lowest rank come first, also before messages of others
-that were prepared for the user.
+that were prepared for the user. The others wait while more of a lower rank is on its way.
 """
 
 from __future__ import annotations
@@ -33,6 +33,11 @@ class Turns:
             for batches in self._by_rank[rank].values():
                 yield from batches
 
+    @property
+    def first_rank(self) -> int:
+        """That of the delivery that is taken next. Use it only if there is one."""
+        return min(self._by_rank)
+
     def append(self, batch: MessageBatch) -> None:
         self._of(batch.topic).append(batch)
 
@@ -40,7 +45,7 @@ class Turns:
         self._of(batch.topic).appendleft(batch)
 
     def popleft(self) -> MessageBatch:
-        rank = self.last_rank = min(self._by_rank)
+        rank = self.last_rank = self.first_rank
         topics = self._by_rank[rank]
         topic = next(iter(topics))
         batches = topics.pop(topic)
@@ -57,19 +62,24 @@ class Turns:
 
 
 class TopicsInbox(Inbox):
-    """`ranks`: of topics; others have 0. `take_fetched`: as that of an `Intake`."""
+    """ranks         of topics; others have 0
+    take_fetched  as that of an `Intake`
+    has_to_wait   whether deliveries of this rank stay here for now; then the inbox `is_waiting`
+    """
 
-    __slots__ = ("_ranks", "_take_fetched", "_turns")
+    __slots__ = ("_has_to_wait", "_ranks", "_take_fetched", "_turns")
 
     def __init__(
         self,
         ranks: Mapping[str, int],
         take_fetched: Callable[[], Iterable[Message]],
+        has_to_wait: Callable[[int], bool],
         chunk_messages: int = CHUNK_MESSAGES,
     ) -> None:
         super().__init__(chunk_messages)
         self._ranks = ranks
         self._take_fetched = take_fetched
+        self._has_to_wait = has_to_wait
         self._ready = self._turns = Turns(ranks)
 
     def put(self, batch: MessageBatch) -> None:
@@ -77,6 +87,12 @@ class TopicsInbox(Inbox):
             self.take_back(self._take_fetched())
             self._turns.last_rank = 0
         super().put(batch)
+
+    def _advance(self) -> MessageBatch | None:
+        if self._current is None and self._turns and (rank := self._turns.first_rank) and self._has_to_wait(rank):
+            self.is_waiting = True
+            return None
+        return super()._advance()
 
     def _queue(self, batches: Iterable[MessageBatch] = ()) -> Turns:
         last_rank = self._turns.last_rank
