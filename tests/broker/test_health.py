@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from magnetar.broker.health import HELD_BYTES_MIN, NAMED_PROBLEMS_MAX, REPAIR_IS_OFF, Finding, Findings, commands_in
 from magnetar.metadata.records import (
     BookieRegistration,
@@ -102,7 +104,13 @@ def test_subscriptions_that_hold_much_are_a_bounded_number_of_notices_the_larges
         ["magnetar", "subscriptions", "seek", "t", "s22", "--to", "latest"],
     ]
     assert notices[-1].text == "and 3 more subscriptions like these"
-    letters = Findings({}, ())
-    letters.held_bytes["t.s.dead", "redrive"] = HELD_BYTES_MIN
-    assert ["magnetar", "topics", "redrive", "t.s.dead"] in commands_in(letters.notices()[0].text)
     assert commands_in("it failed cause=`magnetar topics delete orders`") == []
+
+
+@pytest.mark.parametrize("size_bytes", [1, HELD_BYTES_MIN])
+def test_dead_letters_that_wait_are_one_notice_whatever_their_size(size_bytes: int) -> None:
+    found = Findings({}, ())
+    found.held_bytes["t.s.dead", "redrive"] = size_bytes
+    found.held_bytes["empty.s.dead", "redrive"] = 0
+    [notice] = found.notices()
+    assert ["magnetar", "topics", "redrive", "t.s.dead"] in commands_in(notice.text)

@@ -444,7 +444,7 @@ async def test_a_message_that_waits_is_shown_with_its_time_and_can_be_taken_back
         sent = await producer.send(b"1", deliver_at=due)
         await producer.send(b"2", deliver_at=due)
     [cause] = [cause for cause in await subscriptions.explain("orders") if cause.code == "scheduled"]
-    assert "2 messages in orders.later wait until they are due" in cause.text
+    assert "2 messages in orders.later will be published when due" in cause.text
     [first, _] = await subscriptions.peek("orders.later", "schedule")
     assert (first.message.id, first.due) == (sent, due)
     assert await subscriptions.skip("orders.later", "schedule", id=sent) == 1

@@ -212,8 +212,10 @@ class Findings:
                     "`magnetar rebalance plan` shows the moves that restore the spread"
                 )
             )
-        held = [(key, size_bytes) for key, size_bytes in self.held_bytes.most_common() if size_bytes >= HELD_BYTES_MIN]
-        notices += _limited([_unattended(*key, size_bytes) for key, size_bytes in held], "subscription")
+        held = [(topic, name, size) for (topic, name), size in self.held_bytes.most_common() if size]
+        large = [(topic, name, size) for topic, name, size in held if name != REDRIVE and size >= HELD_BYTES_MIN]
+        notices += _limited([_unattended(*one) for one in large], "subscription")
+        notices += _limited([_dead_letters(topic) for topic, name, _ in held if name == REDRIVE], "topic")
         notices += _limited([_held(shard) for shard in self.held_shards], "shard")
         notices += _limited(_about("schedule", self.refused_messages), "schedule")
         notices += _limited(_about("shard", self.overloads), "shard")
@@ -391,16 +393,22 @@ def _unreadable(shard_id: int, ledgers: Collection[int]) -> Finding:
 
 
 def _unattended(topic: str, subscription: str, size_bytes: int) -> Finding:
-    """The subscription of dead letters has no consumer but the command that publishes them again."""
-    remedy = f"delete it with `magnetar subscriptions delete {topic} {subscription}`"
-    if subscription == REDRIVE:
-        remedy = f"publish its dead letters again with `magnetar topics redrive {topic}`"
     return Finding(
         f"subscription {subscription} of topic {topic} has no consumer and holds {size_bytes / (1 << 30):,.1f} GiB: "
-        f"{remedy}, or skip its messages with "
+        f"delete it with `magnetar subscriptions delete {topic} {subscription}`, or skip its messages with "
         f"`magnetar subscriptions seek {topic} {subscription} --to latest`",
         "subscription",
         subscription,
+        topic,
+    )
+
+
+def _dead_letters(topic: str) -> Finding:
+    return Finding(
+        f"dead letters wait in topic {topic}: publish them again with `magnetar topics redrive {topic}`, or skip them "
+        f"with `magnetar subscriptions seek {topic} {REDRIVE} --to latest`",
+        "subscription",
+        REDRIVE,
         topic,
     )
 

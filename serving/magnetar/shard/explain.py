@@ -149,7 +149,7 @@ _WORDS = {
         "consumers gave up {messages}, which wait until they are published again",
         "`magnetar read {topic} --output json` shows why; `magnetar topics redrive {topic}` publishes them",
     ),
-    WaitReason.SCHEDULED: ("{messages} in {topic} wait until they are due", _PEEK + "` shows when that is"),
+    WaitReason.SCHEDULED: ("{messages} in {topic} will be published when due", _PEEK + "` shows when that is"),
     WaitReason.NOTHING_PUBLISHED: (
         "nothing was published since the subscription began",
         "`magnetar subscriptions seek {topic} {name} --to earliest` delivers what was published before: {messages}",
