@@ -44,3 +44,14 @@ async def test_a_policy_that_cannot_be_is_refused_with_the_reason(broker: Broker
             await admin.namespaces.policy("public")
         with pytest.raises(TopicNotFound):
             await admin.topics.policy("nothing")
+
+
+async def test_numbers_of_shards_that_a_wider_policy_contradicts_prevent_no_other_change(broker: Broker) -> None:
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        admin = client.admin
+        await admin.topics.create("a/b/c")
+        await admin.topics.policy("a/b/c", max_shards=10)
+        await admin.namespaces.policy("a/b", min_shards=20)
+        assert (await admin.topics.policy("a/b/c", auto="off")).auto == "off"
+        with pytest.raises(InvalidArgument, match="the least number of shards would be 20"):
+            await admin.topics.policy("a/b/c", max_shards=11)

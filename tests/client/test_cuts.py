@@ -47,11 +47,18 @@ async def test_slots_and_keys_name_their_shard(cluster: ScriptedCluster, client:
 
 @pytest.mark.parametrize(
     "arguments",
-    [{"at": [1], "key": "k"}, {"parts": 3, "at": [1]}, {"at": [-1]}, {"parts": 0}, {"shard": 0}, {"key": b"\xff"}],
-)
+    [{"at": [1], "key": "k"}, {"parts": 3, "at": [1]}, {"at": [-1]}, {"parts": 0}, {"shard": 0}, {"key": b"\xff"},
+     {"at": 5}, {"key": 5}],
+)  # fmt: skip
 async def test_what_cannot_be_meant_is_refused_before_it_is_sent(
     cluster: ScriptedCluster, client: Client, arguments: dict[str, object]
 ) -> None:
     with pytest.raises(InvalidArgument):
         await client.admin.topics.split("clicks", **arguments)
     assert not cluster.cuts
+
+
+@pytest.mark.parametrize("shards", [73, []])
+async def test_a_merge_without_a_list_of_shards_is_refused(client: Client, shards: object) -> None:
+    with pytest.raises(InvalidArgument, match=r"^shards "):
+        await client.admin.topics.merge("clicks", shards)

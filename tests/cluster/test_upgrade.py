@@ -13,8 +13,8 @@ import pytest
 from cluster.harness import METADATA, Cluster, until
 from cluster.load import Judge, Load
 
-from magnetar.client import MagnetarError
-from magnetar.client.sync import Client
+from magnetar.client import MagnetarError, OrderRefused
+from magnetar.client.sync import Client, connect
 from testing.released_version import released_environment
 
 pytestmark = pytest.mark.together
@@ -97,8 +97,14 @@ def test_each_process_is_replaced_and_put_back_under_load(
     cluster: Cluster, client: Client, released: Version, loads: list[CrossingLoad], judge: Judge
 ) -> None:
     upwards = [METADATA, *cluster.bookies, *cluster.brokers]
-    for name in upwards:
+    for name in upwards[:-1]:
         replace(cluster, client, name, TODAY, loads)
+    with (
+        connect(cluster.address(cluster.brokers[0])) as upgraded,
+        pytest.raises(OrderRefused, match=cluster.brokers[-1]),
+    ):
+        upgraded.admin.topics.split(loads[1].topic, parts=2)
+    replace(cluster, client, upwards[-1], TODAY, loads)
     level = client.admin.cluster.level()
     assert level.level < level.possible, "nothing new is used before an operator says so"
     for name in reversed(upwards):

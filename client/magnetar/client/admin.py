@@ -157,7 +157,7 @@ class Topics(PolicyCalls):
 
         Raises OrderRefused with the reason and the next step. Cancelling the call does not stop the split.
         """
-        request = _split_request(topic, shard, [_checked_slot(slot) for slot in at], parts, key)
+        request = _split_request(topic, shard, [_checked_slot(slot) for slot in _listed("at", at)], parts, key)
         if shard is None and (request.at_slots or key is not None):
             slot = min(request.at_slots) if key is None else slot_of(request.key.encode())
             request.shard_id = await self._open_shard(topic, slot)
@@ -178,9 +178,12 @@ class Topics(PolicyCalls):
 
         Raises OrderRefused with the reason and the next step. Cancelling the call does not stop the merge.
         """
+        shard_ids = [_checked_number("shard", shard) for shard in _listed("shards", shards)]
+        if not shard_ids:
+            raise InvalidArgument("shards is empty: name two or more neighbours")
         request = admin_pb2.MergeShardsRequest(
             topic=full_topic(topic),
-            shard_ids=[_checked_number("shard", shard) for shard in shards],
+            shard_ids=shard_ids,
             mark=os.urandom(MARK_BYTES),
             dry_run=dry_run,
         )
@@ -226,6 +229,8 @@ def _split_request(
     topic: str, shard: int | None, at: list[int], parts: int, key: str | bytes | None
 ) -> admin_pb2.SplitShardRequest:
     """Raises InvalidArgument."""
+    if not isinstance(key, str | bytes | None):
+        raise InvalidArgument(f"a key must be str or bytes: type=`{type(key).__name__}`")
     text = readable_key(key) if isinstance(key, bytes) else key
     if isinstance(text, bytes):
         slot = slot_of(text)
@@ -238,6 +243,12 @@ def _split_request(
     if not at and key is None:
         request.parts = _checked_number("parts", parts)
     return request
+
+
+def _listed(name: str, numbers: Iterable[int]) -> list[int]:
+    if not isinstance(numbers, Iterable):
+        raise InvalidArgument(f"{name} must be a list of numbers: {name}=`{numbers}`")
+    return list(numbers)
 
 
 def _checked_slot(slot: int) -> int:

@@ -22,7 +22,7 @@ def parse_rate(text: str) -> int:
     amount = re.sub(r"\s*(/|p)s$", "", text.strip(), flags=re.IGNORECASE)
     rate = _parse(amount, f"{text!r} is not a rate: use one such as 50MB/s or 800kB/s")
     if rate <= 0:
-        raise ValueError(f"{text!r} would never end: use a rate above zero, or pause the operation")
+        raise ValueError(f"{text!r} is too low: use a rate above zero, such as 50MB/s")
     if rate < UNNAMED_RATE_MIN and amount.strip().isdigit():
         raise ValueError(f"{text!r} would be {rate} bytes per second: name the unit, such as {rate}MB/s")
     return rate

@@ -48,7 +48,7 @@ class PolicyAdmin:
             before, scopes[scope] = scopes[scope], changed(scopes[scope], values, request.unset)
             applied, sources = resolved(scopes, default)
             if scopes[scope] != before:
-                check(applied)
+                check(applied, resolved({**scopes, scope: before}, default)[0])
                 if record is not None and record.partitions and values.scaling.auto is AutoScaling.ON:
                     raise order_refused(f"the topic has partitions, which never split or merge topic=`{topic}`")
                 if before.keeping != scopes[scope].keeping:

@@ -280,7 +280,8 @@ def _check_room(record: TopicRecord, more: int) -> None:
     is_open = sum(shard.state is ShardState.OPEN for shard in record.shards)
     sealed = sum(shard.state is ShardState.SEALED for shard in record.shards)
     if is_open + more > OPEN_SHARDS_MAX:
-        raise CannotCut(f"the topic has {is_open} open shards, and {OPEN_SHARDS_MAX} are allowed: merge some first")
+        remedy = "merge some first" if is_open >= OPEN_SHARDS_MAX else "split into fewer parts, or merge some first"
+        raise CannotCut(f"the topic has {is_open} open shards, and {OPEN_SHARDS_MAX} are allowed: {remedy}")
     if sealed >= SEALED_SHARDS_MAX:
         raise CannotCut(
             f"the topic has {sealed} shards that were cut and still have messages: consume them, delete subscriptions "

@@ -98,12 +98,14 @@ def changed(policy: Policy, values: Policy, unset: Iterable[str]) -> Policy:
     return _with(policy, {name: _value(_UNSET, name) for name in unset} | given)
 
 
-def check(applied: Policy) -> None:
-    """Raises InvalidPolicy."""
+def check(applied: Policy, before: Policy = DEFAULT) -> None:
+    """Raises InvalidPolicy. `before`: what applied until now. A wider policy may have made its numbers of shards
+    contradict each other, and that must not prevent other changes."""
     scaling = applied.scaling
+    numbers = scaling.min_shards, scaling.max_shards
     if scaling.max_shards > OPEN_SHARDS_MAX:
-        raise InvalidPolicy(f"a topic has at most {OPEN_SHARDS_MAX} open shards: choose fewer than that as the maximum")
-    if scaling.min_shards > scaling.max_shards:
+        raise InvalidPolicy(f"a topic has at most {OPEN_SHARDS_MAX} open shards: choose a maximum up to that")
+    if scaling.min_shards > scaling.max_shards and numbers != (before.scaling.min_shards, before.scaling.max_shards):
         raise InvalidPolicy(
             f"the least number of shards would be {scaling.min_shards}, and the greatest {scaling.max_shards}: "
             "change the other one, too"
