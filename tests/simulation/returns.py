@@ -4,7 +4,8 @@
    A failure that a consumer was told is stored counts. While the shard keeps its owner, every nack counts, also if its
    connection broke.
 2. A message that was given back with a delay does not come before its time, but for the difference of brokers' clocks.
-3. Between a nack and the message's return no later message of its key is delivered for the first time.
+3. Between a nack and the message's return no later message of its key is delivered for the first time. It has also
+   returned when it comes to a consumer whose user still works on a copy: the client does not give it out twice.
 4. No message is delivered while its count is being stored.
 
 That what was given back comes again at all is checked at the end, as for everything without an acknowledgement.
@@ -17,18 +18,23 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from simulation.entropy import EPOCH_S
 from simulation.oracle import Oracle
 
+from magnetar.client.consumer import intake_of
+from magnetar.client.subscription_feed import SubscriptionFeed
 from magnetar.managed_log.cursor import Cursor, CursorTable
 from magnetar.managed_log.cursor_ledger import CursorLedger
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.returned import CursorReturned
 from magnetar.shard.queue_dispatch import QueueDispatch
+from magnetar.v1 import broker_pb2
+from magnetar.wire import selection
+from magnetar.wire.batch import parse_header
 
 Place = tuple[int, int]
 
@@ -73,6 +79,8 @@ class Returns:
         """Also without an answer: its consumer sends the acknowledgement again, at any later time."""
         self._failed: dict[str, dict[Place, float]] = defaultdict(dict)
         """By key: what was given back by the one that had it, and did not come again."""
+        self._receivers: dict[Place, list[Any]] = defaultdict(list)
+        """The consumers whose users ever got the message."""
 
     def received(
         self, place: Place, count: int, by: object, opened_at: float, certain: Callable[[float], bool]
@@ -105,6 +113,20 @@ class Returns:
                 self._fail(f"key order: it came before {earlier} came again: key={key}", place)
         self._failed[key].pop(place, None)
         self._holders[place] = by
+        self._receivers[place].append(by)
+
+    def arrives(self, feed: SubscriptionFeed, delivery: broker_pb2.Delivery) -> None:
+        """A delivery comes to a client, which drops the messages that it holds already."""
+        for failed in self._failed.values():
+            for shard, offset in list(failed):
+                if (
+                    shard == feed.shard_id
+                    and any(feed.belongs_to(intake_of(one)) for one in self._receivers[shard, offset])
+                    and any(start <= offset < end for start, end in feed._progress.held())
+                    and offset - delivery.first_offset
+                    in selection.indices(delivery.selection, parse_header(delivery.batch).count)
+                ):
+                    del failed[shard, offset]
 
     def acknowledged(self, place: Place) -> None:
         """Or tried to: it need not come again."""
@@ -137,6 +159,18 @@ class Returns:
 
     def _fail(self, words: str, place: Place) -> None:
         self._oracle.fail(f"{words}: subscription={self._subscription} shard={place[0]} offset={place[1]}")
+
+
+def observe_arrivals(queues: Mapping[tuple[str, str], Returns | None]) -> None:
+    """`queues`: by topic and subscription."""
+    delivered = SubscriptionFeed.delivered
+
+    def observed(feed: SubscriptionFeed, delivery: broker_pb2.Delivery) -> None:
+        if (returns := queues.get((feed.topic, feed._consumer.subscription))) is not None:
+            returns.arrives(feed, delivery)
+        delivered(feed, delivery)
+
+    SubscriptionFeed.delivered = observed  # type: ignore[method-assign]
 
 
 @dataclass(slots=True)

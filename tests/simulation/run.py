@@ -117,6 +117,7 @@ class Simulation:
         self.workload = Workload(self.world, self.oracle, scene, seed)
         suspects.observe(self.oracle)
         returns.observe(self.oracle)
+        returns.observe_arrivals(self.workload.returns)
         self.faults = Faults(self.world, seed)
         self.moves = random.Random(f"moving {seed}").random() < MOVED_SEEDS
         self.schedules = random.Random(f"scheduling {seed}").random() < SCHEDULED_SEEDS
