@@ -13,7 +13,7 @@ import pytest
 from cluster.harness import METADATA, Cluster, until
 from cluster.load import Judge, Load
 
-from magnetar.client import MagnetarError, OrderRefused
+from magnetar.client import MagnetarError
 from magnetar.client.sync import Client, connect
 from testing.released_version import released_environment
 
@@ -92,6 +92,14 @@ def replace(cluster: Cluster, client: Client, name: str, version: Version, loads
         load.run_until_answered(BETWEEN)
 
 
+def check_that_nothing_is_split(cluster: Cluster, topic: str) -> None:
+    """The first broker was upgraded, the other one was not. It does not matter which of them owns the shard."""
+    with connect(cluster.address(cluster.brokers[0])) as client:
+        for shard in client.admin.topics.describe(topic).shards:
+            with pytest.raises(MagnetarError, match=r"runs an older version.*: upgrade it"):
+                client.admin.topics.split(topic, shard.shard)
+
+
 @pytest.mark.timeout(600)
 def test_each_process_is_replaced_and_put_back_under_load(
     cluster: Cluster, client: Client, released: Version, loads: list[CrossingLoad], judge: Judge
@@ -99,11 +107,7 @@ def test_each_process_is_replaced_and_put_back_under_load(
     upwards = [METADATA, *cluster.bookies, *cluster.brokers]
     for name in upwards[:-1]:
         replace(cluster, client, name, TODAY, loads)
-    with (
-        connect(cluster.address(cluster.brokers[0])) as upgraded,
-        pytest.raises(OrderRefused, match=cluster.brokers[-1]),
-    ):
-        upgraded.admin.topics.split(loads[1].topic, parts=2)
+    check_that_nothing_is_split(cluster, loads[1].topic)
     replace(cluster, client, upwards[-1], TODAY, loads)
     level = client.admin.cluster.level()
     assert level.level < level.possible, "nothing new is used before an operator says so"
