@@ -6,13 +6,17 @@ import asyncio
 import threading
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
 
 from magnetar.broker.broker import Broker
-from magnetar.client import EARLIEST, Client, Message, StreamConsumer, connect, sync
+from magnetar.client import EARLIEST, LATEST, Client, Message, StreamConsumer, connect, sync
+from magnetar.placement import cutter_task
 from magnetar.shard import assignment, assignment_task, subscribed_shard
+from magnetar.shard.lineage_task import LineageTask
+from magnetar.v1 import admin_pb2
 from testing.broker_world import PATIENCE_S, TOPIC, Calls, Cluster, eventually
 from testing.consume_world import STREAM, ConsumeClient
 
@@ -307,3 +311,41 @@ async def test_a_member_that_waits_hears_of_a_shard_without_messages(client: Cli
         await first.close()
         await eventually(lambda: len(gained) == SHARDS)
         waiting.cancel()
+
+
+async def test_a_child_shard_stays_with_its_consumer_when_it_is_handed_off(
+    cluster: Cluster, broker: Broker, calls: Calls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its new owner has to read that the parent is drained. Meanwhile all consumers attach, and none is active."""
+    monkeypatch.setattr(assignment, "SETTLED_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(cutter_task, "SPREAD_S", 10 * PATIENCE_S)
+    async with connect(broker.address, timeout=PATIENCE_S) as client, AsyncExitStack() as stack:
+        await client.admin.topics.create(TOPIC)
+        await client.admin.subscriptions.create(TOPIC, "keeps-the-parent", start=EARLIEST)
+        async with client.producer(TOPIC) as producer:
+            await producer.send(b"old")
+        await client.admin.subscriptions.create(TOPIC, "s", start=LATEST)
+        children = [child.shard for child in (await client.admin.topics.split(TOPIC)).children]
+        first = await stack.enter_async_context(stream(client))
+        await eventually(lambda: set(children) <= set(knows_to_have(first)))
+        for _ in range(3):
+            await stack.enter_async_context(stream(client))
+        await eventually(lambda: stand_by(cluster, 4))
+        other = await cluster.start_broker("other")
+        await eventually(lambda: len(broker.view.brokers()) == 2)
+        attached, read = asyncio.Event(), LineageTask._read
+
+        async def read_late(task: LineageTask) -> None:
+            await attached.wait()
+            await read(task)
+
+        monkeypatch.setattr(LineageTask, "_read", read_late)
+        for child in children:
+            request = admin_pb2.MoveShardRequest(shard_id=child, to_broker_id="other")
+            await calls.admin("MoveShard", request, admin_pb2.MoveShardResponse)
+        await eventually(lambda: all(other.served.get(child) and child in owners(cluster) for child in children))
+        await eventually(lambda: stand_by(cluster, 4))
+        assert not any(owners(cluster)[child] for child in children)
+        attached.set()
+        await eventually(lambda: all(owners(cluster)[child] for child in children))
+        assert {owners(cluster)[child] for child in children} == {first._intake.consumer_name}

@@ -70,7 +70,7 @@ class AssignmentTask:
         self._loop = asyncio.get_running_loop()
         self._settling = Settling()
         self._successor = ""
-        """The consumer that gets the shard when the active one has released it."""
+        """The consumer that gets the shard when the active one has released it, or its ancestors are drained."""
         self._release_ends_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._reading: asyncio.Task[None] | None = None
@@ -84,6 +84,14 @@ class AssignmentTask:
         self._set_timer(None)
         if self._reading is not None:
             self._reading.cancel()
+
+    def came_back(self, name: str) -> None:
+        """This consumer was the active one when it lost the shard, and its user may still have messages.
+
+        A new owner has no active consumer until it has read that the ancestors are drained. Then this one goes on.
+        """
+        if self.core.active is None:
+            self._successor = name
 
     def changed(self) -> None:
         """Consumers or shards have come or gone, or the shard waits for its ancestors no longer."""

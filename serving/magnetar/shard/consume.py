@@ -466,6 +466,7 @@ class ConsumeSession:
                 held=_ranges(request.held),
                 followed=request.followed if request.HasField("followed") else None,
                 nacked=[_given_back(given) for given in request.nacked],
+                was_active=request.subscription_id != 0 and not request.stands_by,
             )
             consumer.subscription, consumer.shard = subscription, shard
             consumer.opened(attached)

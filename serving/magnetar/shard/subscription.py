@@ -177,12 +177,14 @@ class Subscription:
         held: Sequence[Range] = (),
         followed: int | None = None,
         nacked: Sequence[GivenBack] = (),
+        was_active: bool = False,
     ) -> Attached:
         """From now on it gets messages, within its credit. An older consumer with the same name is ended.
 
         `held`: offsets delivered to it before that it has neither acknowledged nor returned. `nacked`: those that it
         has given back without an answer; another consumer, or a delay, keeps what it has of them. `followed`: the
-        number of seeks under which this stream consumer took all ancestors of the shard to their ends.
+        number of seeks under which this stream consumer took all ancestors of the shard to their ends. `was_active`:
+        it had the shard of a stream until it lost its handle.
         Raises Refused: CONSUMER_BUSY if others are attached with another order, or are too many; INVALID_ARGUMENT.
         """
         assert not key_ordered or self.type is SubscriptionType.QUEUE
@@ -223,6 +225,8 @@ class Subscription:
         if self._on_drained is not None and key_ordered:
             self._on_drained()
         if self._assignment is not None:
+            if was_active:
+                self._assignment.came_back(port.name)
             self._assignment.changed()
         attached = self._attached(active=not isinstance(self._core, StreamDispatch) or self._core.active == consumer)
         self.is_new = False
