@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import typer
 
-from magnetar.cli.quantities import human_period, human_rate, parse_period, parse_rate, parse_size
+from magnetar.cli.quantities import human_period, human_rate, parse_period, parse_rate, parse_size, parse_traffic
 
 
 @pytest.mark.parametrize(
@@ -67,3 +67,9 @@ def test_a_period_is_a_hundred_years_at_most() -> None:
 def test_what_is_no_period_is_refused(text: str) -> None:
     with pytest.raises(typer.BadParameter, match="is not a period: use one such as 90s"):
         parse_period(text)
+
+
+def test_no_traffic_to_split_above_is_refused_with_its_own_remedy() -> None:
+    assert parse_traffic("16MB/s") == 16_000_000
+    with pytest.raises(typer.BadParameter, match="above zero, or set auto to off"):
+        parse_traffic("0MB/s")

@@ -28,7 +28,7 @@ from magnetar.cli.command import (
     run_with_client,
 )
 from magnetar.cli.output import emit_json, emit_table, note, plain
-from magnetar.cli.quantities import human_period, human_rate, human_size, parse_period, parse_rate, parse_size
+from magnetar.cli.quantities import human_period, human_rate, human_size, parse_period, parse_size, parse_traffic
 
 if TYPE_CHECKING:
     from magnetar.client import Client, PolicyDescription
@@ -82,7 +82,7 @@ VALUES = {
     "max_shards": _shards("Brokers make at most so many shards."),
     "split_above": Value(
         int,
-        {"parser": parse_rate, "metavar": "RATE", "help": "Split a shard with more traffic, such as 16MB/s."},
+        {"parser": parse_traffic, "metavar": "RATE", "help": "Split a shard with more traffic, such as 16MB/s."},
         human_rate,
     ),
     "retention": _period("Keep acknowledged messages for so long after they were published, such as 7d.", "none"),

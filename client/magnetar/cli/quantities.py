@@ -29,5 +29,6 @@ def _of_option(parse: Callable[[str], NumberT]) -> Callable[[str], NumberT]:
 
 
 parse_rate = _of_option(quantities.parse_rate)
+parse_traffic = _of_option(quantities.parse_traffic)
 parse_size = _of_option(quantities.parse_size)
 parse_period = _of_option(quantities.parse_period)

@@ -18,11 +18,20 @@ UNNAMED_RATE_MIN = 1000
 
 
 def parse_rate(text: str) -> int:
-    """Bytes per second, above zero. Raises ValueError."""
+    """Bytes per second, above zero, at which something is copied. Raises ValueError."""
+    return _parse_rate(text, "would never end: use a rate above zero, or pause the operation")
+
+
+def parse_traffic(text: str) -> int:
+    """Bytes per second, above zero, above which a shard is split. Raises ValueError."""
+    return _parse_rate(text, "would split every shard: use a rate above zero, or set auto to off")
+
+
+def _parse_rate(text: str, why_not_zero: str) -> int:
     amount = re.sub(r"\s*(/|p)s$", "", text.strip(), flags=re.IGNORECASE)
     rate = _parse(amount, f"{text!r} is not a rate: use one such as 50MB/s or 800kB/s")
     if rate <= 0:
-        raise ValueError(f"{text!r} is too low: use a rate above zero, such as 50MB/s")
+        raise ValueError(f"{text!r} {why_not_zero}")
     if rate < UNNAMED_RATE_MIN and amount.strip().isdigit():
         raise ValueError(f"{text!r} would be {rate} bytes per second: name the unit, such as {rate}MB/s")
     return rate

@@ -11,7 +11,7 @@ from magnetar.client import Client, CutDescription
 from magnetar.console.change import Changes, Outcome, PageChange, notes, whole_number
 from magnetar.console.form import FormField, Values
 from magnetar.console.page import Cell, Section, command, message_path, number, short, topic_path
-from magnetar.console.quantities import human_period, human_size, parse_period, parse_rate, parse_size
+from magnetar.console.quantities import human_period, human_size, parse_period, parse_size, parse_traffic
 from magnetar.console.wording import human_bytes, number_of
 
 PUBLISHED_BY = {"published-by": "console"}
@@ -31,7 +31,7 @@ _POLICY = (
     FormField("expire_subscriptions", "drop subscriptions after", hint="without a consumer, such as 90d"),
 )
 _PARSERS = {
-    "split_above": parse_rate,
+    "split_above": parse_traffic,
     "retention": parse_period,
     "retention_bytes": parse_size,
     "ttl": parse_period,
