@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 
+from magnetar.broker import admin_topics
 from magnetar.broker.broker import Broker
+from magnetar.client import connect as connect_client
 from magnetar.metadata.backup import restored
 from magnetar.metadata.codec import decode_bookie, encode_bookie, encode_copy, encode_repair, start_position_to_message
 from magnetar.metadata.records import Anchor, CopyReason, CopyTask, RepairSettings, SubscriptionType, TopicRecord
@@ -754,3 +756,23 @@ async def test_what_is_deleted_is_reported_so_although_the_store_does_not_answer
     lost(KEYSPACE.topic(TOPIC))
     await calls.admin("DeleteTopic", pb.DeleteTopicRequest(topic=TOPIC), pb.DeleteTopicResponse)
     assert await cluster.store.get(KEYSPACE.topic(TOPIC)) is None
+
+
+async def test_a_topic_that_is_cut_during_each_look_is_not_described_without_its_new_shards(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The client asks again."""
+    description, looks = admin_topics.TopicAdmin._description, []
+    async with connect_client(broker.address, timeout=PATIENCE_S) as client:
+        await client.admin.topics.create("busy")
+
+        async def cut_first(admin, record, **options):
+            looks.append(record.layout_epoch)
+            if len(looks) <= admin_topics.LOOKS_MAX:
+                await client.admin.topics.split("busy")
+            return await description(admin, record, **options)
+
+        monkeypatch.setattr(admin_topics.TopicAdmin, "_description", cut_first)
+        described = await client.admin.topics.describe("busy")
+    slots = [shard.slots for shard in described.shards if shard.state == "OPEN"]
+    assert sum(last - first + 1 for first, last in slots) == 1 << 16

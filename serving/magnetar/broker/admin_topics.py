@@ -13,7 +13,7 @@ from magnetar.broker.unused_topics import UnusedTopics
 from magnetar.metadata.cluster_records import ClusterRecords
 from magnetar.metadata.records import ShardState, TopicRecord
 from magnetar.node.gate import Caller, Resource, Rule
-from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse
+from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse, unavailable
 from magnetar.shard.layout import even_ranges
 from magnetar.shard.partitions import Partitions, partition_shards
 from magnetar.shard.refusals import topic_name
@@ -111,7 +111,11 @@ class TopicAdmin:
             described = await self._description(record, open_only=request.open_only)
             if not _was_cut(record, described):
                 break
+            is_newer = record.layout_epoch >= epoch
             epoch = record.layout_epoch + 1  # The cache may not have the cut yet.
+        else:
+            if is_newer:  # Else no cut explains it, and another attempt would find the same.
+                raise unavailable(f"the topic's shards are being split or merged: try again topic=`{topic}`")
         return pb.DescribeTopicResponse(topic=described).SerializeToString()
 
     async def delete(self, data: bytes, _context: Context) -> bytes:
@@ -164,8 +168,9 @@ class TopicAdmin:
 def _was_cut(record: TopicRecord, described: pb.TopicDescription) -> bool:
     """The topic was split or merged between the reading of this record and of its shards: the new ones are missing."""
     open_before = {shard.shard_id for shard in record.shards if shard.state is ShardState.OPEN}
-    sealed = {shard.shard_id for shard in described.shards if shard.state == metadata_pb2.SHARD_STATE_SEALED}
-    return not open_before.isdisjoint(sealed)
+    # A shard that was sealed may be gone already.
+    unsealed = {shard.shard_id for shard in described.shards if shard.state != metadata_pb2.SHARD_STATE_SEALED}
+    return not open_before <= unsealed
 
 
 def _planned(topic: str, shards: int) -> pb.TopicDescription:
