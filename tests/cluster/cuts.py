@@ -7,7 +7,7 @@ import random
 import time
 from dataclasses import dataclass, field
 
-from cluster.harness import METADATA, POLL_S, Cluster
+from cluster.harness import METADATA, Cluster
 
 from magnetar.client import CutDescription, CutPart
 from magnetar.client.sync import Client
@@ -16,6 +16,7 @@ from magnetar.metadata.etcd import EtcdMetadata
 
 PARTS_MAX = 3
 RETIRED_S = 60.0
+LOOK_S = 0.2
 
 
 @dataclass
@@ -67,6 +68,6 @@ async def records_bytes(cluster: Cluster) -> int:
     deadline = time.monotonic() + RETIRED_S
     while any(cluster.metric(broker, "magnetar_broker_sealed_shards") for broker in cluster.brokers):
         assert time.monotonic() < deadline, "sealed shards are kept that all subscriptions have finished"
-        await asyncio.sleep(4 * POLL_S)
+        await asyncio.sleep(LOOK_S)
     async with await EtcdMetadata.open(f"etcd://{cluster.address(METADATA)}") as store:
         return sum([len(item.key) + len(item.value) async for item in listing.items(store, "")])

@@ -86,7 +86,7 @@ class Workload(Generic[MessageT]):
     def leave_running(self, slot: Hashable) -> list[MessageT]:
         """A message of this slot was given back, and its handler may never end: the next one does not wait for it.
 
-        Returns those that have to follow it. Its end is `failed` or `succeeded` with the slot LEFT_RUNNING.
+        Returns those that have to follow it. When the handler ends, call `failed` or `succeeded` with LEFT_RUNNING.
         """
         self.left_running += 1
         behind = self.give_back(slot)
@@ -103,7 +103,8 @@ class Workload(Generic[MessageT]):
 
     def _end(self, slot: Hashable) -> list[MessageT]:
         self._handled -= 1
-        self.left_running -= slot is LEFT_RUNNING
+        if slot is LEFT_RUNNING:
+            self.left_running -= 1
         behind = self._slots.pop(slot, ()) if slot is not None else ()
         self._waiting -= len(behind)
         return list(behind)

@@ -277,7 +277,7 @@ class WorkerTask:
                 if self._workload.is_stuck:
                     log.error(
                         "the worker takes no more messages, because %d handlers run on after their time and threads "
-                        "cannot be cancelled: give the calls that hang a timeout, and restart it: subscription=`%s`",
+                        "cannot be cancelled: set timeouts in the handler, and restart the worker: subscription=`%s`",
                         self._workload.left_running, self._queue.subscription,
                     )  # fmt: skip
 

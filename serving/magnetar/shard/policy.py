@@ -104,7 +104,7 @@ def check(applied: Policy, before: Policy = DEFAULT) -> None:
     scaling = applied.scaling
     numbers = scaling.min_shards, scaling.max_shards
     if scaling.max_shards > OPEN_SHARDS_MAX:
-        raise InvalidPolicy(f"a topic has at most {OPEN_SHARDS_MAX} open shards: choose a maximum up to that")
+        raise InvalidPolicy(f"a topic has at most {OPEN_SHARDS_MAX} open shards: choose a lower maximum")
     if scaling.min_shards > scaling.max_shards and numbers != (before.scaling.min_shards, before.scaling.max_shards):
         raise InvalidPolicy(
             f"the least number of shards would be {scaling.min_shards}, and the greatest {scaling.max_shards}: "
