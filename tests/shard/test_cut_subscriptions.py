@@ -18,7 +18,7 @@ from magnetar.shard.drained_records import AncestorState, DrainedRecords
 from magnetar.shard.lineage import left_in, slots_of
 from magnetar.v1 import admin_pb2
 from magnetar.v1.metadata_pb2 import StartPosition
-from testing.broker_world import KEYSPACE, TOPIC, Calls, Cluster, ProduceClient, batch, eventually
+from testing.broker_world import KEYSPACE, TOPIC, Calls, Cluster, ProduceClient, batch, eventually, refusal
 from testing.consume_world import EARLIEST, LATEST, QUEUE, STREAM, ConsumeClient
 from testing.cut_topic import cut
 
@@ -389,6 +389,44 @@ async def test_a_seek_follows_the_record_also_where_the_cut_is_not_known(
     await client.open(high.shard_id, kind=STREAM)
     topic.broker.topics._cache.missed_changes()
     assert (await client.seek(EARLIEST, mark=b"m")).seeks == 1
+
+
+@pytest.mark.parametrize("by", ["consumer", "operator"])
+async def test_a_seek_of_one_shard_is_not_undone_by_an_earlier_one_of_all(
+    topic: CutTopic, parent: int, calls: Calls, client: ConsumeClient, monkeypatch: pytest.MonkeyPatch, by: str
+) -> None:
+    """The seek of the whole subscription is in its record, and the sealed shard has not heard of it."""
+    await topic.subscribe()
+    await topic.cut(parent)
+    await client.open(parent, kind=STREAM)
+    await client.offsets(10)
+    shard, store = await topic.broker.shard(TOPIC, parent), topic.cluster.store
+    follow = shard.subscription_changed
+
+    async def without_the_watch(name, reported=None):
+        if reported is None:
+            await follow(name)
+
+    monkeypatch.setattr(shard, "subscription_changed", without_the_watch)
+    store.fall_behind(KEYSPACE.subscriptions_prefix(TOPIC))
+    past = dict(store.past)
+    store.heal()
+    await topic.broker.topics.subscriptions.seek(TOPIC, "audit", Anchor.EARLIEST, b"all")
+    assert shard.log.cursors["audit"].seeks == 0
+
+    if by == "consumer":
+        await client.seek(StartPosition(offset=7))
+    else:
+        store.past.update(past)
+        request = admin_pb2.SeekSubscriptionRequest(
+            topic=TOPIC, subscription="audit", shard_id=parent, position=StartPosition(offset=7)
+        )
+        error = await refusal(calls.admin("SeekSubscription", request, admin_pb2.SeekSubscriptionResponse))
+        assert "try again" in error.message
+        store.heal()
+        await calls.admin("SeekSubscription", request, admin_pb2.SeekSubscriptionResponse)
+    await follow("audit")
+    assert (shard.log.cursors["audit"].floor, shard.log.cursors["audit"].seeks) == (7, 1)
 
 
 async def test_a_seek_in_a_sealed_shard_moves_it_alone_and_its_child_waits_again(

@@ -260,7 +260,8 @@ class SubscribedShard:
         A seek with this mark that was made here before is not repeated. Raises Refused(SUBSCRIPTION_NOT_FOUND).
         """
         async with self._subscription_changes:
-            record = await self._topics.subscriptions.get(self.topic, name)
+            # A stale record would lack a seek of the whole subscription, which would undo this one later.
+            record = await self._topics.subscriptions.current(self.topic, name)
             if record is None:
                 raise subscription_not_found(self.topic, name)
             await self._ensure_cursor(record)
@@ -307,9 +308,15 @@ class SubscribedShard:
         the first cut comes during the seek, a shard may move by itself, and once more when its owner hears of the cut.
         Apart from that, all shards must do the same: one that moved by itself would follow the record of the others
         later, and pass over what was published after the seek.
+        A seek of this shard alone follows the record first. An earlier seek of the whole subscription does not wait for
+        sealed shards, and would undo this one if it came later.
         Raises Refused: NOT_OWNER, SUBSCRIPTION_NOT_FOUND, UNAVAILABLE.
         """
         is_whole = bool(mark) and not isinstance(position, AtOffset)
+        if not is_whole and await self._was_cut():
+            await self.subscription_changed(subscription.name)
+            if not subscription.is_attached(consumer):  # It may have made this seek again elsewhere, and gone on.
+                raise unavailable(f"the consumer was closed during the seek subscription=`{subscription.name}`")
         if not is_whole or not await self._was_cut():
             async with self._cursor_moves:
                 await self._leave_all(subscription.name)

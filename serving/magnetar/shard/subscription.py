@@ -437,6 +437,9 @@ class Subscription:
                 self._add_seeks(-1)
         return self._attached()
 
+    def is_attached(self, port: ConsumerPort) -> bool:
+        return port in self._ids
+
     def sought_before(self, port: ConsumerPort) -> Attached:
         """Answers a consumer whose seek the cursor has applied already: what it has is delivered again, as it drops all
         from before this answer. What others have still counts."""
