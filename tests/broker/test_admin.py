@@ -776,3 +776,19 @@ async def test_a_topic_that_is_cut_during_each_look_is_not_described_without_its
         described = await client.admin.topics.describe("busy")
     slots = [shard.slots for shard in described.shards if shard.state == "OPEN"]
     assert sum(last - first + 1 for first, last in slots) == 1 << 16
+
+
+async def test_a_topic_is_not_described_without_its_new_shards_while_reads_are_stale(
+    cluster: Cluster, broker: Broker, calls: Calls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with connect_client(broker.address, timeout=PATIENCE_S) as client:
+        await client.admin.topics.create(TOPIC)
+        await client.admin.subscriptions.create(TOPIC, "keeper")
+        cluster.store.fall_behind(KEYSPACE.topic(TOPIC))
+        past = dict(cluster.store.past)
+        cluster.store.heal()
+        await client.admin.topics.split(TOPIC)
+    cluster.store.past.update(past)
+    monkeypatch.setattr(broker.topics._cache, "changed", lambda *change: None)
+    broker.topics._cache.missed_changes()
+    assert "being split or merged" in (await refusal(calls.describe_topic())).message

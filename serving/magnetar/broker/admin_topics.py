@@ -111,10 +111,9 @@ class TopicAdmin:
             described = await self._description(record, open_only=request.open_only)
             if not _was_cut(record, described):
                 break
-            is_newer = record.layout_epoch >= epoch
             epoch = record.layout_epoch + 1  # The cache may not have the cut yet.
         else:
-            if is_newer:  # Else no cut explains it, and another attempt would find the same.
+            if not await self._topics.is_current(record):  # Else no cut explains it, and nothing would change.
                 raise unavailable(f"the topic's shards are being split or merged: try again topic=`{topic}`")
         return pb.DescribeTopicResponse(topic=described).SerializeToString()
 

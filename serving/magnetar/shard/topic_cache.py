@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from magnetar.metadata.codec import decode_topic
 from magnetar.metadata.keyspace import Keyspace
 from magnetar.metadata.records import TopicRecord
-from magnetar.metadata.store import Compare, MetadataStore, unchanged
+from magnetar.metadata.store import Compare, Delete, MetadataStore, unchanged
 from magnetar.shard.refusals import topic_being_deleted, topic_not_found
 
 CACHED_TOPICS_MAX = 100_000
@@ -81,6 +81,10 @@ class TopicCache:
     def is_unchanged(self, stored: StoredTopic) -> Compare:
         """For a transaction that is valid only while the topic has this record."""
         return unchanged(self._keyspace.topic(stored.record.topic), stored.mod_revision)
+
+    async def is_current(self, stored: StoredTopic) -> bool:
+        """A read may be stale. A transaction that writes is not, even if it deletes a key that never exists."""
+        return (await self._store.txn([self.is_unchanged(stored)], [Delete(self._keyspace.ledger(0))])).succeeded
 
     def forget(self, topic: str) -> None:
         self._topics.pop(topic, None)

@@ -163,6 +163,11 @@ class TopicCatalog:
         record = await self.get(topic)
         return record if record.layout_epoch >= layout_epoch else (await self._cache.read_usable(topic)).record
 
+    async def is_current(self, record: TopicRecord) -> bool:
+        """Whether the topic still has this layout. Never stale. Raises as `get`."""
+        stored = await self._cache.read_usable(record.topic)
+        return stored.record.layout_epoch == record.layout_epoch and await self._cache.is_current(stored)
+
     async def get_or_create(
         self, topic: str, role: Role | None = None, *, may_change: Callable[[], bool] = lambda: True
     ) -> TopicRecord:
