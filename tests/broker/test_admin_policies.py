@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from magnetar.broker.broker import Broker
-from magnetar.client import InvalidArgument, TopicNotFound, connect
+from magnetar.client import InvalidArgument, MagnetarError, TopicNotFound, connect
 from testing.broker_world import KEYSPACE, PATIENCE_S, Cluster
 
 
@@ -55,3 +55,19 @@ async def test_numbers_of_shards_that_a_wider_policy_contradicts_prevent_no_othe
         assert (await admin.topics.policy("a/b/c", auto="off")).auto == "off"
         with pytest.raises(InvalidArgument, match="the least number of shards would be 20"):
             await admin.topics.policy("a/b/c", max_shards=11)
+
+
+@pytest.mark.parametrize("dry_run", [True, False])
+async def test_a_split_stops_at_the_greatest_number_of_shards_and_a_merge_does_not(
+    broker: Broker, dry_run: bool
+) -> None:
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        topics = client.admin.topics
+        shards = [shard.shard for shard in (await topics.create("a/b/c", shards=4)).shards]
+        await client.admin.namespaces.policy("a/b", max_shards=2)
+        await topics.merge("a/b/c", shards[:2])
+        with pytest.raises(MagnetarError, match=r"have 4 open shards, and its policy allows 2: .* --max-shards 4"):
+            await topics.split("a/b/c", shards[3], dry_run=dry_run)
+        assert sum(shard.state == "OPEN" for shard in (await topics.describe("a/b/c")).shards) == 3
+        await topics.policy("a/b/c", max_shards=4)
+        assert len((await topics.split("a/b/c", shards[3], dry_run=dry_run)).children) == 2

@@ -45,6 +45,7 @@ from magnetar.shard import layout
 from magnetar.shard.inherited import ParentProducers
 from magnetar.shard.layout import CannotCut, CutPlan
 from magnetar.shard.metrics import BrokerMetrics
+from magnetar.shard.policy import policy_of
 from magnetar.shard.refusals import RETRY_AFTER_MS, not_owner, order_refused, refusal_of
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.slot_sample import SlotSample
@@ -224,7 +225,7 @@ class CutterTask:
         shard = await self._open(order.shard_id)
         stored = await self._topics.read(order.topic)
         try:
-            plan = order.plan(stored.record, shard.slot_sample)
+            plan = await self._plan(order, stored.record, shard)
             # Those of other brokers are checked when they are handed to this one.
             here = [one for parent in plan.parents if (one := self._served.get(parent.shard_id)) is not None]
             _check_usable(order, here)
@@ -246,7 +247,7 @@ class CutterTask:
             return CutDone(done)
         try:
             shard = await self._open(order.shard_id)
-            plan = order.plan(stored.record, shard.slot_sample)
+            plan = await self._plan(order, stored.record, shard)
             shares = _shares(shard, plan)
             parents = await self._gather(plan)
             with self._reserved(parents):
@@ -254,6 +255,14 @@ class CutterTask:
                 return replace(await self._pause_and_cut(prepared), shares=shares)
         except CannotCut as error:
             raise order_refused(str(error)) from None
+
+    async def _plan(self, order: CutOrder, record: TopicRecord, shard: ServedShard) -> CutPlan:
+        """Raises CannotCut, MetadataUnavailable."""
+        plan = order.plan(record, shard.slot_sample)
+        if len(plan.ranges) > len(plan.parents):
+            policy = policy_of(record, await self._topics.policies.over(record.topic))
+            layout.check_limit(record, plan, policy.scaling.max_shards)
+        return plan
 
     async def _open(self, shard_id: int) -> ServedShard:
         """Raises as `ServedShards.open`, but for a shard that is gone: the layout says by then what became of it."""

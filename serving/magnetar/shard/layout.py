@@ -276,6 +276,17 @@ def _open_descendants(record: TopicRecord, shard_ids: Sequence[int]) -> list[int
     return [shard_id for shard_id in found if shard_id not in children]
 
 
+def check_limit(record: TopicRecord, plan: CutPlan, max_shards: int) -> None:
+    """Raises CannotCut for a split that would lead to more open shards than the topic's policy allows."""
+    is_open = sum(shard.state is ShardState.OPEN for shard in record.shards)
+    after = is_open + len(plan.ranges) - len(plan.parents)
+    if after > max(is_open, max_shards):
+        raise CannotCut(
+            f"the topic would have {after} open shards, and its policy allows {max_shards}: merge some first, or raise "
+            f"the limit with `magnetar topics policy {record.topic} --max-shards {after}`"
+        )
+
+
 def _check_room(record: TopicRecord, more: int) -> None:
     is_open = sum(shard.state is ShardState.OPEN for shard in record.shards)
     sealed = sum(shard.state is ShardState.SEALED for shard in record.shards)

@@ -29,6 +29,10 @@ class PolicyRecords:
         found = await self._store.get(self._keyspace.policy(namespace))
         return Policy() if found is None else decode_policy(found.value)
 
+    async def over(self, topic: str) -> dict[str, Policy]:
+        """The policies of the topic's namespace and of the cluster, by namespace. Raises MetadataUnavailable."""
+        return {namespace: await self.read(namespace) for namespace in (topic.rpartition("/")[0], "")}
+
     async def all(self) -> dict[str, Policy]:
         """The policies by namespace. Raises MetadataUnavailable."""
         prefix = self._keyspace.policies_prefix()
