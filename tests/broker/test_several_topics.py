@@ -126,6 +126,29 @@ async def test_urgent_messages_that_only_another_consumer_can_get_hold_up_no_oth
             assert await received(queue, 1) == [("mails", b"newsletter")]
 
 
+@pytest.mark.parametrize("prefetch", [2, 1000])
+async def test_few_urgent_messages_beside_a_backlog_of_another_consumer_hold_up_no_others(
+    client: Client, prefetch: int
+) -> None:
+    """Each urgent message comes before the wait for it is over, and the broker never says that it has no more."""
+    keys = [f"key{number}" for number in range(20)]
+    options = {"subscription": "s", "start": EARLIEST, "key_ordered": True}
+    stuck = client.queue_consumer("mails.urgent", prefetch=1, **options)
+    queue = client.queue_consumer(["mails.urgent", "mails"], by_priority=True, prefetch=prefetch, **options)
+    async with stuck, queue, client.producer("mails.urgent") as urgent:
+        for key in keys * 3:
+            await urgent.send(b"", key=key)
+        free = (await queue.receive(PATIENCE_S)).key
+        await publish(client, "mails", b"newsletter")
+        async with asyncio.timeout(PATIENCE_S):
+            while True:
+                await urgent.send(b"", key=free)
+                messages = await queue.receive_batch(1000, timeout=PATIENCE_S)
+                messages += await queue.receive_batch(1000, timeout=0.01)
+                if any(message.payload == b"newsletter" for message in messages):
+                    break
+
+
 async def test_topics_take_turns(client: Client) -> None:
     for topic in ("a", "b"):
         for number in range(3):

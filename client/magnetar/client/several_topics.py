@@ -28,6 +28,7 @@ from magnetar.client.positions import EARLIEST, start_position
 from magnetar.client.refusal import BrokerRefusal
 from magnetar.client.topic_watch import TopicWatch
 from magnetar.client.topics_inbox import TopicsInbox
+from magnetar.client.urgent_wait import UrgentWait
 from magnetar.client.wanted_topics import WantedTopics
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire.names import InvalidName
@@ -44,8 +45,7 @@ TOPIC_BYTES_MIN = 128 << 10
 """That each shard may buffer, however many there are."""
 
 URGENT_S = 0.1
-"""How long other topics wait for a more urgent one whose broker has not reported that everything is delivered. It may
-have messages that only other consumers can get, or be slow."""
+"""How long other topics wait for a more urgent one whose broker has not reported that everything is delivered."""
 
 RETRY_S = 1.0
 NAMED_MAX = 3
@@ -215,8 +215,8 @@ class SeveralTopics(Intake):
         self.number = max(1, len(self._names))
         self._wanted = WantedTopics(self._names)
         self._by_priority = [TopicPatterns([topic]) for topic in self._topics] if by_priority else []
-        self._awaited: dict[str, asyncio.TimerHandle | None] = {}
-        """Urgent topics for whose next delivery others wait; None: the time for that is over."""
+        self._waits: dict[str, UrgentWait] = {}
+        self._wait_timer: asyncio.TimerHandle | None = None
         self._openings: dict[str, asyncio.Task[None]] = {}
         self._at_once = asyncio.Semaphore(OPENING_MAX)
         self._listed = asyncio.Event()
@@ -394,7 +394,7 @@ class SeveralTopics(Intake):
         """Forgets the topic."""
         del self._shards[topic]
         self._ranks.pop(topic, None)
-        self.restart_wait(topic)
+        self._waits.pop(topic, None)
         if (opening := self._openings.pop(topic, None)) is not None:
             opening.cancel()
         part = self.parts.pop(topic, None)
@@ -411,23 +411,25 @@ class SeveralTopics(Intake):
     # --- priorities ---
 
     def restart_wait(self, topic: str) -> None:
-        """The next wait for this topic has its whole time."""
-        if (timer := self._awaited.pop(topic, None)) is not None:
-            timer.cancel()
+        """The topic has delivered something."""
+        if (wait := self._waits.get(topic)) is not None:
+            wait.delivered(asyncio.get_running_loop().time())
 
     def _has_to_wait(self, rank: int) -> bool:
         """A more urgent topic may have messages that are not here yet: its buffer holds only some of them."""
-        has_to_wait = False
+        loop = asyncio.get_running_loop()
+        until = now = loop.time()
         for topic, part in self.parts.items():
-            if self._ranks[topic] < rank and any(feed.is_open and not feed.is_caught_up for feed in part.all_feeds):
-                if topic not in self._awaited:
-                    self._awaited[topic] = asyncio.get_running_loop().call_later(URGENT_S, self._end_wait, topic)
-                has_to_wait = has_to_wait or self._awaited[topic] is not None
-        return has_to_wait
-
-    def _end_wait(self, topic: str) -> None:
-        self._awaited[topic] = None
-        self.changed.set()
+            if self._ranks[topic] >= rank:
+                continue
+            if any(feed.is_open and not feed.is_caught_up for feed in part.all_feeds):
+                until = max(until, self._waits.setdefault(topic, UrgentWait(URGENT_S)).until(now))
+            else:
+                self._waits.pop(topic, None)
+        if self._wait_timer is not None:
+            self._wait_timer.cancel()
+        self._wait_timer = loop.call_at(until, self.changed.set) if until > now else None
+        return until > now
 
     # --- all topics as one ---
 
