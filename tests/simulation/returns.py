@@ -6,6 +6,7 @@
 2. A message that was given back with a delay does not come before its time, but for the difference of brokers' clocks.
 3. Between a nack and the message's return no later message of its key is delivered for the first time. It has also
    returned when it comes to a consumer whose user still works on a copy: the client does not give it out twice.
+   Such a user has the message before the later ones, whatever another consumer does with its copy.
 4. No message is delivered while its count is being stored.
 
 That what was given back comes again at all is checked at the end, as for everything without an acknowledgement.
@@ -109,11 +110,18 @@ class Returns:
         if place not in self._holders:
             failed = self._failed[key].items()
             earlier = [one for one, since in failed if one[1] < place[1] and self._certain_since(one[0], since)]
-            if earlier:
+            if earlier := [one for one in earlier if not self._has_copy(by, one)]:
                 self._fail(f"key order: it came before {earlier} came again: key={key}", place)
         self._failed[key].pop(place, None)
         self._holders[place] = by
         self._receivers[place].append(by)
+
+    def _has_copy(self, consumer: Any, place: Place) -> bool:
+        """Its user got the message and still has it. Another consumer gave it back."""
+        if consumer not in self._receivers[place] or self._nacked[place][0] is consumer:
+            return False
+        feed = intake_of(consumer).feeds.get(place[0])
+        return feed is not None and any(start <= place[1] < end for start, end in feed._progress.held())
 
     def arrives(self, feed: SubscriptionFeed, delivery: broker_pb2.Delivery) -> None:
         """A delivery comes to a client, which drops the messages that it holds already."""
