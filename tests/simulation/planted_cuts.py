@@ -35,6 +35,16 @@ def child_without_inherited_sequences() -> None:
     cutter.child_producers = lambda parents, first_slot, last_slot: []
 
 
+def inherited_sequences_without_their_epoch() -> None:
+    """A producer takes what it stored in the parent for that of an older connection, and sends it again."""
+    stored_in = inherited._stored_in
+
+    def planted(state: Any, first: int, last: int) -> Any:
+        return (part._replace(stored_epoch=0) for part in stored_in(state, first, last))
+
+    inherited._stored_in = planted
+
+
 def cut_that_does_not_compare_the_topic() -> None:
     cut_txn = cutter_task.cut_txn
 
@@ -187,6 +197,7 @@ PLANTS: dict[str, Callable[[], None]] = {
     "takeover that appends to a sealed shard": takeover_that_appends_to_a_sealed_shard,
     "child begins at its first parent's end": child_begins_at_its_first_parents_end,
     "child without inherited sequences": child_without_inherited_sequences,
+    "inherited sequences without their epoch": inherited_sequences_without_their_epoch,
     "cut that does not compare the topic": cut_that_does_not_compare_the_topic,
     "cut before the last confirmation": cut_before_the_last_confirmation,
     "newer epoch of a range counts": newer_epoch_of_a_range_counts,
