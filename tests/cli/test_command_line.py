@@ -122,6 +122,15 @@ def test_a_dry_run_changes_nothing(cluster: Any) -> None:
     assert asked(cluster, "subscriptions", "describe", "dry/run/kept", "s")["shards"] == before
 
 
+@pytest.mark.parametrize("kind", ["stream", "queue"])
+def test_only_a_queue_has_a_number_of_delivered_messages(cluster: Any, kind: str) -> None:
+    """It would always be 0 for a stream."""
+    publish(cluster, f"counted-{kind}", "a")
+    consumed(cluster, f"counted-{kind}", "--type", kind, "--no-wait")
+    shown = cluster.call("subscriptions", "describe", f"counted-{kind}", "s").out
+    assert ("delivered, not acked" in shown) == (kind == "queue")
+
+
 def test_an_existing_or_missing_name_is_an_error_of_one_line(cluster: Any) -> None:
     publish(cluster, "there", "a")
     assert cluster.call("topics", "create", "there").is_refused(1, "there")

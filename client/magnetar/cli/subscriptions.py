@@ -86,12 +86,14 @@ def _show(description: SubscriptionDescription) -> None:
     print()
     is_stream = description.type == "stream"
     active = {one.shard: one.consumer for one in description.consumers if one.active}
+    # Brokers count the messages that consumers have only for queues.
     emit_table(
-        ["shard", "floor", "acked above", "end", "backlog", "bytes", "delivered, not acked", *["consumer"] * is_stream],
+        ["shard", "floor", "acked above", "end", "backlog", "bytes",
+         "consumer" if is_stream else "delivered, not acked"],
         [
             (
                 str(cursor.shard), cursor.floor, cursor.acked_above_floor, cursor.end_offset, cursor.backlog_messages,
-                Size(cursor.backlog_bytes), cursor.unacked_messages, *[active.get(cursor.shard)] * is_stream,
+                Size(cursor.backlog_bytes), active.get(cursor.shard) if is_stream else cursor.unacked_messages,
             )
             for cursor in description.shards
         ],
@@ -102,8 +104,8 @@ def _show(description: SubscriptionDescription) -> None:
             ["consumer", "shard", "active", "not acked", "credit", "credit bytes", "client"],
             [
                 (
-                    one.consumer, str(one.shard), one.active, one.unacked_messages, one.credit_messages,
-                    Size(one.credit_bytes), one.client,
+                    one.consumer, str(one.shard), one.active, None if is_stream else one.unacked_messages,
+                    one.credit_messages, Size(one.credit_bytes), one.client,
                 )
                 for one in description.consumers
             ],
