@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from magnetar.broker.broker import Broker
@@ -71,3 +73,13 @@ async def test_a_split_stops_at_the_greatest_number_of_shards_and_a_merge_does_n
         assert sum(shard.state == "OPEN" for shard in (await topics.describe("a/b/c")).shards) == 3
         await topics.policy("a/b/c", max_shards=4)
         assert len((await topics.split("a/b/c", shards[3], dry_run=dry_run)).children) == 2
+
+
+async def test_splits_at_the_same_time_stop_at_the_greatest_number_of_shards(broker: Broker) -> None:
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        topics = client.admin.topics
+        shards = (await topics.create("t", shards=4)).shards
+        await topics.policy("t", max_shards=5)
+        answers = await asyncio.gather(*(topics.split("t", one.shard) for one in shards), return_exceptions=True)
+        assert sum("its policy allows 5" in str(answer) for answer in answers) == 3
+        assert sum(shard.state == "OPEN" for shard in (await topics.describe("t")).shards) == 5

@@ -137,6 +137,7 @@ class _Prepared:
     """In the order of their ids."""
     subscriptions: Sequence[SubscriptionRecord]
     children: Sequence[_Child]
+    max_shards: int
 
     @property
     def child_ids(self) -> list[int]:
@@ -225,8 +226,9 @@ class CutterTask:
         shard = await self._open(order.shard_id)
         stored = await self._topics.read(order.topic)
         try:
-            plan = await self._plan(order, stored.record, shard)
-            # Those of other brokers are checked when they are handed to this one.
+            plan = order.plan(stored.record, shard.slot_sample)
+            await self._checked_limit(stored.record, plan)
+            # Other brokers check theirs.
             here = [one for parent in plan.parents if (one := self._served.get(parent.shard_id)) is not None]
             _check_usable(order, here)
             await self._check_size(order.topic, plan, here)
@@ -247,22 +249,23 @@ class CutterTask:
             return CutDone(done)
         try:
             shard = await self._open(order.shard_id)
-            plan = await self._plan(order, stored.record, shard)
+            plan = order.plan(stored.record, shard.slot_sample)
+            max_shards = await self._checked_limit(stored.record, plan)
             shares = _shares(shard, plan)
             parents = await self._gather(plan)
             with self._reserved(parents):
-                prepared = await self._prepare(order, stored, plan, parents)
+                prepared = await self._prepare(order, stored, plan, parents, max_shards)
                 return replace(await self._pause_and_cut(prepared), shares=shares)
         except CannotCut as error:
             raise order_refused(str(error)) from None
 
-    async def _plan(self, order: CutOrder, record: TopicRecord, shard: ServedShard) -> CutPlan:
-        """Raises CannotCut, MetadataUnavailable."""
-        plan = order.plan(record, shard.slot_sample)
-        if len(plan.ranges) > len(plan.parents):
-            policy = policy_of(record, await self._topics.policies.over(record.topic))
-            layout.check_limit(record, plan, policy.scaling.max_shards)
-        return plan
+    async def _checked_limit(self, record: TopicRecord, plan: CutPlan) -> int:
+        """How many open shards the topic may have after this cut. Raises CannotCut, MetadataUnavailable."""
+        if len(plan.ranges) < len(plan.parents):
+            return layout.OPEN_SHARDS_MAX
+        max_shards = policy_of(record, await self._topics.policies.over(record.topic)).scaling.max_shards
+        layout.check_limit(record, plan, max_shards)
+        return max_shards
 
     async def _open(self, shard_id: int) -> ServedShard:
         """Raises as `ServedShards.open`, but for a shard that is gone: the layout says by then what became of it."""
@@ -306,7 +309,7 @@ class CutterTask:
     # --- 1. prepare ---
 
     async def _prepare(
-        self, order: CutOrder, stored: StoredTopic, plan: CutPlan, parents: Sequence[ServedShard]
+        self, order: CutOrder, stored: StoredTopic, plan: CutPlan, parents: Sequence[ServedShard], max_shards: int
     ) -> _Prepared:
         """Raises CannotCut, Refused, or an error of a log or the store. Nothing has changed then."""
         _check_usable(order, parents)
@@ -319,7 +322,7 @@ class CutterTask:
             children.append(_Child(shard_id, await self._served.plan_ledger(shard_id, FIRST_EPOCH)))
         # A shard may have been lost meanwhile, or got other producers. From here to the pause nothing is awaited.
         _check_usable(order, parents)
-        return _Prepared(order, stored, plan, parents, subscriptions, children)
+        return _Prepared(order, stored, plan, parents, subscriptions, children, max_shards)
 
     async def _check_size(
         self, topic: str, plan: CutPlan, parents: Sequence[ServedShard]
@@ -441,6 +444,10 @@ class CutterTask:
                 raise _GivenUp("another change of the topic, a shard or this broker's session came first")
             if step is NextStep.SERVE:
                 return found, record.cuts[-1], 0
+            try:
+                layout.check_limit(found.record, prepared.plan, prepared.max_shards)
+            except CannotCut as error:  # Other shards were split meanwhile.
+                raise _GivenUp(str(error)) from None
             compared = found
 
     async def _read(self, topic: str, backoff: RetryPauses) -> StoredTopic | None:
