@@ -31,7 +31,7 @@ from magnetar.shard import quota
 from magnetar.shard.refusals import topic_not_found
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscribed_shard import UNUSED_AFTER_S
-from testing.broker_world import KEYSPACE, PATIENCE_S, Cluster, eventually
+from testing.broker_world import KEYSPACE, PATIENCE_S, Cluster, eventually, sampled
 
 DAY_US = 24 * 3600 * 1_000_000
 PAYLOADS = [b"a", b"b", b"c"]
@@ -203,6 +203,7 @@ async def test_messages_beyond_the_ttl_are_dropped_but_for_those_that_a_consumer
             shard.grace_ends_at = 0.0
             await shard.expire()
             assert shard.expiry.lost == {"s": 1, "unused": 3}
+            assert sampled(broker.metrics.keeping.expired_messages, "magnetar_broker_expired_messages_total") == 4
             assert await backlog(client, "short") == 2
             await client.admin.topics.policy("short", ttl=0)
             await followed(broker, "short")

@@ -40,7 +40,7 @@ from magnetar.shard import scheduler_task
 from magnetar.shard.purposes import SCHEDULE_SUBSCRIPTION
 from magnetar.shard.scheduler import ScheduledMessage
 from magnetar.wire.names import DUE_PROPERTY
-from testing.broker_world import KEYSPACE, PATIENCE_S, Calls, Cluster, ProduceClient, batch, eventually
+from testing.broker_world import KEYSPACE, PATIENCE_S, Calls, Cluster, ProduceClient, batch, eventually, sampled
 
 HOUR_US = 3600 * 1_000_000
 
@@ -327,6 +327,35 @@ async def test_a_message_due_in_a_year_does_not_keep_all_that_were_published_mea
     cluster.ahead_us += 360 * 24 * HOUR_US
     last = await reader.receive()
     assert (last.payload, last.key, last.properties) == (b"far", "k", {})
+
+
+async def test_metrics_count_scheduled_messages_and_show_how_late_they_are(
+    cluster: Cluster, broker: Broker, client: Client, reader: Reader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    publish, go_on = broker.schedules.target.publish, asyncio.Event()
+
+    async def publish_late(*arguments: Any) -> Any:
+        await go_on.wait()
+        return await publish(*arguments)
+
+    def figures() -> tuple[float, ...]:
+        metrics = broker.metrics.schedules
+        return (
+            sampled(metrics._messages, "magnetar_broker_scheduled_messages"),
+            sampled(metrics._late, "magnetar_broker_schedule_late_seconds"),
+        )
+
+    monkeypatch.setattr(broker.schedules.target, "publish", publish_late)
+    async with client.producer("orders") as producer:
+        for _ in range(3):
+            await producer.send(b"", deliver_after=timedelta(hours=1))
+    await eventually(lambda: figures() == (3, 0))
+    cluster.ahead_us += 2 * HOUR_US
+    await eventually(lambda: figures()[1] >= 3600)
+    go_on.set()
+    for _ in range(3):
+        await reader.receive()
+    await eventually(lambda: figures() == (0, 0))
 
 
 async def test_a_message_that_its_topic_refuses_does_not_hold_up_others(

@@ -636,6 +636,7 @@ class TestReceipts:
         lambda client: client.producer("a/b"),
         lambda client: client.producer("clicks", name="no/slash"),
         lambda client: client.producer("clicks", compression="gzip"),
+        lambda client: client.producer("clicks", batching={"linger": 0.005}),
         lambda client: client.producer("clicks", access="exclusive"),
         lambda client: client.producer("clicks", max_pending_bytes=0),
         lambda client: client.stream_consumer("clicks", subscription=""),
