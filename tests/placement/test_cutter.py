@@ -33,7 +33,7 @@ from magnetar.shard.inherited import ParentProducers
 from magnetar.shard.layout import CannotCut
 from magnetar.shard.producer_table import decode_states
 from magnetar.v1 import admin_pb2, common_pb2
-from testing.broker_world import KEYSPACE, TOPIC, Calls, Cluster, ProduceClient, batch, eventually, refusal
+from testing.broker_world import KEYSPACE, TOPIC, Calls, Cluster, ProduceClient, batch, eventually, refusal, sampled
 from testing.consume_world import QUEUE, STREAM, ConsumeClient
 from testing.faulty_store import Fault, before, delay_request, deliver, hang, lose_reply, lose_request
 
@@ -181,6 +181,9 @@ async def test_a_split_seals_its_parent_and_its_children_go_on_at_its_end(topic:
             await producer.open(topic.shard, handle=4)
         assert (await consumer.open(low, handle=2, kind=STREAM)).next_offset == 5
     assert 0 < done.paused_s < 2
+    metrics = topic.broker.metrics.cuts
+    assert sampled(metrics._pause, "magnetar_broker_cut_pause_seconds_sum") == done.paused_s
+    assert sampled(metrics._outcomes, "magnetar_broker_cuts_total", kind="split", outcome="done") == 1
     record = await topic.layout()
     assert [shard.state for shard in record.shards] == [ShardState.SEALED, ShardState.OPEN, ShardState.OPEN]
     assert (record.layout_epoch, record.cuts[-1].kind) == (2, CutKind.SPLIT)
@@ -638,6 +641,28 @@ async def test_shards_of_two_brokers_are_merged_by_the_owner_of_the_first(cluste
     error = await refusal(merge(connect(b), shards[0], shards[2], mark=b"another"))
     assert error.reason == REFUSED
     assert "was merged into" in error.message
+
+
+async def test_a_dry_run_of_a_merge_finds_an_older_client_at_the_other_broker(
+    cluster: Cluster, connect: Connect
+) -> None:
+    a = await cluster.start_broker("a")
+    shards = [shard.shard_id for shard in (await connect(a).create_topic(shards=2)).shards]
+    b = await cluster.start_broker("b")
+    await eventually(lambda: len(a.view.brokers()) == len(b.view.brokers()) == 2)
+    for shard_id, owner in zip(shards, (a, b), strict=True):
+        move = admin_pb2.MoveShardRequest(shard_id=shard_id, to_broker_id=owner.settings.id)
+        await connect(a).admin("MoveShard", move, admin_pb2.MoveShardResponse)
+    request = admin_pb2.MergeShardsRequest(topic=TOPIC, shard_ids=shards, dry_run=True)
+    assert (await connect(a).admin("MergeShards", request, admin_pb2.MergeShardsResponse)).cut.children
+    older = ProduceClient(connect(b))
+    older.features = ()
+    async with older:
+        await older.open(shards[1])
+        for asked in (a, b):
+            error = await refusal(connect(asked).admin("MergeShards", request, admin_pb2.MergeShardsResponse))
+            assert f"a producer of shard {shards[1]} has an older version" in error.message
+    assert b.served.get(shards[1]) is not None
 
 
 async def test_a_merge_pauses_no_shard_while_another_one_is_lost(

@@ -1129,20 +1129,22 @@ class SplitShardResponse(_message.Message):
     def __init__(self, cut: _Optional[_Union[CutDescription, _Mapping]] = ...) -> None: ...
 
 class MergeShardsRequest(_message.Message):
-    __slots__ = ("topic", "shard_ids", "mark", "dry_run", "reason", "passed_on")
+    __slots__ = ("topic", "shard_ids", "mark", "dry_run", "reason", "passed_on", "checked_shard_id")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_IDS_FIELD_NUMBER: _ClassVar[int]
     MARK_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     PASSED_ON_FIELD_NUMBER: _ClassVar[int]
+    CHECKED_SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     topic: str
     shard_ids: _containers.RepeatedScalarFieldContainer[int]
     mark: bytes
     dry_run: bool
     reason: str
     passed_on: bool
-    def __init__(self, topic: _Optional[str] = ..., shard_ids: _Optional[_Iterable[int]] = ..., mark: _Optional[bytes] = ..., dry_run: bool = ..., reason: _Optional[str] = ..., passed_on: bool = ...) -> None: ...
+    checked_shard_id: int
+    def __init__(self, topic: _Optional[str] = ..., shard_ids: _Optional[_Iterable[int]] = ..., mark: _Optional[bytes] = ..., dry_run: bool = ..., reason: _Optional[str] = ..., passed_on: bool = ..., checked_shard_id: _Optional[int] = ...) -> None: ...
 
 class MergeShardsResponse(_message.Message):
     __slots__ = ("cut",)

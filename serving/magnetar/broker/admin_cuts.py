@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Mapping
+from copy import deepcopy
 
 from magnetar.broker.shard_owners import CHANGES_OWNER, ShardOwners
 from magnetar.metadata.backoff import RetryPauses
@@ -104,6 +105,18 @@ class CutAdmin:
             order.plan(record, SlotSample())
         except CannotCut as error:
             raise order_refused(str(error)) from None
+        if request.dry_run and isinstance(request, pb.MergeShardsRequest):
+            await self._check_at_other_owners(order, request)
+        return await self._cut_at_owner(order, request)
+
+    async def _check_at_other_owners(self, order: CutOrder, request: pb.MergeShardsRequest) -> None:
+        """A dry run moves no shard, and only the owner of a shard knows its producers. Raises as a dry run."""
+        for shard_id in set(request.shard_ids) - {order.shard_id}:
+            asked = deepcopy(request)
+            asked.checked_shard_id = shard_id
+            await self._cut_at_owner(_order(asked), asked)
+
+    async def _cut_at_owner(self, order: CutOrder, request: CutRequest) -> pb.CutDescription:
         owner = await self._owners.find(order.topic, order.shard_id)
         if isinstance(owner, ServedShard):
             return await self._cut_here(order, request)
@@ -135,8 +148,9 @@ def _order(request: CutRequest) -> CutOrder:
         )
     shard_ids = sorted(request.shard_ids)
     by_brokers = bool(request.reason)
+    shard_id = request.checked_shard_id if request.dry_run and request.checked_shard_id else shard_ids[0]
     return CutOrder(
-        topic, shard_ids[0], lambda record, _: layout.merge(record, shard_ids), request.mark, reason, by_brokers
+        topic, shard_id, lambda record, _: layout.merge(record, shard_ids), request.mark, reason, by_brokers
     )
 
 
