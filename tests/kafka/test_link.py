@@ -322,6 +322,18 @@ async def test_answers_that_clients_do_not_read_are_counted(encrypted: bool, tmp
         await eventually(lambda: unread.size_bytes == 0)
 
 
+async def test_an_encrypted_connection_that_was_just_cut_can_be_stopped(tmp_path: Path) -> None:
+    tls = write_certificate(tmp_path / "tls", new_authority("test", days=1), "127.0.0.1")
+    links: set[KafkaLink] = set()
+    async with served({3: named}, links, tls=tls) as (reader, writer):
+        writer.write(described(1))
+        await answer(reader)
+        (link,) = links
+        link.cut("the client stands still")
+        await link.stop()
+        assert not links
+
+
 async def test_a_request_is_freed_when_it_is_answered() -> None:
     """Not with the next one: silent clients would keep the memory of their last requests."""
     links: set[KafkaLink] = set()

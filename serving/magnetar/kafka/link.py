@@ -141,7 +141,8 @@ class KafkaLink(asyncio.Protocol):
                 while (self._answers or self._handled == ApiKey.PRODUCE) and not self._lost:
                     self._room.clear()
                     await self._room.wait()
-                self._transport.close()
+                if not self._transport.is_closing():  # With TLS, Python 3.11 cannot abort after a second close.
+                    self._transport.close()
                 await self._closed.wait()
         self._transport.abort()
         self._gives_up = False
