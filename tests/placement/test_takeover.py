@@ -19,8 +19,8 @@ from magnetar.metadata.store import Put
 from magnetar.node.rpc import Refused
 from magnetar.placement.cluster_view import preferred_broker
 from magnetar.shard.shard import ServedShard
-from magnetar.v1 import broker_pb2, common_pb2
-from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, Cluster, ProduceClient, batch, eventually
+from magnetar.v1 import admin_pb2, broker_pb2, common_pb2
+from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, Cluster, ProduceClient, batch, eventually, refusal
 from testing.consume_world import EARLIEST, LATEST, QUEUE, ConsumeClient
 from testing.layout_watch import LayoutWatch
 
@@ -507,6 +507,36 @@ async def test_a_reader_at_a_broker_that_was_replaced_during_its_session_gets_no
         assert a.ownership.session is not None
         await reader.send_reader(shard, start=EARLIEST)
         assert (await reader.error()).error.reason in (UNAVAILABLE, NOT_OWNER)
+
+
+@pytest.mark.parametrize("what", ["locate", "id", "count", "ranges"])
+async def test_a_replaced_broker_does_not_deny_a_message_that_its_successor_has(
+    pair: Pair, connect: Connect, monkeypatch: pytest.MonkeyPatch, what: str
+) -> None:
+    a, b, shard = pair.a, pair.b, pair.of_a
+    slot = await slot_of(a, shard)
+    async with ProduceClient(connect(a)) as old, ConsumeClient(connect(a)) as consumer:
+        await consumer.open(shard)
+        await old.open(shard)
+        await old.publish(batch(0, slot=slot))
+        await old.answers(1)
+        monkeypatch.setattr(a.served, "release_claimed", Gate(a.served.release_claimed))
+        await b.ownership.seize(shard)
+        await served_by(b, shard)
+        async with ProduceClient(connect(b)) as new:
+            await new.open(shard)
+            await new.publish(batch(1, 0, slot=slot))
+            await new.answers(1)
+        asked = {"topic": TOPIC, "shard_id": shard, "passed_on": True}
+        if what == "locate":
+            request = admin_pb2.LocateMessageRequest(offset=1, **asked)
+            call = connect(a).admin("LocateMessage", request, admin_pb2.LocateMessageResponse)
+        else:
+            ranges = [{"shard_id": shard, "first_offset": 1, "end_offset": 2}]
+            asked |= {"id": {"offset": 1}, "count": {"count": 2}, "ranges": {"ranges": ranges}}[what]
+            request = admin_pb2.SkipMessagesRequest(subscription="audit", dry_run=True, **asked)
+            call = connect(a).admin("SkipMessages", request, admin_pb2.SkipMessagesResponse)
+        assert (await refusal(call)).reason in (UNAVAILABLE, NOT_OWNER)
 
 
 async def test_a_consumer_that_has_seen_a_later_seek_opens_at_the_owner_and_not_at_a_replaced_broker(

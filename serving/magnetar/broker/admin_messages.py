@@ -254,6 +254,8 @@ async def find_unacknowledged(
 
 
 async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
+    if _needs_end(request, shard.log.end_offset):
+        await shard.check_end()
     cursor = shard.log.cursors.get(name)
     if cursor is None:
         return pb.SkipMessagesResponse()
@@ -272,6 +274,13 @@ async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) 
             response.ranges.add(shard_id=shard.shard_id, first_offset=part[0], end_offset=part[1])
             first = part[1]
     return response
+
+
+def _needs_end(request: pb.SkipMessagesRequest, end: int) -> bool:
+    """Whether the answer depends on there being no later messages. A broker that was replaced does not know that."""
+    if request.ranges:
+        return any(found.end_offset > end for found in request.ranges)
+    return request.WhichOneof("what") != "offset" or request.offset >= end
 
 
 def _without(excluded: Iterable[int], first: int, end: int) -> Iterator[tuple[int, int]]:
