@@ -74,6 +74,9 @@ class Lineages:
     def was_cut(self, topic: str) -> bool:
         return any(self._parents.get(shard) for shard in self._layouts.get(topic, ()))
 
+    def is_sealed(self, shard: int) -> bool:
+        return shard in self._ends
+
     def start_of(self, shard: int) -> int:
         return self._starts.get(shard, 0)
 

@@ -106,6 +106,7 @@ class Cursor:
     answered     offset -> the same of the first ack that named it
     tried        offsets whose ack was sent, answered or not
     repeated     where a seek may move the cursor a second time
+    former       by the number of a seek that a sealed shard had not applied when it returned: the floors before it
     first        offsets in the order in which somebody received them for the first time
     """
 
@@ -115,6 +116,7 @@ class Cursor:
     answered: dict[int, tuple[float, bool]] = field(default_factory=dict)
     tried: set[int] = field(default_factory=set)
     repeated: set[int] = field(default_factory=set)
+    former: dict[int, set[int]] = field(default_factory=dict)
     first: dict[int, None] = field(default_factory=dict)
 
 
@@ -172,9 +174,10 @@ class SubscriptionOracle:
                 self._oracle.fail(f"key order: {self._named(shard)} got {offset} after {newest} of {where}: key={key}")
             self._newest[key] = offset, shard
 
-    def opened_at(self, shard: int, offset: int) -> None:
-        """The first message of a shard that the only consumer got: where the cursor stood."""
-        floors = self.cursor(shard).floors
+    def opened_at(self, shard: int, offset: int, seeks: int) -> None:
+        """The first message of a shard that the only consumer got: where the cursor stood, under so many seeks."""
+        cursor = self.cursor(shard)
+        floors = cursor.floors.union(*(former for number, former in cursor.former.items() if seeks < number))
         if offset not in floors and (offset < min(floors) or offset > max(floors)):
             self._oracle.fail(f"ack undone: {self._named(shard)} began at {offset}, and may stand at {sorted(floors)}")
 
@@ -219,6 +222,10 @@ class SubscriptionOracle:
 
     def seeking(self, shard: int, offset: int) -> None:
         self.cursor(shard).floors.add(offset)
+
+    def follows_later(self, shard: int, number: int) -> None:
+        """A seek of the whole subscription does not wait for this sealed shard. Call it before `sought_to`."""
+        self.cursor(shard).former[number] = set(self.cursor(shard).floors)
 
     def sought_to(self, shard: int, offset: int, *, certain: bool, twice: bool) -> None:
         """`twice`: the shard's owner has not heard of the topic's first cut, and may apply the seek once more then."""

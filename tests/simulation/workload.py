@@ -497,7 +497,7 @@ class Consuming:
         if self._subscription == "seeks" and shard not in begun:
             begun.add(shard)
             if alone_since_opening:
-                self._oracle.opened_at(shard, offset)
+                self._oracle.opened_at(shard, offset, message.batch.source._progress.times_sought)
         again = self._subscription != "seeks" and (shard, offset) in answered
         self._oracle.received(shard, offset, opened_at, again=again, certain=partial(world.certain_since, shard))
 
@@ -573,9 +573,13 @@ class Consuming:
         await consumer.seek(position)
         world = self._actor.world
         was_cut = position is EARLIEST and world.boundaries.lineages.was_cut(self._topic)
+        number = max((feed._progress.times_sought for feed in intake_of(consumer).subscription_feeds), default=0)
         for shard, offset in targets.items():
             cursor = world.cursor(shard, self._subscription)
             twice = was_cut and (cursor is None or not cursor.seeks)
+            if was_cut and world.boundaries.lineages.is_sealed(shard) and (cursor is None or cursor.seeks < number):
+                self._oracle.follows_later(shard, number)
+                twice = True
             self._oracle.sought_to(shard, offset, certain=world.served_alone(shard) != 0, twice=twice)
 
 
