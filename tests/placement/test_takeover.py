@@ -487,23 +487,29 @@ async def test_a_reader_at_a_replaced_broker_gets_no_old_end(
         assert (await reader.error()).error.reason in (UNAVAILABLE, NOT_OWNER)
 
 
+async def replace_unnoticed(pair: Pair, old: ProduceClient, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Broker a stores a message. Then b takes the shard and stores another one."""
+    a, b, shard = pair.a, pair.b, pair.of_a
+    slot = await slot_of(a, shard)
+    await old.open(shard)
+    await old.publish(batch(0, slot=slot))
+    await old.answers(1)
+    # Broker a was paused: it has not yet handled what its watch shows.
+    monkeypatch.setattr(a.served, "release_claimed", Gate(a.served.release_claimed))
+    await b.ownership.seize(shard)
+    await served_by(b, shard)
+    async with ProduceClient(connect(b)) as new:
+        await new.open(shard)
+        await new.publish(batch(1, 0, slot=slot))
+        await new.answers(1)
+
+
 async def test_a_reader_at_a_broker_that_was_replaced_during_its_session_gets_no_old_end(
     pair: Pair, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    a, b, shard = pair.a, pair.b, pair.of_a
-    slot = await slot_of(a, shard)
+    a, shard = pair.a, pair.of_a
     async with ProduceClient(connect(a)) as old, ConsumeClient(connect(a)) as reader:
-        await old.open(shard)
-        await old.publish(batch(0, slot=slot))
-        await old.answers(1)
-        # Broker a was paused: it has not yet handled what its watch shows.
-        monkeypatch.setattr(a.served, "release_claimed", Gate(a.served.release_claimed))
-        await b.ownership.seize(shard)
-        await served_by(b, shard)
-        async with ProduceClient(connect(b)) as new:
-            await new.open(shard)
-            await new.publish(batch(1, 0, slot=slot))
-            await new.answers(1)
+        await replace_unnoticed(pair, old, connect, monkeypatch)
         assert a.ownership.session is not None
         await reader.send_reader(shard, start=EARLIEST)
         assert (await reader.error()).error.reason in (UNAVAILABLE, NOT_OWNER)
@@ -513,20 +519,10 @@ async def test_a_reader_at_a_broker_that_was_replaced_during_its_session_gets_no
 async def test_a_replaced_broker_does_not_deny_a_message_that_its_successor_has(
     pair: Pair, connect: Connect, monkeypatch: pytest.MonkeyPatch, what: str
 ) -> None:
-    a, b, shard = pair.a, pair.b, pair.of_a
-    slot = await slot_of(a, shard)
+    a, shard = pair.a, pair.of_a
     async with ProduceClient(connect(a)) as old, ConsumeClient(connect(a)) as consumer:
         await consumer.open(shard)
-        await old.open(shard)
-        await old.publish(batch(0, slot=slot))
-        await old.answers(1)
-        monkeypatch.setattr(a.served, "release_claimed", Gate(a.served.release_claimed))
-        await b.ownership.seize(shard)
-        await served_by(b, shard)
-        async with ProduceClient(connect(b)) as new:
-            await new.open(shard)
-            await new.publish(batch(1, 0, slot=slot))
-            await new.answers(1)
+        await replace_unnoticed(pair, old, connect, monkeypatch)
         asked = {"topic": TOPIC, "shard_id": shard, "passed_on": True}
         if what == "locate":
             request = admin_pb2.LocateMessageRequest(offset=1, **asked)

@@ -228,7 +228,7 @@ class CutterTask:
         try:
             plan = order.plan(stored.record, shard.slot_sample)
             await self._checked_limit(stored.record, plan)
-            # Other brokers check theirs.
+            # The owners of the other parents check those.
             here = [one for parent in plan.parents if (one := self._served.get(parent.shard_id)) is not None]
             _check_usable(order, here)
             await self._check_size(order.topic, plan, here)

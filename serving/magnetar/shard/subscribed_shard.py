@@ -316,7 +316,7 @@ class SubscribedShard:
         if not is_whole and await self._was_cut():
             await self.subscription_changed(subscription.name)
             if not subscription.is_attached(consumer):  # It may have made this seek again elsewhere, and gone on.
-                raise unavailable(f"the consumer was closed during the seek subscription=`{subscription.name}`")
+                raise unavailable(f"the consumer was closed: open it and seek again subscription=`{subscription.name}`")
         if not is_whole or not await self._was_cut():
             async with self._cursor_moves:
                 await self._leave_all(subscription.name)
