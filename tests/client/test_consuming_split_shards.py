@@ -19,6 +19,7 @@ from magnetar.client import (
     intake,
 )
 from magnetar.client.consumer import intake_of
+from magnetar.client.links import ShardLink
 from magnetar.client.positions import start_position
 from magnetar.client.refusal import unavailable
 from magnetar.client.shares_task import OnShards
@@ -86,6 +87,34 @@ async def test_a_split_under_a_stream_that_acknowledges_nothing_is_followed(
         cluster.split(topic, parent)
         await publish(10, 10)
         assert numbers(await take(consumer, 15)) == list(range(5, 20))
+
+
+async def test_a_stream_that_has_followed_opens_the_child_with_credit(
+    client: Client, generations: list[Shard], broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its user waits for that shard. Other openings get credit behind their answer."""
+    with_credit: set[tuple[bool, bool]] = set()
+    consume_frame = broker._consume_frame
+
+    def note(stream: Stream, request: broker_pb2.ConsumeRequest) -> None:
+        credited = {credit.handle for credit in request.credits if credit.messages}
+        with_credit.update((opening.HasField("followed"), opening.handle in credited) for opening in request.open)
+        consume_frame(stream, request)
+
+    monkeypatch.setattr(broker, "_consume_frame", note)
+    async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
+        await take(consumer, 30)
+    assert with_credit == {(False, False), (True, True)}
+
+
+async def test_a_child_at_a_connected_broker_is_opened_without_connecting(
+    cluster: ScriptedCluster, client: Client, topic: Topic, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with client.producer("clicks") as producer:
+        first = await producer.send(b"0", key=KEY)
+        monkeypatch.delattr(ShardLink, "_connect")
+        cluster.split(topic, topic.shards[first.shard])
+        assert (await producer.send(b"1", key=KEY)).shard != first.shard
 
 
 async def test_an_acknowledgement_is_sent_when_the_ends_of_all_ancestors_are_acknowledged_the_oldest_first(

@@ -117,6 +117,11 @@ class BrokerStream(ABC, Generic[HandleT]):
         self._ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task = asyncio.create_task(self._run(), name=f"{self.method} {address}")
 
+    @property
+    def is_ready(self) -> bool:
+        """The broker has answered the greeting, and the stream has not ended."""
+        return self._ready.done() and self._over is None
+
     async def ready(self) -> None:
         """Wait until the broker has answered the greeting. Raises BrokerRefusal."""
         await asyncio.shield(self._ready)
@@ -492,6 +497,11 @@ class Streams(Generic[StreamT]):
         self._rpc = rpc
         self._streams: dict[str, StreamT] = {}
         self._stopped = False
+
+    def ready_at(self, address: str) -> StreamT | None:
+        """The stream to this broker if `at` would not wait for it."""
+        stream = self._streams.get(address)
+        return stream if stream is not None and stream.is_ready and not self._stopped else None
 
     async def at(self, address: str) -> StreamT:
         """The stream to this broker, after its greeting. Raises BrokerRefusal."""

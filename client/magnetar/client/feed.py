@@ -162,7 +162,7 @@ class Feed(ShardLink[ConsumeStream]):
         """The broker reported that everything stored is delivered, and nothing came since."""
         self._credits: CreditBudget = CreditBudget(messages, bytes_)
         self._is_without_credit = False
-        """It was opened, and the broker has no credit of it yet."""
+        """The opening was sent, and no credit since."""
         self._shard_end: TakenEnd | None = None
         """The end of a sealed shard that was delivered, until the user has taken everything before it."""
         self.layout_epoch = 0
@@ -230,7 +230,6 @@ class Feed(ShardLink[ConsumeStream]):
             self.created_subscription = opened.is_new
             self.passed_messages = opened.next_offset - opened.start_offset
         self.opened_once = True
-        self._is_without_credit = True
         self._progressed()
         self._consumer.feed_opened(self)
         self.wake()
@@ -343,7 +342,14 @@ class Feed(ShardLink[ConsumeStream]):
 
     def fill(self, request: broker_pb2.ConsumeRequest) -> int:
         if self._stream is not None and not self._is_open:
+            self._is_without_credit = True
+            if self._opens_with_credit:
+                self._fill_credit(request)
             return self._request_open(request, self._number)
+        self._fill_credit(request)
+        return self._fill_more(request)
+
+    def _fill_credit(self, request: broker_pb2.ConsumeRequest) -> None:
         if self._consumer.wants_nothing:
             if not self._is_stopped and self._understands_stop:
                 self._is_stopped = True
@@ -359,7 +365,11 @@ class Feed(ShardLink[ConsumeStream]):
             self._is_stopped = self._is_without_credit = False
             if granted is not None and any(granted):
                 request.credits.add(handle=self._number, messages=granted[0], bytes=granted[1])
-        return self._fill_more(request)
+
+    @property
+    def _opens_with_credit(self) -> bool:
+        """Otherwise credit follows the answer, together with the acknowledgements and seeks that are sent again."""
+        return False
 
     @property
     def _understands_stop(self) -> bool:

@@ -166,7 +166,8 @@ class ShardLink(ABC, Generic[StreamT]):
             address = self._connecting_to = self._owner or await self._resolve()
             self._owner = ""
             self._owner_changed.clear()
-            stream = await self._connect(address)
+            # Connecting takes several turns of the event loop, which in a busy program are milliseconds each.
+            stream = self._cluster.streams.ready_at(address) or await self._connect(address)
             self._number = self._open(stream)
         except BrokerRefusal as error:
             return error

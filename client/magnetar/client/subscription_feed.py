@@ -325,6 +325,11 @@ class SubscriptionFeed(Feed):
     def _understands_stop(self) -> bool:
         return self._stores_delays
 
+    @property
+    def _opens_with_credit(self) -> bool:
+        """A user who has followed waits for this shard: credit in the frame of the opening saves a round trip."""
+        return self._followed is not None and not (self._is_active or self._acks or self._progress.seeks)
+
     def _request_open(self, request: broker_pb2.ConsumeRequest, number: int) -> int:
         consumer = self._consumer
         kind = metadata_pb2.SUBSCRIPTION_TYPE_QUEUE if self.individual else metadata_pb2.SUBSCRIPTION_TYPE_STREAM
