@@ -189,6 +189,35 @@ async def test_a_split_seals_its_parent_and_its_children_go_on_at_its_end(topic:
     assert (record.layout_epoch, record.cuts[-1].kind) == (2, CutKind.SPLIT)
 
 
+async def test_a_named_producer_goes_on_in_a_child_without_a_read_of_its_name_and_an_older_one_is_refused(
+    topic: Topic, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Publishing pauses until the child is open. The older connection stored a batch, the newer one nothing."""
+    read: list[str] = []
+    producer_epoch = topic.broker.producer_epoch
+
+    async def counted(name_of_topic: str, name: str) -> int:
+        read.append(name)
+        return await producer_epoch(name_of_topic, name)
+
+    async with ProduceClient(topic.calls) as old, ProduceClient(topic.calls) as new:
+        first = await topic.calls.register("p")
+        named = {"producer_id": first.producer_id, "name": "p"}
+        await old.open(topic.shard, epoch=first.epoch, **named)
+        await old.publish(batch(0, producer_id=first.producer_id, epoch=first.epoch))
+        await old.answers(1)
+        second = await topic.calls.register("p")
+        await new.open(topic.shard, epoch=second.epoch, **named)
+        low, high = (child.shard_id for child in (await topic.split()).children)
+        await old.error(), await new.error()
+        monkeypatch.setattr(topic.broker, "producer_epoch", counted)
+        await new.open(low, handle=2, epoch=second.epoch, **named)
+        assert read == []
+        await old.send_open(high, handle=2, epoch=first.epoch, **named)
+        assert (await old.error()).error.reason == common_pb2.ERROR_REASON_PRODUCER_FENCED
+        assert read == ["p"]
+
+
 async def test_what_many_producers_leave_to_the_children_is_computed_while_others_are_served(
     topic: Topic, monkeypatch: pytest.MonkeyPatch
 ) -> None:

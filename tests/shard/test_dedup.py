@@ -135,6 +135,24 @@ def test_a_higher_epoch_fences_and_a_lower_one_cannot_open(driver: Driver) -> No
     assert stale.value.fenced
 
 
+def test_a_child_knows_the_highest_epoch_that_was_opened_at_its_parents() -> None:
+    left, right, child = ProducerTable(), ProducerTable(), ProducerTable()
+    left.open(A, 2, 1, 0)
+    right.open(A, 1, 2, 0)
+    child.continue_from([left, right])
+    assert [child.knows(A, epoch) for epoch in (1, 2, 3)] == [False, True, False]
+    child.open(A, 3, 3, 0)
+    assert [child.knows(A, epoch) for epoch in (1, 2, 3)] == [False, False, True]
+
+
+def test_a_child_does_not_know_an_epoch_that_its_parent_has_only_from_stored_batches() -> None:
+    """A newer connection may have been opened at the parent's former owner."""
+    parent, child = ProducerTable(), ProducerTable()
+    parent.replay(PersistedBatch(A, 1, 0, 0, 0), 1, 0)
+    child.continue_from([parent])
+    assert not child.knows(A, 1)
+
+
 def test_an_opening_that_arrives_after_a_later_one_is_refused_and_not_fenced(driver: Driver) -> None:
     driver.table.open(A, 1, 7, 0)
     with pytest.raises(StaleOpening) as stale:

@@ -487,9 +487,10 @@ class CutterTask:
         consumers: Consumers = expected_consumers(
             [shard.consumers() for shard in prepared.parents], prepared.subscriptions
         )
+        tables = [shard.producers for shard in prepared.parents]
         for child, state, creation in zip(prepared.children, inherited.states, creations, strict=True):
             metadata = self._ownership.created(creation, revision) if revision else None
-            child.born(metadata, Arrival(Inheritance(inherited.last_time_us, (state,)), consumers))
+            child.born(metadata, Arrival(Inheritance(inherited.last_time_us, (state,)), consumers, tables))
 
     async def _spread(self, child_ids: Sequence[int]) -> None:
         """All but the busiest go to the brokers whose turn it is. What fails is left to the balancer."""

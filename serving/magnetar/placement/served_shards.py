@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -37,6 +37,7 @@ from magnetar.node.rpc import Refused, unavailable
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.shard_table import ServingState, ShardTable
 from magnetar.shard.budget import ByteBudget
+from magnetar.shard.dedup import ProducerTable
 from magnetar.shard.layout import shard_of
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producer_table import DamagedProducerTable
@@ -82,10 +83,14 @@ log = structlog.get_logger("magnetar.served")
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """What the former owner of a handed-off shard reported beside the records. None: not reported."""
+    """What the former owner of a handed-off shard reported beside the records. None: not reported.
+
+    `parents`: for a shard that this broker has just created, the producers of the shards that it continues.
+    """
 
     inheritance: Inheritance | None
     consumers: Consumers | None
+    parents: Sequence[ProducerTable] = ()
 
 
 Expected = Callable[[], Awaitable[tuple[ShardMetadata, Arrival | None]]]
@@ -244,8 +249,10 @@ class ServedShards(ShardTable):
                 if is_unused:
                     shard.expect_no_consumers()
                     await shard.expire()
-            elif arrived.consumers is not None:
-                shard.expect_consumers(arrived.consumers)
+            else:
+                producers.continue_from(arrived.parents)
+                if arrived.consumers is not None:
+                    shard.expect_consumers(arrived.consumers)
             session = self._ownership.session
             if session is not None and session != metadata.session:
                 # The session was lost and replaced meanwhile, when this shard was not yet among those that are renewed.

@@ -218,6 +218,7 @@ class ProducerTable:
     def __init__(self, covered_offset: int = 0, producers_max: int = PRODUCERS_MAX) -> None:
         self._producers: dict[bytes, _Producer] = {}
         self._producers_max = producers_max
+        self._opened_at_parents: dict[bytes, int] = {}
         self._next_forget_us = 0
         self.covered_offset = covered_offset
         """`states` includes every batch below this offset, and none above it."""
@@ -232,6 +233,7 @@ class ProducerTable:
 
         Raises StaleOpening if a higher epoch, or a later opening of this epoch, came first.
         """
+        self._opened_at_parents.pop(producer_id, None)
         producer = self._producers.get(producer_id)
         if producer is None:
             producer = self._producers[producer_id] = _Producer(epoch, now_us)
@@ -246,9 +248,21 @@ class ProducerTable:
         return ProducerOpened(ready=not producer.waiting, superseded=superseded)
 
     def knows(self, producer_id: bytes, epoch: int) -> bool:
-        """True if this very epoch was opened at this table before."""
+        """True if this very epoch was opened at this table before, or at those that it continues."""
         producer = self._producers.get(producer_id)
-        return producer is not None and producer.epoch == epoch and producer.opening > 0
+        is_opened = producer is not None and producer.epoch == epoch and producer.opening > 0
+        return is_opened or self._opened_at_parents.get(producer_id) == epoch
+
+    def continue_from(self, parents: Iterable[ProducerTable]) -> None:
+        """Before the first opening: the owner of these tables has cut their shards, and serves this child.
+
+        No other broker had the parents in between. So a newer connection of a name was either opened at these tables,
+        or has yet to open the child, which fences the older one.
+        """
+        for parent in parents:
+            for producer_id, producer in parent._producers.items():
+                if producer.opening and producer.epoch > self._opened_at_parents.get(producer_id, 0):
+                    self._opened_at_parents[producer_id] = producer.epoch
 
     def last_stored(self, producer_id: bytes) -> LastStored:
         """The answer to an opening that is ready."""

@@ -438,7 +438,8 @@ class ProduceSession:
 
         The order matters: the record shows that the epoch was registered, and the shard was still ours after that. At a
         later owner no epoch counts as opened, so an older connection is refused in its step 2. An epoch that was opened
-        at this table has passed the check. If the store does not answer, the client tries again.
+        at this table has passed the check, and so has one that this broker had opened at a parent when it made the cut.
+        If the store does not answer, the client tries again.
         """
         newest = await self._broker.producer_epoch(topic, request.name)
         if newest < request.epoch:
