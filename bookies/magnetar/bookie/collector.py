@@ -15,9 +15,8 @@ Steps of a pass:
 
 A read of the metadata store may be stale: etcd has answered from the past after a pause or a change of its leader. The
 collector would not see the record of a ledger that was just created, and delete entries that were just acknowledged. So
-step 3 begins with the store's present revision, and accepts no listing from before it; step 4 is a transaction. Both
-write, if only the deletion of a key that never exists: such a transaction goes through the store's log and cannot be
-stale. One without a write is answered like a read.
+step 3 begins with the store's present revision, and accepts no listing from before it; step 4 compares with the present
+state. Both use a transaction that cannot be stale: `magnetar.metadata.present`.
 
 Metadata that was deleted by mistake names no ledger either, and a broker that starts then creates a new cluster. So
 nothing is deleted unless the store has the instance id of the bookie's own cluster, also when step 4 compares.
@@ -57,9 +56,9 @@ from magnetar.metadata.backup import IDS_SKIPPED
 from magnetar.metadata.codec import DamagedRecord, decode_counter, decode_ledger, decode_restored, decode_text
 from magnetar.metadata.instance import ForeignStore
 from magnetar.metadata.keyspace import COUNTER_LEDGER, KeyKind, Keyspace, UnknownKey
+from magnetar.metadata.present import compare_with_present
 from magnetar.metadata.store import (
     Compare,
-    Delete,
     KeyValue,
     MetadataError,
     MetadataStore,
@@ -233,8 +232,7 @@ class Collector:
         return 0 if found is None else decode_counter(found.value) // IDS_SKIPPED * IDS_SKIPPED
 
     async def _compare(self, *compares: Compare) -> TxnResult:
-        """Compares with the present state: see the module for the deletion. Ledger ids start at 1."""
-        return await self._metadata.txn(compares, [Delete(self._keyspace.ledger(0))])
+        return await compare_with_present(self._metadata, self._keyspace, *compares)
 
     def _index_prefix(self) -> str:
         return self._keyspace.index_prefix(self._bookie_id)

@@ -40,8 +40,9 @@ from magnetar.metadata.codec import (
 )
 from magnetar.metadata.instance import cluster_instance
 from magnetar.metadata.keyspace import COUNTER_LEDGER, Keyspace
+from magnetar.metadata.present import compare_with_present
 from magnetar.metadata.records import JOINED_LATER, REPAIRED, Cookie
-from magnetar.metadata.store import Delete, KeyValue, MetadataStore, Put, absent, unchanged
+from magnetar.metadata.store import KeyValue, MetadataStore, Put, absent, unchanged
 
 _COOKIE = "cookie"
 _STAMPED = "stamped"
@@ -187,15 +188,12 @@ async def repair_identity(metadata: MetadataStore, keyspace: Keyspace, bookie_id
 
 
 async def _ledger_counter(metadata: MetadataStore, keyspace: Keyspace) -> int:
-    """The current value: with a stale one as floor, the bookie would deny entries of ledgers that it has lost.
-
-    A read may be stale, a transaction that writes is not. Ledger 0 does not exist.
-    """
+    """The current value: with a stale one as floor, the bookie would deny entries of ledgers that it has lost."""
     key = keyspace.counter(COUNTER_LEDGER)
     while True:
         found = await metadata.get(key)
         as_read = unchanged(key, 0 if found is None else found.mod_revision)
-        if (await metadata.txn([as_read], [Delete(keyspace.ledger(0))])).succeeded:
+        if (await compare_with_present(metadata, keyspace, as_read)).succeeded:
             return 1 if found is None else decode_counter(found.value)
 
 

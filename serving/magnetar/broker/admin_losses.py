@@ -18,8 +18,9 @@ from magnetar.metadata.cluster_records import ClusterRecords, segments
 from magnetar.metadata.copy_txns import StoredLedger
 from magnetar.metadata.keyspace import Keyspace
 from magnetar.metadata.levels import LOSSES
+from magnetar.metadata.present import compare_with_present
 from magnetar.metadata.records import NO_ENTRY, LedgerPurpose, LedgerRecord, LedgerState, Segment
-from magnetar.metadata.store import Delete, MetadataStore, unchanged
+from magnetar.metadata.store import MetadataStore, unchanged
 from magnetar.node.rpc import Context, Refused, UnaryHandler, parse
 from magnetar.placement.idle_shards import IdleShards
 from magnetar.v1 import admin_pb2 as pb
@@ -152,10 +153,10 @@ class LossAdmin:
         return {self._keyspace.parse_cookie(item.key) async for item in self._records.under(prefix)}
 
     async def _check_unchanged(self, ledger: StoredLedger) -> None:
-        """Raises RecoveryUndecided. It writes, because a read of the metadata store may be stale."""
+        """Raises RecoveryUndecided."""
         ledger_id = ledger.record.ledger_id
         still = unchanged(self._keyspace.ledger(ledger_id), ledger.revision)
-        if not (await self._store.txn([still], [Delete(self._keyspace.ledger(0))])).succeeded:
+        if not (await compare_with_present(self._store, self._keyspace, still)).succeeded:
             raise RecoveryUndecided(ledger_id, "its bookies have changed meanwhile, try again", {})
 
 

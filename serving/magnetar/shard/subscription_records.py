@@ -9,8 +9,9 @@ from magnetar.metadata import listing
 from magnetar.metadata.codec import decode_subscription, encode_subscription
 from magnetar.metadata.ids import IdBlocks
 from magnetar.metadata.keyspace import COUNTER_SUBSCRIPTION, Keyspace
+from magnetar.metadata.present import compare_with_present
 from magnetar.metadata.records import StartPosition, SubscriptionRecord, SubscriptionType, TopicPurpose
-from magnetar.metadata.store import Delete, MetadataStore, MetadataUnavailable, Put, absent, exists, unchanged
+from magnetar.metadata.store import Compare, Delete, MetadataStore, MetadataUnavailable, Put, absent, exists, unchanged
 from magnetar.metadata.subscription_txns import seek_txn, sought
 from magnetar.node.rpc import Refused
 from magnetar.shard.refusals import already_exists, order_refused, subscription_not_found, too_many_changes
@@ -50,18 +51,16 @@ class SubscriptionRecords:
             if record is not None and record == reported:
                 return record
             is_present = absent(key) if found is None else unchanged(key, found.mod_revision)
-            if (await self._store.txn([is_present], self._no_change)).succeeded:
+            if await self._holds(is_present):
                 return record
         raise too_many_changes("subscription", name)
 
     async def revision(self) -> int:
         """The present revision of the store, for `all`. Raises MetadataUnavailable."""
-        return (await self._store.txn([], self._no_change)).revision
+        return (await compare_with_present(self._store, self._keyspace)).revision
 
-    @property
-    def _no_change(self) -> list[Delete]:
-        """A read may be stale. A transaction that writes is not, even if it deletes a key that never exists."""
-        return [Delete(self._keyspace.ledger(0))]
+    async def _holds(self, *compares: Compare) -> bool:
+        return (await compare_with_present(self._store, self._keyspace, *compares)).succeeded
 
     async def created_at(self, topic: str, name: str) -> int:
         """The revision at which the subscription's record was created; 0 if there is none."""
@@ -81,9 +80,9 @@ class SubscriptionRecords:
                 return False
             is_present = absent(key) if found is None else unchanged(key, found.mod_revision)
             topic_key = self._keyspace.topic(topic)
-            if (await self._store.txn([is_present, exists(topic_key)], self._no_change)).succeeded:
+            if await self._holds(is_present, exists(topic_key)):
                 return True
-            if (await self._store.txn([absent(topic_key)], self._no_change)).succeeded:
+            if await self._holds(absent(topic_key)):
                 return False
         raise too_many_changes("subscription", name)
 

@@ -7,8 +7,9 @@ from dataclasses import dataclass
 
 from magnetar.metadata.codec import decode_topic
 from magnetar.metadata.keyspace import Keyspace
+from magnetar.metadata.present import compare_with_present
 from magnetar.metadata.records import TopicRecord
-from magnetar.metadata.store import Compare, Delete, MetadataStore, unchanged
+from magnetar.metadata.store import Compare, MetadataStore, unchanged
 from magnetar.shard.refusals import topic_being_deleted, topic_not_found
 
 CACHED_TOPICS_MAX = 100_000
@@ -83,8 +84,8 @@ class TopicCache:
         return unchanged(self._keyspace.topic(stored.record.topic), stored.mod_revision)
 
     async def is_current(self, stored: StoredTopic) -> bool:
-        """A read may be stale. A transaction that writes is not, even if it deletes a key that never exists."""
-        return (await self._store.txn([self.is_unchanged(stored)], [Delete(self._keyspace.ledger(0))])).succeeded
+        """Whether the topic still has this record. Unlike a read, the answer is never stale."""
+        return (await compare_with_present(self._store, self._keyspace, self.is_unchanged(stored))).succeeded
 
     def forget(self, topic: str) -> None:
         self._topics.pop(topic, None)
