@@ -84,6 +84,9 @@ class Lineages:
         """Of a sealed shard."""
         return self._ends[shard]
 
+    def parents(self, shard: int) -> tuple[int, ...]:
+        return self._parents.get(shard, ())
+
     def ancestors(self, shard: int) -> list[int]:
         """All of them, the nearest first."""
         found: dict[int, None] = {}

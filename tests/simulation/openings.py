@@ -2,7 +2,9 @@
 owned the shard after it was asked to. One that was replaced promises what its successor does not know of.
 
 A connection that was opened before may be opened again by whoever knows of it: the promise is made already. So may one
-that the broker was asked for before, if it was the owner since, whether it has answered or not.
+that the broker was asked for before, if it was the owner since, whether it has answered or not. That includes a
+parent of the shard while it was open: the connection is then older than the child, so every later owner of the child
+reads of it.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ class Asked(NamedTuple):
     """The last epoch in which the shard was this broker's, when it was asked."""
     replaced: bool
     """It was another's then."""
+    sealed: bool
 
 
 class Openings:
@@ -48,7 +51,7 @@ class Openings:
             shard, boundaries = opening.shard_id, self._boundaries
             owned, replaced = boundaries.owned(broker, shard), not boundaries.owns(broker, shard)
             name = f"{opening.topic}/{opening.name}"
-            asked = Asked(shard, name, opening.epoch, owned, replaced)
+            asked = Asked(shard, name, opening.epoch, owned, replaced, boundaries.lineages.is_sealed(shard))
             first = self._first.setdefault((broker, shard, name, opening.epoch), asked)
             self._asked[stream, opening.handle] = first
 
@@ -66,7 +69,13 @@ class Openings:
         if connection in self._opened:
             return
         self._opened.add(connection)
-        boundaries = self._boundaries
-        replaced = asked.replaced and not boundaries.owns(broker, asked.shard)
-        if replaced and boundaries.owned(broker, asked.shard) == asked.owned:
+        parents = self._boundaries.lineages.parents(asked.shard)
+        above = [self._first.get((broker, parent, asked.name, asked.epoch)) for parent in parents]
+        askings = [asked, *(one for one in above if one is not None and not one.sealed)]
+        if not any(self._was_owner_since(broker, one) for one in askings):
             self._fail(f"fence: {broker} opened a producer's name for a new connection, and was replaced: {asked}")
+
+    def _was_owner_since(self, broker: str, asked: Asked) -> bool:
+        boundaries = self._boundaries
+        was_or_is = not asked.replaced or boundaries.owns(broker, asked.shard)
+        return was_or_is or boundaries.owned(broker, asked.shard) != asked.owned
