@@ -169,7 +169,7 @@ ONE_SLOT = after(topic_of(1), isolate(topic_of(1), 1, 0), 2, 3)
         (lambda: split_evenly(topic_of(1), 1, CHILDREN_MAX + 1), "into 9 parts: name a number from 2 to 8"),
         (lambda: split_evenly(topic_of(1), 1, 1), "into 1 parts: name a number from 2 to 8"),
         (lambda: split_evenly(ONE_SLOT, 2, 2), "shard 2 has one slot, which cannot be divided"),
-        (lambda: split_evenly(CUT_TWICE, 1, 2), "shard 1 was split into 3, 5 and 6: name one of these"),
+        (lambda: split_evenly(CUT_TWICE, 1, 2), "into 3 and 4, and its slots are now in 3, 5 and 6: name one of these"),
         (lambda: split_evenly(CUT_TWICE, 9, 2), "the topic has no open shard 9: name one of 2, 3, 5 and 6"),
         (lambda: isolate(topic_of(1, 2), 1, 40000), "the key has slot 40000, which is in shard 2: name that one"),
         (lambda: merge(topic_of(1, 2, 3), [3, 1]), "shards 1 and 3 are not neighbours: shard 2 lies between them"),
@@ -185,19 +185,21 @@ def test_an_impossible_cut_is_refused_with_the_next_step(refused: Callable[[], o
     assert message in str(caught.value)
 
 
-def test_a_shard_that_was_split_and_merged_very_often_names_the_present_one_at_once() -> None:
-    """Each round has four times as many ways from the first shard to the last one."""
+def test_a_shard_that_was_split_and_merged_very_often_names_the_present_one() -> None:
     record, newest = topic_of(1), 1
     for _ in range(CUTS_KEPT // 2):
         parts = range(newest + 1, newest + 5)
         record = after(record, split_evenly(record, newest, len(parts)), *parts)
         newest += len(parts) + 1
         record = after(record, merge(record, parts), newest)
-    with pytest.raises(CannotCut, match=f"shard 1 was split into {newest}: name that one"):
+    with pytest.raises(CannotCut, match=f"into 2, 3, 4 and 5, and its slots are now in {newest}: name that one"):
         split_evenly(record, 1, 2)
 
 
 def test_a_shard_that_was_merged_names_the_shard_with_its_slots() -> None:
     record = after(topic_of(1, 2), merge(topic_of(1, 2), [1, 2]), 3)
     with pytest.raises(CannotCut, match="shard 2 was merged into 3: name that one"):
+        split_evenly(record, 2, 2)
+    record = after(record, split_evenly(record, 3, 4), 4, 5, 6, 7)
+    with pytest.raises(CannotCut, match="shard 2 was merged into 3, and its slots are now in 6 and 7: name one of"):
         split_evenly(record, 2, 2)

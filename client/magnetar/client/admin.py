@@ -259,8 +259,9 @@ def _checked_slot(slot: int) -> int:
 
 def _checked_number(name: str, number: int) -> int:
     """Ids of shards have 64 bits: a restore of the metadata skips billions of them."""
-    if not isinstance(number, int) or not 0 < number < 1 << (63 if name == "shard" else 31):
-        raise InvalidArgument(f"{name} must be a positive number: {name}=`{number}`")
+    bits = 63 if name == "shard" else 31
+    if not isinstance(number, int) or not 0 < number < 1 << bits:
+        raise InvalidArgument(f"{name} must be a positive number below 2^{bits}: {name}=`{number}`")
     return number
 
 

@@ -253,27 +253,28 @@ def _open_shard(record: TopicRecord, shard_id: int) -> LayoutShard:
     shard = shard_of(record, shard_id)
     if shard is not None and shard.state is ShardState.OPEN:
         return shard
-    done = next((c for c in reversed(record.cuts) if any(p.shard_id == shard_id for p in c.parents)), None)
-    if done is not None:
-        became = "split" if done.kind is CutKind.SPLIT else "merged"
-        descendants = _open_descendants(record, [child.shard_id for child in done.children])
-        this = "name that one" if len(descendants) == 1 else "name one of these"
-        raise CannotCut(f"shard {shard_id} was {became} into {_listed(descendants)}: {this}")
+    for done in record.cuts:
+        for parent in done.parents:
+            if parent.shard_id == shard_id:
+                raise CannotCut(_what_became_of(record, parent, done))
     is_open = [other.shard_id for other in record.shards if other.state is ShardState.OPEN]
     raise CannotCut(f"the topic has no open shard {shard_id}: name one of {_listed(is_open[:CHILDREN_MAX])}")
 
 
-def _open_descendants(record: TopicRecord, shard_ids: Sequence[int]) -> list[int]:
-    """The open shards that have the slots of these ones."""
-    children = {parent.shard_id: [c.shard_id for c in done.children] for done in record.cuts for parent in done.parents}
-    found: dict[int, None] = {}
-    waiting = list(reversed(shard_ids))
-    while waiting:
-        shard_id = waiting.pop()
-        if shard_id not in found:
-            found[shard_id] = None
-            waiting += reversed(children.get(shard_id, ()))
-    return [shard_id for shard_id in found if shard_id not in children]
+def _what_became_of(record: TopicRecord, parent: CutShard, done: Cut) -> str:
+    """Names the children of the cut, and the open shards that have the parent's slots if these are others."""
+    children = [child.shard_id for child in done.children]
+    present = [
+        shard.shard_id
+        for shard in sorted(record.shards, key=lambda shard: shard.first_slot)
+        if shard.state is ShardState.OPEN
+        and shard.first_slot <= parent.last_slot
+        and parent.first_slot <= shard.last_slot
+    ]
+    became = "split" if done.kind is CutKind.SPLIT else "merged"
+    since = "" if present == children else f", and its slots are now in {_listed(present)}"
+    this = "name that one" if len(present) == 1 else "name one of these"
+    return f"shard {parent.shard_id} was {became} into {_listed(children)}{since}: {this}"
 
 
 def check_limit(record: TopicRecord, plan: CutPlan, max_shards: int) -> None:
