@@ -19,12 +19,13 @@ from magnetar.client import (
     intake,
 )
 from magnetar.client.consumer import intake_of
-from magnetar.client.links import ShardLink
+from magnetar.client.links import SILENCE_S, ShardLink
 from magnetar.client.positions import start_position
 from magnetar.client.refusal import unavailable
 from magnetar.client.shares_task import OnShards
 from magnetar.v1 import broker_pb2
 from testing.scripted_broker import OPEN, Fate, ScriptedBroker, ScriptedCluster, Shard, Stream, Topic, error
+from testing.timeouts import outages_reported_after
 
 KEY = "k"
 """All messages have it: their order must never change."""
@@ -177,20 +178,19 @@ async def test_an_acknowledgement_fails_if_that_of_an_ancestor_does(
 
 
 async def test_an_acknowledgement_outlasts_an_outage_of_an_ancestor(
-    cluster: ScriptedCluster, connecting: Callable[[float], Client], generations: list[Shard]
+    cluster: ScriptedCluster, client: Client, generations: list[Shard]
 ) -> None:
     oldest, middle, _ = generations
-    async with (
-        connecting(0.5) as client,
-        client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer,
-    ):
+    async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
         messages = await take(consumer, 15)
         cluster.on_open = lambda shard: error("UNAVAILABLE") if shard is oldest else None
-        cluster.brokers[0].cut()
-        consumer.ack(messages[-1])
-        while consumer._intake.failure is None:
-            await consumer._intake.change()
-        cluster.on_open = lambda shard: None
+        cluster.on_ack = lambda: Fate.DROP  # It may arrive before the connection has ended.
+        with outages_reported_after(0.5, client):
+            cluster.brokers[0].cut()
+            consumer.ack(messages[-1])
+            while consumer._intake.failure is None:
+                await consumer._intake.change()
+        cluster.on_open, cluster.on_ack = lambda shard: None, lambda: Fate.STORE
         await cluster.until(lambda: middle.subscriptions["s"].floor == 15)
         assert oldest.subscriptions["s"].floor == 10
 
@@ -495,21 +495,21 @@ async def test_a_reader_of_what_is_new_needs_no_sealed_shard(
 @pytest.mark.parametrize("drained", [True, False])
 async def test_a_lost_shard_is_reported_only_if_the_subscription_still_needs_it(
     cluster: ScriptedCluster,
-    connecting: Callable[[float], Client],
+    client: Client,
     generations: list[Shard],
     monkeypatch: pytest.MonkeyPatch,
     drained: bool,
 ) -> None:
     monkeypatch.setattr(intake, "SEALED_S_MAX", 0.05)
-    async with connecting(0.5) as client:
-        async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
-            messages = await take(consumer, 30)
+    async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
+        messages = await take(consumer, 30)
+        if drained:
+            await consumer.ack(messages[-1])
+    cluster.on_open = lambda shard: error("UNAVAILABLE") if shard is generations[0] else None
+    async with client.stream_consumer("clicks", subscription="s") as consumer:
+        with outages_reported_after(0.5, client):
             if drained:
-                await consumer.ack(messages[-1])
-        cluster.on_open = lambda shard: error("UNAVAILABLE") if shard is generations[0] else None
-        async with client.stream_consumer("clicks", subscription="s") as consumer:
-            if drained:
-                assert await consumer.receive_batch(timeout=1.0) == []
+                assert await consumer.receive_batch(timeout=SILENCE_S + 0.5) == []
             else:
                 with pytest.raises(ClusterUnavailable, match=f"shard=`{generations[0].shard_id}`"):
                     await consumer.receive(timeout=5)

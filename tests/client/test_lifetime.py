@@ -269,7 +269,7 @@ async def test_an_error_in_the_block_is_not_hidden_by_what_happens_to_messages(
     cluster: ScriptedCluster, connecting: Callable[[float], Client]
 ) -> None:
     cluster.on_batch = lambda shard, header: Fate.DROP
-    async with connecting(0.5) as client:
+    async with connecting(2.0) as client:
         producer = client.producer("clicks")
         with pytest.raises(ZeroDivisionError):
             async with producer:

@@ -266,7 +266,7 @@ async def test_without_progress_everything_of_the_shard_fails_together_with_an_u
 async def test_a_shard_that_answers_slowly_but_steadily_is_waited_for(
     cluster: ScriptedCluster, connecting: Callable[[float], Client]
 ) -> None:
-    async with connecting(0.8) as client, client.producer("clicks", batching=SINGLE) as producer:
+    async with connecting(2.0) as client, client.producer("clicks", batching=SINGLE) as producer:
         cluster.window_bytes = 1
         loop = asyncio.get_running_loop()
         answers: list[object] = []
@@ -276,9 +276,9 @@ async def test_a_shard_that_answers_slowly_but_steadily_is_waited_for(
                 loop.call_later(0.15, original, *args)
             )
         begin = loop.time()
-        await producer.send_many([b"%d" % number for number in range(8)])
-        assert loop.time() - begin > 1.0
-    assert len(answers) == 8
+        await producer.send_many([b"%d" % number for number in range(16)])
+        assert loop.time() - begin > 2.2
+    assert len(answers) == 16
 
 
 async def test_no_broker_at_all_is_a_clear_error(connecting: Callable[[float], Client], broker: ScriptedBroker) -> None:

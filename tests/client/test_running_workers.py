@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
@@ -22,6 +22,7 @@ from magnetar.client import (
     worker,
 )
 from testing.scripted_broker import ScriptedCluster, Shard, error
+from testing.timeouts import outages_reported_after
 
 
 @pytest.fixture
@@ -143,18 +144,19 @@ async def test_an_error_that_is_no_exception_is_a_failure_like_others(client: Cl
 
 @pytest.mark.parametrize("fails", [False, True])
 async def test_what_is_handled_in_an_outage_is_acknowledged_or_comes_again(
-    cluster: ScriptedCluster, connecting: Callable[[float], Client], shard: Shard, *, fails: bool
+    cluster: ScriptedCluster, client: Client, shard: Shard, *, fails: bool
 ) -> None:
     """No call of the worker may take the report of the outage for its own failure."""
-    async with connecting(0.3) as client, client.queue_consumer("jobs", subscription="w", start=EARLIEST) as queue:
+    async with client.queue_consumer("jobs", subscription="w", start=EARLIEST) as queue:
         await send(client, b"x")
 
         async def handle(message: Message) -> None:
             if not message.redelivery_count:
                 cluster.on_open = lambda shard: error("UNAVAILABLE")
-                cluster.brokers[0].cut()
-                while queue._intake.failure is None:
-                    await queue._intake.change()
+                with outages_reported_after(0.3, client):
+                    cluster.brokers[0].cut()
+                    while queue._intake.failure is None:
+                        await queue._intake.change()
                 cluster.on_open = lambda shard: None
                 if fails:
                     raise ConnectionError
