@@ -333,7 +333,7 @@ async def test_subscriptions_keep_their_positions_when_the_metadata_of_their_clu
     assert "s" in served.log.cursors
 
 
-async def test_a_topic_that_was_created_anew_survives_reads_that_show_the_deletion_of_the_old_one(
+async def test_a_topic_that_was_created_again_survives_reads_that_show_the_deletion_of_the_old_one(
     cluster: Cluster, broker: Broker, calls: Calls
 ) -> None:
     await calls.create_topic()

@@ -128,7 +128,7 @@ async def test_the_health_of_the_cluster_says_why_a_busy_shard_was_not_split(
             assert "upgrade that client first client=`ipv4:192.0.2.1:5`" in notice
 
 
-async def test_nothing_is_cut_before_the_level_allows_it_or_where_somebody_chose_the_shards(cluster: Cluster) -> None:
+async def test_nothing_is_cut_before_the_level_allows_it_or_where_a_user_chose_the_shards(cluster: Cluster) -> None:
     await cluster.store.txn([], [Delete(KEYSPACE.level())])
     broker = await cluster.start_broker()
     async with connect(broker.address, timeout=PATIENCE_S) as client:

@@ -155,7 +155,7 @@ async def test_the_compatibility_of_a_subject_comes_before_that_of_the_cluster(r
 
 
 async def test_a_reference_keeps_its_meaning(registry: SchemaRegistry) -> None:
-    """What it refers to may be deleted and registered anew."""
+    """What it refers to may be deleted and registered again."""
     part = SchemaRecord(SchemaType.JSON, '{"type": "string"}')
     whole = SchemaRecord(SchemaType.JSON, '{"$ref": "part"}', (SchemaReference("part", "part", 1),))
     assert await refused(registry.register(ANYONE, "whole", whole)) is RegistryCode.INVALID_SCHEMA

@@ -65,7 +65,7 @@ FORMS = {
     "every value in quotes": '"id","name","city"\n"1","Ann","Zürich"\n"2","Bob","New York, NY"\n"3","Zoë","Paris"\n'
     .encode(),
     "a title and an empty row above": b"Customers,,\n,,\n" + TABLE.encode(),
-    "export details above": b"# exported by somebody\n\n" + TABLE.encode(),
+    "export details above": b"# exported by an operator\n\n" + TABLE.encode(),
     "empty rows": TABLE.replace("\n2", "\n,,\n\n   \n2").encode() + b",,\n,,\n",
     "an empty column at the end": TABLE.replace("\n", ",\n").encode(),
     "gzip": gzip.compress(TABLE.encode(), mtime=0),

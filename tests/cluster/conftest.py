@@ -86,7 +86,7 @@ def kind_of_load() -> type[Load]:
 def load(
     request: pytest.FixtureRequest, tmp_path: Path, kind_of_load: type[Load], load_options: dict[str, Any]
 ) -> Iterator[Load]:
-    """Clients of the test's cluster, which is mended first; they run on return."""
+    """Clients of the test's cluster, which is healed first; they run on return."""
     cluster: Cluster = request.getfixturevalue("cluster")
     cluster.mend()
     topic = f"t{len(request.config.stash[ROWS])}-{abs(hash(request.node.name)) % 10**6}"

@@ -32,7 +32,7 @@ async def move(channel: grpc.aio.Channel, shard: int, broker: str) -> None:
 
 
 async def moved(address: str, shards: Sequence[int], target: str) -> None:
-    """All of them, each again until it is there: connections to a broker that has just come back are made anew."""
+    """All of them, each again until it is there: connections to a broker that has just come back are made again."""
     async with grpc.aio.insecure_channel(address) as channel:
         for shard in shards:
             async with asyncio.timeout(MOVED_S):

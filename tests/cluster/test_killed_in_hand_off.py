@@ -1,6 +1,6 @@
 """SIGKILL to the source or the target in the middle of hand-offs under full load: nothing lost or twice, all in order.
 
-The moment is drawn anew in each round, while all shards of the topic go from one broker to another at once. What is
+Each round draws another moment, while all shards of the topic go from one broker to another at once. What is
 printed tells how many had arrived by then: the others were in every phase of it.
 """
 

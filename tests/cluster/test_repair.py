@@ -106,7 +106,7 @@ def refuses_with_the_remedy(cluster: Cluster, bookie: str) -> None:
     assert f"--repair-bookie {bookie}" in line
 
 
-def test_what_a_killed_bookie_held_is_made_anew_under_load(cluster: Cluster, load: Load, judge: Judge) -> None:
+def test_what_a_killed_bookie_held_is_re_replicated_under_load(cluster: Cluster, load: Load, judge: Judge) -> None:
     repair(cluster)
     load.run_until_answered(FILL_MESSAGES)
     probe = Probe(cluster)

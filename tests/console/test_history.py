@@ -76,7 +76,7 @@ def test_a_restart_keeps_five_weeks_also_of_ten_thousand_topics(tmp_path: Path) 
     assert known(later.series(CLUSTER, start_s - 40 * 86400, HOURS)[0]) == [9.0], "the clock was set back"
 
 
-def test_a_history_that_cannot_be_read_begins_anew(tmp_path: Path) -> None:
+def test_a_history_that_cannot_be_read_starts_over(tmp_path: Path) -> None:
     history = TrafficHistory()
     history.add(0.0, traffic(1.0))
     data = encoded(history)

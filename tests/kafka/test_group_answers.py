@@ -180,7 +180,7 @@ async def test_a_rebalance_that_cannot_be_stored_is_not_answered(client, monkeyp
 async def test_an_assignment_waits_for_its_own_record_after_another_one_was_refused(
     cluster, client, broker, bootstrap, monkeypatch
 ):
-    """The group has begun anew meanwhile, and its records have the same numbers as those before."""
+    """The group has started over meanwhile, and its records have the same numbers as those before."""
     monkeypatch.setattr(group, "FIRST_JOIN_S", 0.0)
     served = await broker._kafka._coordinator.groups(GROUP)
     assert await client.commit(5) == ErrorCode.NONE

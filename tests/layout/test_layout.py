@@ -170,13 +170,15 @@ def test_every_module_says_what_it_is() -> None:
     assert [module.name for module in modules() if not module.docstring and module.path.read_text().strip()] == []
 
 
-def test_the_source_has_none_of_the_words_that_the_field_has_terms_for() -> None:
+def test_source_and_tests_have_none_of_the_words_that_the_field_has_terms_for() -> None:
     """docs/contributing.md lists the terms. A docstring that begins with "Of" says nothing without its name."""
-    private = re.compile(
-        r'(?<![a-z])(heirs?|anew|whoever|somebody|mended)(?![a-z])|(?-i:("""|// |# |help=")Of )', re.IGNORECASE
-    )
+    words = re.compile(r"(?<![a-z])(heirs?|anew|whoever|somebody|mended)(?![a-z])", re.IGNORECASE)
+    private = re.compile(words.pattern + r'|(?-i:("""|// |# |help=")Of )', re.IGNORECASE)
     protos = sorted((ROOT / "proto").rglob("*.proto"))
     found = {path.name: word[0] for path in [*sources(), *protos] if (word := private.search(path.read_text()))}
+    others = [*ROOT.glob("tests/**/*.py"), *ROOT.glob("tests/**/*.md"), *ROOT.glob("docs/*.md")]
+    found |= {path.name: word[0] for path in others if (word := words.search(path.read_text()))}
+    del found["test_layout.py"], found["contributing.md"]  # They list the words.
     assert found == {}
 
 

@@ -34,7 +34,7 @@ async def test_a_deletion_that_the_watch_has_dropped_is_seen_later(monkeypatch: 
 
 async def test_a_record_that_could_not_be_read_does_not_stop_later_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follow, "RETRY_S", 0.01)
-    store, mended = MemoryStore(), asyncio.Event()
+    store, healed = MemoryStore(), asyncio.Event()
 
     def changed(changes: Sequence[Change]) -> None:
         if any(change.current is not None and change.current.value == b"damaged" for change in changes):
@@ -42,14 +42,14 @@ async def test_a_record_that_could_not_be_read_does_not_stop_later_changes(monke
 
     def listed(items: Sequence[KeyValue]) -> None:
         if [item.value for item in items] == [b"whole"]:
-            mended.set()
+            healed.set()
 
     follower = Follower(store, "brokers/", listed, changed)
     await follower.start()
     await store.txn([], [Put("brokers/a", b"damaged")])
     await store.txn([], [Put("brokers/a", b"whole")])
     async with asyncio.timeout(10):
-        await mended.wait()
+        await healed.wait()
     await follower.close()
 
 

@@ -51,7 +51,7 @@ async def test_a_late_request_does_not_undo_that_messages_are_left_again(store: 
     assert decode_drained(found.value) == LEFT
 
 
-def test_a_seek_begins_the_subscription_anew_in_the_present_layout() -> None:
+def test_a_seek_starts_the_subscription_over_in_the_present_layout() -> None:
     after = sought(RECORD, TOPIC, Anchor.LATEST, b"mark", 99)
     assert after == replace(RECORD, start=Anchor.LATEST, layout_epoch=4, begun_us=99, seeks=1, seek_marks=(b"mark",))
 

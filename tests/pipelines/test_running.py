@@ -719,16 +719,16 @@ async def test_a_topic_that_no_step_reads_is_named_while_the_pipeline_keeps_its_
     assert (await describe_pipeline(client, "moved")).topics == ("public/default/moved-elsewhere",)
 
 
-async def test_a_pipeline_whose_state_was_deleted_says_that_it_begins_anew(client):
-    pipeline, lines = counting("anew"), []
-    await publish(client, "anew-in", 10)
+async def test_a_pipeline_whose_state_was_deleted_says_that_it_starts_over(client):
+    pipeline, lines = counting("reset"), []
+    await publish(client, "reset-in", 10)
     await finish(client, pipeline, report=lines.append)
-    assert [line for line in lines if "anew," in line] == []
-    [left] = await client.admin.subscriptions.list("anew-in")
-    await client.admin.topics.delete(state_topic("anew"))
+    assert [line for line in lines if "reset," in line] == []
+    [left] = await client.admin.subscriptions.list("reset-in")
+    await client.admin.topics.delete(state_topic("reset"))
     await finish(client, pipeline, report=lines.append)
-    remedy = f"magnetar subscriptions delete public/default/anew-in {left.subscription}"
-    assert [line for line in lines if "anew starts over," in line and line.endswith(remedy)]
+    remedy = f"magnetar subscriptions delete public/default/reset-in {left.subscription}"
+    assert [line for line in lines if "reset starts over," in line and line.endswith(remedy)]
 
 
 async def test_a_table_that_no_step_reads_is_kept_until_it_is_dropped(client):

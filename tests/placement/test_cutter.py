@@ -293,7 +293,7 @@ async def test_a_cut_that_is_refused_leaves_the_shard_as_it_was(topic: Topic) ->
     assert not topic.broker.served.tasks()
 
 
-async def test_a_cut_whose_owner_gets_a_new_session_is_given_up_and_made_anew(topic: Topic) -> None:
+async def test_a_cut_whose_owner_gets_a_new_session_is_given_up_and_made_again(topic: Topic) -> None:
     """The store answers "compare failed" for a reason that the topic's record does not show."""
 
     async def lose_session(store: Any, _send: Callable[[], Awaitable[Any]]) -> Any:

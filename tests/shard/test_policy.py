@@ -95,9 +95,7 @@ def test_limits_that_exclude_each_other_are_refused() -> None:
         (AutoScaling.BY_USE, False, False),
     ],
 )
-def test_by_use_leaves_topics_alone_whose_shards_somebody_chose(
-    auto: AutoScaling, by_use: bool, automatic: bool
-) -> None:
+def test_by_use_leaves_topics_alone_whose_shards_a_user_chose(auto: AutoScaling, by_use: bool, automatic: bool) -> None:
     assert is_automatic(ScalingPolicy(auto), TopicRecord("t/n/t", 1, (), by_use=by_use)) is automatic
     assert not is_automatic(ScalingPolicy(auto), TopicRecord("t/n/t", 1, (), by_use=by_use, partitions=1))
 

@@ -25,7 +25,7 @@ from magnetar.client import EARLIEST, LATEST, MagnetarError, Message
 from magnetar.client.client import Client
 from magnetar.metadata.codec import decode_subscription, decode_topic
 
-ANEW = "anew"
+REPLAYED = "replayed"
 SOUGHT = 0.8
 """Share of the cuts during which it is sought."""
 CREATED, CREATED_MAX = 0.3, 3
@@ -83,12 +83,12 @@ class Beginnings:
         self._works = False
         self._created: dict[str, asyncio.Task[float]] = {}
         """By subscription: when the call that created it returned."""
-        workload.add(ANEW, lambda actor: _Consuming(actor, self))
+        workload.add(REPLAYED, lambda actor: _Consuming(actor, self))
 
     def beside_cut(self) -> None:
         """A cut begins soon."""
         if self._works and self._rng.random() < SOUGHT and (self._seeking is None or self._seeking.done()):
-            self._seeking = self._workload.world.spawn(self._process, self._seek(), "begins anew")
+            self._seeking = self._workload.world.spawn(self._process, self._seek(), "starts over")
         if len(self._created) < CREATED_MAX and self._rng.random() < CREATED:
             name = f"latest{len(self._created)}"
             self._created[name] = self._workload.world.spawn(self._process, self._create(name), "subscribes")
@@ -142,7 +142,7 @@ class Beginnings:
         world.transcript.note("beginner seeks", position)
         async with world.client(self._process) as client:
             try:
-                await client.admin.subscriptions.seek(KEPT, ANEW, position)
+                await client.admin.subscriptions.seek(KEPT, REPLAYED, position)
             except MagnetarError as error:
                 self._oracle.fail(f"availability: a seek failed: {type(error).__name__} {error}")
         self._seeks += 1
@@ -175,15 +175,15 @@ class Beginnings:
         brokers = self._rng.sample(brokers, self._rng.randint(1, len(brokers)))
         await asyncio.sleep(self._rng.random() * SEEK_S)
         for broker in brokers:
-            network.cut(broker, ANEW)
+            network.cut(broker, REPLAYED)
         await asyncio.sleep(self._rng.random() * DEAF_S)
         for broker in brokers:
-            network.heal(broker, ANEW)
+            network.heal(broker, REPLAYED)
 
     async def check(self, client: Client) -> None:
         """When everything was read: what must come has come, or comes now."""
         missing = await self._missing(self._oracle.now())
-        async with client.stream_consumer(KEPT, subscription=ANEW, start=EARLIEST) as consumer:
+        async with client.stream_consumer(KEPT, subscription=REPLAYED, start=EARLIEST) as consumer:
             while messages := await consumer.receive_batch(10_000, timeout=QUIET_S if missing else DRAINED_S):
                 for message in messages:
                     self.received(message)
@@ -216,7 +216,7 @@ class Beginnings:
 
     async def _missing(self, before: float) -> set[tuple[int, int]]:
         """What was sent before then, must come after the last seek, and did not."""
-        places = await self._wanted(ANEW, self._since, before)
+        places = await self._wanted(REPLAYED, self._since, before)
         return {place for place in places if self._received.get(place, -1.0) < self._began}
 
     async def _wanted(self, name: str, since: float, before: float) -> set[tuple[int, int]]:
@@ -248,11 +248,11 @@ class _Consuming:
     async def live(self, client: Client) -> None:
         workload, rng = self._actor.workload, self._actor.rng
         acks = workload.scene.stream_acks / ACKED
-        async with client.stream_consumer(KEPT, subscription=ANEW, start=EARLIEST) as consumer:
+        async with client.stream_consumer(KEPT, subscription=REPLAYED, start=EARLIEST) as consumer:
             while workload.left > 0:
                 messages = await consumer.receive_batch(100, timeout=RECEIVE_S)
                 for message in messages:
-                    self._actor.oracle.stands(message.payload, *place_of(message), "received anew")
+                    self._actor.oracle.stands(message.payload, *place_of(message), "received again")
                     self._beginnings.received(message)
                     self._beginnings.check_order(message)
                 for message in messages[-1 :: -max(1, len(messages) // ACKS)][::-1]:

@@ -37,7 +37,7 @@ class SimulatedDisk:
         """The share of reads that fail."""
         self.lost = False
         """The next process finds that durable groups are missing."""
-        self._mended = False
+        self._healed = False
         self._loop = loop
         self._rng = random.Random(seed)
         self._store: MemoryEntryStore | None = None
@@ -58,7 +58,7 @@ class SimulatedDisk:
 
     def mend(self) -> None:
         """Ends its faults, also for the operation that is running."""
-        self._mended = True
+        self._healed = True
         self.full = self.fails_sync = False
         self.slow, self.unreadable = 1.0, 0.0
 
@@ -76,7 +76,7 @@ class SimulatedDisk:
             delay_s += self._rng.random() * STALL_S
         await asyncio.sleep(delay_s)
         left_s = delay_s * (self.slow - 1.0)
-        while left_s > 0.0 and not self._mended:
+        while left_s > 0.0 and not self._healed:
             await asyncio.sleep(min(left_s, LOOK_S))
             left_s -= LOOK_S
         if self.fails_sync:

@@ -1,7 +1,7 @@
 """A promise about the future is an owner's: a producer's name is opened for a new connection only by a broker that
 owned the shard after it was asked to. One that was replaced promises what its successor does not know of.
 
-A connection that was opened before may be opened again by whoever knows of it: the promise is made already. So may one
+A connection that was opened before may be opened again by a broker that knows of it: the promise is made. So may one
 that the broker was asked for before, if it was the owner since, whether it has answered or not. That includes a
 parent of the shard while it was open: the connection is then older than the child, so every later owner of the child
 reads of it.

@@ -35,7 +35,7 @@ class Sent:
     began: float = 0.0
     """When it was sent for the first time."""
     fenced: bool = False
-    """Somebody else has the producer's name already: it must not be stored."""
+    """Another connection has the producer's name already: it must not be stored."""
     place: tuple[int, int] | None = None
     confirmed: bool = False
 
@@ -107,7 +107,7 @@ class Cursor:
     tried        offsets whose ack was sent, answered or not
     repeated     where a seek may move the cursor a second time
     former       by the number of a seek that a sealed shard had not applied when it returned: the floors before it
-    first        offsets in the order in which somebody received them for the first time
+    first        offsets in the order in which a consumer received them for the first time
     """
 
     start: int
@@ -196,7 +196,7 @@ class SubscriptionOracle:
         cursor = self.cursor(shard)
         if self.ordered:
             cursor.floors |= {max(floor, offset + 1) for floor in cursor.floors}
-            # Whoever acknowledges a message has finished the shards before it.
+            # A consumer that acknowledges a message has finished the shards before it.
             for ancestor in self._oracle.lineages.ancestors(shard):
                 self.cursor(ancestor).floors.add(self._oracle.lineages.end_of(ancestor))
         else:

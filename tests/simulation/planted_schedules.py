@@ -27,7 +27,7 @@ def list_published_before_it_is_stored() -> None:
     SchedulerTask._publish = planted  # type: ignore[method-assign]
 
 
-def new_owner_numbers_the_list_anew() -> None:
+def new_owner_numbers_the_list_again() -> None:
     publish_again = SchedulerTask._publish_again
 
     async def planted(self: SchedulerTask, outgoing: OutgoingList) -> None:
@@ -53,6 +53,6 @@ def published_a_moment_before_its_time() -> None:
 PLANTS: dict[str, Callable[[], None]] = {
     "published a moment before its time": published_a_moment_before_its_time,
     "list published before it is stored": list_published_before_it_is_stored,
-    "new owner numbers the list anew": new_owner_numbers_the_list_anew,
+    "new owner numbers the list again": new_owner_numbers_the_list_again,
     "schedule that waits for a client": schedule_that_waits_for_a_client,
 }

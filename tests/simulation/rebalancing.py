@@ -6,9 +6,9 @@ operation out dies, stands still and is cut off with its bookie. Orders go throu
 `stop` begins when all faults are over. What it waits for is bounded:
 
 1. Every operation ends, but for those that the operator has paused; resumed, these end, too.
-2. An operation that is rolled back as a whole leaves the fragment lists as they were, though whoever runs it is killed.
+2. An operation that is rolled back as a whole leaves the fragment lists as they were, though its runner is killed.
 3. The same of one that moves shards: they are where they were to go, and back.
-4. A bookie that is drained is empty, and can be removed and started anew; nothing is lost.
+4. A bookie that is drained is empty, and can be removed and started again; nothing is lost.
 5. No task and no claim is left; every copy that a closed ledger's record names is there, the same bytes, and the admin
    service's comparison says so.
 

@@ -76,7 +76,7 @@ def test_records_that_crossed_to_columns_and_back_are_the_same(records: list[Kaf
     assert for_kafka(body, 70) == list(enumerate(same, 70))
 
 
-def test_selected_messages_of_either_batch_are_numbered_anew() -> None:
+def test_selected_messages_of_either_batch_are_renumbered() -> None:
     chosen = selection.from_indices(3, [0, 2])
     body = opened(record_batch([b"a", KafkaRecord(None), KafkaRecord(None, b"k")]), chosen)
     assert for_kafka(body, 5) == [(5, KafkaRecord(b"a")), (6, KafkaRecord(None, b"k"))]
