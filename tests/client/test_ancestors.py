@@ -120,6 +120,20 @@ def test_nothing_is_acknowledged_before_messages_that_came_without_following(anc
     assert ancestors.acknowledged_first(3, 0) == [(1, 10), (2, 20)]
 
 
+def test_drained_ancestors_are_looked_at_once_for_all_acknowledgements_until_one_is_taken_again(
+    ancestors: Ancestors, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ended(ancestors, 1, 2, 3, drained=True)
+    assert ancestors.acknowledged_first(4, 0) == []
+    with monkeypatch.context() as patch:
+        patch.delattr("magnetar.client.ancestors.ancestors_of")
+        assert ancestors.acknowledged_first(4, 0) == []
+    ancestors.moved(2)
+    ended(ancestors, 2)
+    assert ancestors.acknowledged_first(4, 1) == []
+    assert ancestors.acknowledged_first(4, 0) == [(2, 20)]
+
+
 def test_a_retired_shard_holds_nothing_back(ancestors: Ancestors) -> None:
     ended(ancestors, 2)
     ancestors.adopt({2: (), 3: (1, 2), 4: (3,), 5: (3,)})

@@ -45,6 +45,7 @@ class Ancestors:
     _waiting    shards that are open, and of which nothing is delivered here
     _followed   children that were opened as followed, with the number of seeks
     _clear      shards that were delivered here without that: their brokers knew that all ancestors are drained
+    _checked    shards whose ancestors need no acknowledgement: a topic may keep a thousand, too many to ask for each
     """
 
     def __init__(self) -> None:
@@ -57,6 +58,7 @@ class Ancestors:
         self._waiting: set[int] = set()
         self._followed: dict[int, int] = {}
         self._clear: set[int] = set()
+        self._checked: set[int] = set()
 
     # --- the layout ---
 
@@ -71,7 +73,7 @@ class Ancestors:
             del self._ends[retired]
         for retired in self._followed.keys() - parents.keys():
             del self._followed[retired]
-        for known in (self._left, self._withdrawn, self._clear):
+        for known in (self._left, self._withdrawn, self._clear, self._checked):
             known.intersection_update(parents)
         self._reached = set()
         self._reach(shard_id for shard_id, above in self._parents.items() if not above)
@@ -99,6 +101,8 @@ class Ancestors:
         """Returns the shards whose ancestors have all been taken now."""
         self._ends[shard_id] = end
         self._withdrawn.discard(shard_id)
+        if not end.drained:
+            self._checked.clear()
         if end.drained or end.acknowledged:
             self._left.discard(shard_id)
         else:
@@ -133,10 +137,13 @@ class Ancestors:
 
     def acknowledged_first(self, shard_id: int, seeks: int) -> list[tuple[int, int]]:
         """Before a message of this shard, which the user took under this number of seeks: ancestors and their ends."""
-        if shard_id in self._clear or not self._parents.get(shard_id):
+        if shard_id in self._clear or shard_id in self._checked or not self._parents.get(shard_id):
             return []
         ends = ((ancestor, self._ends.get(ancestor)) for ancestor in ancestors_of(shard_id, self._parents))
-        return [(ancestor, end.offset) for ancestor, end in ends if end and end.seeks == seeks and not end.drained]
+        undrained = [(ancestor, end) for ancestor, end in ends if end and not end.drained]
+        if not undrained:
+            self._checked.add(shard_id)
+        return [(ancestor, end.offset) for ancestor, end in undrained if end.seeks == seeks]
 
     # --- the brokers ---
 
