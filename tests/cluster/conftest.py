@@ -88,7 +88,7 @@ def load(
 ) -> Iterator[Load]:
     """Clients of the test's cluster, which is healed first; they run on return."""
     cluster: Cluster = request.getfixturevalue("cluster")
-    cluster.mend()
+    cluster.heal()
     topic = f"t{len(request.config.stash[ROWS])}-{abs(hash(request.node.name)) % 10**6}"
     load = kind_of_load(cluster, tmp_path, topic=topic, **load_options)
     try:

@@ -254,7 +254,7 @@ class Cluster:
         """Starts everything at once, as after a power cut: each finds what it needs when it comes."""
         self.restart(METADATA, *self.bookies, *self.brokers)
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Lets everything run that is stopped, and starts what is not alive: what a test before may have left."""
         for process in self.processes.values():
             if process.alive:

@@ -60,7 +60,7 @@ def test_producers_wait_and_go_on_by_themselves(cluster: Cluster, load: Load, ju
 def test_a_kafka_client_that_does_not_wait_learns_that_too_few_bookies_store_its_message(
     cluster: Cluster, client: Client
 ) -> None:
-    cluster.mend()
+    cluster.heal()
     client.admin.topics.create("impatient", partitions=1)
     producer = Producer({"bootstrap.servers": cluster.kafka_servers, "retries": 0})
     errors: list[KafkaError | None] = []

@@ -200,7 +200,7 @@ def check(fleet: Fleet, dead: Sequence[tuple[int, str]], fault: Fault) -> None:
 def test_each_job_is_done_or_becomes_a_dead_letter(
     cluster: Cluster, tmp_path: Path, jobs: int, workers: int, after: int, hangs_s: float, key_ordered: bool
 ) -> None:
-    cluster.mend()
+    cluster.heal()
     config = WorkerConfig(cluster.servers, "", jobs, SEED, after, hangs_s, key_ordered)
     fleet = Fleet(config, tmp_path, [Process(f"worker{number}", tmp_path) for number in range(workers)])
     with cluster.connect() as client:
