@@ -22,7 +22,7 @@ screenshots: $(VENV)/.dev ## Take the README's picture of the console, with Debi
 	PYTHONPATH=tests $(BIN)/python tests/screenshots.py
 
 test: $(VENV)/.dev $(BIN)/helm ## All tests but those of clusters under load
-	$(BIN)/python -m pytest -n 4 --dist worksteal  # on two cores, too: many tests wait for processes and timeouts
+	$(BIN)/python -m pytest -n 5 --dist worksteal  # on two cores, too: many tests wait for processes and timeouts
 
 test-fast: $(VENV)/.dev ## The tests of brokers, bookies and the client alone
 	$(BIN)/python -m pytest -n 4 --dist worksteal $(addprefix tests/,wire rpc node ledger bookie repair managed_log shard placement broker client)

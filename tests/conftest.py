@@ -24,6 +24,12 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 ALARM_AGAIN_S = 10.0
 """Longer than a test needs to end after its timeout."""
 
+BEGUN_FIRST = ("tests/docs/", "tests/end_to_end/")
+"""Their tests take seconds each, in which they mostly wait."""
+
+COLLECT_AFTER = 50_000
+"""New objects. With Python's 700 the garbage collector takes 3 % of the tests' time."""
+
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
 def pytest_timeout_set_timer() -> Generator[None, object, object]:
@@ -46,6 +52,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(COLLECT_AFTER)
         gc.enable()
 
 
@@ -68,6 +75,16 @@ def pytest_make_collect_report(
             with suppress(Exception, pytest.skip.Exception):
                 _ = module.obj
     return report
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Each process gets an equal part of the list. Long tests lead the first parts: at the end they would run alone."""
+    processes = getattr(config, "workerinput", {}).get("workercount", 1)
+    part = len(items) // processes
+    leading = [[item for item in items if item.nodeid.startswith(folder)] for folder in BEGUN_FIRST]
+    items[:] = [item for item in items if not item.nodeid.startswith(BEGUN_FIRST)]
+    for number, tests in enumerate(leading):
+        items[number * part : number * part] = tests
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
