@@ -23,7 +23,9 @@ from magnetar.client.sync import Client
 
 MESSAGES_PER_S = 5_000
 WINDOW = 32
-"""Also the producer of single messages has its part of the rate then."""
+"""The producer of single messages has its part of the rate as long as answers take 25 ms."""
+WINDOW_OF_MANY_CUTS = 4096
+"""The same for answers that take 3 s, as they can when one cut follows the other."""
 QUIET_S = 1.0
 REQUEST_S = 180.0
 """For an operator's request. One that fails was not repeated, or never would have succeeded."""
@@ -50,37 +52,18 @@ def client(cluster: Cluster) -> Iterator[Client]:
 
 
 @pytest.fixture
-def load_options() -> dict[str, Any]:
-    return {"shards": 1, "per_s": MESSAGES_PER_S, "window": WINDOW, "consumers": {STREAM: 2, QUEUE: 3, UNORDERED: 2}}
+def window() -> int:
+    return WINDOW
+
+
+@pytest.fixture
+def load_options(window: int) -> dict[str, Any]:
+    return {"shards": 1, "per_s": MESSAGES_PER_S, "window": window, "consumers": {STREAM: 2, QUEUE: 3, UNORDERED: 2}}
 
 
 @pytest.fixture
 def operator(load: Load, client: Client) -> Operator:
     return Operator.of(client, load.topic)
-
-
-@pytest.mark.parametrize(
-    ("most", "cuts"),
-    [
-        pytest.param(4, 1, id="to-4-shards"),
-        pytest.param(16, 500, id="to-16-shards", marks=[pytest.mark.long, pytest.mark.timeout(3600)]),
-    ],
-)
-def test_a_topic_grows_and_shrinks_to_one_shard(
-    load: Load, operator: Operator, judge: Judge, most: int, cuts: int
-) -> None:
-    """`cuts`: at least so many."""
-    load.run(QUIET_S)
-    while len(operator.paused_s) < cuts:
-        while len(operator.shards) < most:
-            operator.split()
-        while len(operator.shards) > 1:
-            operator.merge()
-    load.run_until_answered(1000)
-    paused_s = sorted(operator.paused_s)
-    middle_s, longest_s = paused_s[len(paused_s) // 2], paused_s[-1]
-    print(f"{len(paused_s)} splits and merges paused {middle_s:.3f} s, the longest {longest_s:.3f} s")
-    judge(load)
 
 
 @pytest.mark.parametrize(
@@ -153,3 +136,35 @@ def test_a_kill_in_the_middle_of_a_split_or_merge(
         for change, within_s in changes:
             print(change.__name__, killed_during(cluster, load, operator, change, within_s))
     judge(load)
+
+
+@pytest.mark.parametrize(
+    ("most", "cuts", "window", "rate_min"),
+    [
+        pytest.param(4, 1, WINDOW, 0, id="to-4-shards"),
+        pytest.param(
+            16,
+            500,
+            WINDOW_OF_MANY_CUTS,
+            0.95 * MESSAGES_PER_S,
+            id="to-16-shards",
+            marks=[pytest.mark.long, pytest.mark.timeout(3600)],
+        ),
+    ],
+)
+def test_a_topic_grows_and_shrinks_to_one_shard(
+    load: Load, operator: Operator, judge: Judge, most: int, cuts: int, rate_min: float
+) -> None:
+    """`cuts`: at least so many. It comes last: its hundreds of sealed shards would prolong the takeovers of others."""
+    load.run(QUIET_S)
+    while len(operator.paused_s) < cuts:
+        while len(operator.shards) < most:
+            operator.split()
+        while len(operator.shards) > 1:
+            operator.merge()
+    load.run_until_answered(1000)
+    paused_s = sorted(operator.paused_s)
+    middle_s, longest_s = paused_s[len(paused_s) // 2], paused_s[-1]
+    print(f"{len(paused_s)} splits and merges paused {middle_s:.3f} s, the longest {longest_s:.3f} s")
+    judge(load)
+    assert load.history.rate() > rate_min
