@@ -28,7 +28,7 @@ BEGUN_FIRST = ("tests/docs/", "tests/end_to_end/")
 """Their tests take seconds each, in which they mostly wait."""
 
 COLLECT_AFTER = 50_000
-"""New objects. With Python's 700 the garbage collector takes 3 % of the tests' time."""
+"""The garbage collector runs after so many new objects. With Python's default it slows the tests down."""
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)

@@ -4,7 +4,7 @@ owned the shard after it was asked to. One that was replaced promises what its s
 A connection that was opened before may be opened again by a broker that knows of it: the promise is made. So may one
 that the broker was asked for before, if it was the owner since, whether it has answered or not. That includes a
 parent of the shard while it was open: the connection is then older than the child, so every later owner of the child
-reads of it.
+finds it in the record of the name.
 """
 
 from __future__ import annotations
@@ -71,8 +71,8 @@ class Openings:
         self._opened.add(connection)
         parents = self._boundaries.lineages.parents(asked.shard)
         above = [self._first.get((broker, parent, asked.name, asked.epoch)) for parent in parents]
-        askings = [asked, *(one for one in above if one is not None and not one.sealed)]
-        if not any(self._was_owner_since(broker, one) for one in askings):
+        requests = [asked, *(one for one in above if one is not None and not one.sealed)]
+        if not any(self._was_owner_since(broker, one) for one in requests):
             self._fail(f"fence: {broker} opened a producer's name for a new connection, and was replaced: {asked}")
 
     def _was_owner_since(self, broker: str, asked: Asked) -> bool:

@@ -45,7 +45,7 @@ class Ancestors:
     _waiting    shards that are open, and of which nothing is delivered here
     _followed   children that were opened as followed, with the number of seeks
     _clear      shards that were delivered here without that: their brokers knew that all ancestors are drained
-    _checked    shards whose ancestors need no acknowledgement: a topic may keep a thousand, too many to ask for each
+    _checked    shards whose ancestors need no acknowledgement. Without it each acknowledgement would visit them all
     """
 
     def __init__(self) -> None:

@@ -162,7 +162,7 @@ class Feed(ShardLink[ConsumeStream]):
         """The broker reported that everything stored is delivered, and nothing came since."""
         self._credits: CreditBudget = CreditBudget(messages, bytes_)
         self._is_without_credit = False
-        """The opening was sent, and no credit since."""
+        """The feed has sent its opening, and no credit yet."""
         self._shard_end: TakenEnd | None = None
         """The end of a sealed shard that was delivered, until the user has taken everything before it."""
         self.layout_epoch = 0
@@ -368,7 +368,7 @@ class Feed(ShardLink[ConsumeStream]):
 
     @property
     def _opens_with_credit(self) -> bool:
-        """Otherwise credit follows the answer, together with the acknowledgements and seeks that are sent again."""
+        """Whether the opening carries credit. If not, the feed sends it after the answer, with its other requests."""
         return False
 
     @property
