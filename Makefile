@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo screenshots test test-fast test-other-python cluster-test kafka-clients lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
+.PHONY: help demo screenshots test test-fast test-other-python cluster-test kafka-clients kubernetes lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
 .PHONY: check proto proto-check kafka-tables deploy-check clean
 
 help: ## List the recipes
@@ -35,6 +35,9 @@ cluster-test: $(VENV)/.dev ## Real processes under load that are killed, paused,
 
 kafka-clients: $(VENV)/.dev ## Kafka's clients and tools, which are downloaded, against a broker; REAL_KAFKA=1: against Kafka itself
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/kafka/clients)
+
+kubernetes: $(VENV)/.dev $(BIN)/helm $(VENV)/kubernetes/bin/kubectl ## The chart and the commands of its page, with the control plane of Kubernetes, which micromamba downloads
+	$(BIN)/python -m pytest -n 2 tests/cluster/test_kubernetes.py
 
 lake-engines: $(VENV)/.dev ## Spark and ClickHouse, which are downloaded, read the lakes that a killed pipeline wrote
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/pipelines/engines)
@@ -141,6 +144,9 @@ $(VENV)/.dev: pyproject.toml | $(VENV)/bin/python
 
 $(BIN)/helm: | $(VENV)/.dev
 	PYTHONPATH=tests $(BIN)/python -m testing.helm install
+
+$(VENV)/kubernetes/bin/kubectl: | $(VENV)/bin/python
+	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/kubernetes --channel conda-forge kubernetes-server=1.34 kubernetes-client=1.34
 
 $(OTHER_VENV)/.ready: pyproject.toml | $(VENV)/bin/python
 	python=$$(tests/other_python.sh $(BIN)/python) && "$$python" -m venv $(OTHER_VENV)

@@ -55,6 +55,11 @@ class Network:
     def address(self, host: str) -> str:
         return self._address(self._hosts[host])
 
+    @property
+    def outside_address(self) -> str:
+        """At which the hosts reach this process."""
+        return self._address(1)
+
     def inside(self, host: str) -> list[str]:
         """What to put before a command that is to run in this host. It stays one process."""
         return ["ip", "netns", "exec", self._namespace(host)]

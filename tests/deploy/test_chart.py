@@ -133,13 +133,13 @@ def unknown_options(call: list[str]) -> set[str]:
 
 
 def commands_of_the_manual() -> str:
-    """Tests have no Docker or Kubernetes: Helm renders the chart, and the other commands are compared with that."""
+    """`make kubernetes` runs them. Here Helm renders the chart, and the other commands are compared with that."""
     return "".join(block.text for block in blocks_of(ROOT / "docs/kubernetes.md")).replace("\\\n", " ")
 
 
 def test_helm_accepts_the_commands_of_the_manual() -> None:
     calls = re.findall(r"^helm (install|upgrade) (.*)$", commands_of_the_manual(), re.MULTILINE)
-    assert len(calls) == 3
+    assert len(calls) == 4
     values = yaml.safe_load((CHART / "values.yaml").read_text())
     for verb, arguments in calls:
         for name in re.findall(r"--set ([\w.]+)=", arguments):
@@ -155,7 +155,7 @@ def test_helm_accepts_the_commands_of_the_manual() -> None:
 def test_the_commands_of_the_manual_name_what_the_chart_and_the_command_have() -> None:
     commands = commands_of_the_manual()
     made = {(one["kind"].lower(), one["metadata"]["name"]): one for one in rendered("default")}
-    named = {*re.findall(r"\b(cronjob)/(\S+)", commands)}
+    named = {*re.findall(r"\b(cronjob|statefulset)/(\S+)", commands)}
     named |= {("deployment", name) for name in re.findall(r"\bdeploy/(magnetar\S+)", commands)}
     for names in re.findall(r"statefulset ((?:magnetar\S+ ?)+)", commands):
         named |= {("statefulset", name) for name in names.split()}

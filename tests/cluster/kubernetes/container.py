@@ -1,0 +1,95 @@
+"""A pod's container without an image: this Python and this checkout, confined by bubblewrap as the pod asks.
+
+Its command is process 1 of its namespaces, runs as the pod's user, and can write only to its volumes.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import httpx
+import psutil
+from cluster.harness import Process
+from cluster.kubernetes.control_plane import BIN, ETCD, Resource
+from cluster.network import Network
+
+from testing.helm import environment
+
+CHECKOUT = Path(__file__).resolve().parents[3]
+OF_THE_IMAGE = ("/usr", "/bin", "/lib", "/lib64", "/etc/host.conf", "/etc/nsswitch.conf", "/sys")
+PATH = f"{ETCD.parent}:{BIN}:/usr/bin:/bin"
+PROBE_S = 10.0
+
+
+class Container:
+    """mounts: the folder or file of this machine for each path in it, and whether it may be written"""
+
+    def __init__(self, pod: Resource, network: Network, mounts: Mapping[str, tuple[Path, bool]], logs: Path) -> None:
+        name, host = pod["metadata"]["name"], pod["metadata"]["uid"][:8]
+        (self.spec,) = pod["spec"]["containers"]
+        self.address = network.add(host)
+        user = pod["spec"]["securityContext"]
+        self._as_its_user = [
+            "setpriv", f"--reuid={user['runAsUser']}", f"--regid={user['runAsGroup']}", "--clear-groups",
+            "--no-new-privs", "--pdeathsig=KILL", "env", "-i", f"PATH={PATH}",
+            *(f"{key}={value}" for key, value in environment(self.spec, name).items()),
+        ]  # fmt: skip
+        confined = ["bwrap", "--unshare-pid", "--as-pid-1", "--die-with-parent", "--proc", "/proc", "--dev", "/dev"]
+        image = {path: (Path(path), False) for path in (*OF_THE_IMAGE, sys.base_prefix, str(CHECKOUT), sys.prefix)}
+        for path, (source, is_writable) in {**mounts, **image}.items():
+            for parent in reversed(Path(path).parents):
+                confined += ["--dir", str(parent)]  # Otherwise only root may enter it.
+            confined += ["--bind" if is_writable else "--ro-bind-try", str(source), path]
+        confined += ["--remount-ro", "/", "--chdir", "/", "--cap-add", "ALL"]
+        self.process = Process(name, logs, [*network.inside(host), *confined, *self._as_its_user])
+
+    def start(self) -> None:
+        self.process.start([*self.spec.get("command", ["magnetar"]), *self.spec.get("args", [])])
+
+    def terminate(self) -> None:
+        self._signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        """Also while it starts: bubblewrap's child does not yet end with its parent then."""
+        if self.process.alive:
+            self.process.signal(signal.SIGSTOP)
+            self._signal(signal.SIGKILL)
+        self.process.kill()
+
+    def within(self, command: list[str]) -> list[str]:
+        """The command as it is run in this container."""
+        return ["nsenter", f"--target={self._pid()}", "--mount", "--net", "--pid", "--root", "--wd",
+                *self._as_its_user, *command]  # fmt: skip
+
+    def is_ready(self) -> bool:
+        probe = self.spec.get("readinessProbe", {})
+        if "exec" in probe:
+            command = self.within(probe["exec"]["command"])
+            return subprocess.run(command, capture_output=True, timeout=PROBE_S).returncode == 0
+        if "httpGet" in probe:
+            asked = probe["httpGet"]
+            port = next(port["containerPort"] for port in self.spec["ports"] if port["name"] == asked["port"])
+            try:
+                url = f"http://{self.address}:{port}{asked['path']}"
+                return httpx.get(url, trust_env=False, verify=False, timeout=probe["timeoutSeconds"]).is_success
+            except httpx.TransportError:
+                return False
+        return True
+
+    def _signal(self, number: signal.Signals) -> None:
+        if pid := self._pid():
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    def _pid(self) -> int:
+        """0: it does not run."""
+        with suppress(psutil.NoSuchProcess):
+            for child in psutil.Process(self.process.pid).children():
+                return child.pid
+        return 0

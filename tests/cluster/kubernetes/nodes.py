@@ -1,0 +1,189 @@
+"""Nodes for a control plane: one thread does for all of them what a kubelet does. Volumes are folders."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+from cluster.kubernetes.add_ons import by_name, files_of, issue_certificates, write_hosts
+from cluster.kubernetes.container import Container
+from cluster.kubernetes.control_plane import ControlPlane, Resource
+from cluster.kubernetes.streams import StreamServer
+from cluster.network import Network
+
+NODES = 4
+VOLUMES = 16
+SHOWN_CHARACTERS = 600
+TURN_S = 0.25
+PROBE_EVERY_S = 1.0
+RESTART_AFTER_S = 3.0
+
+
+@dataclass
+class Pod:
+    """due: when it is probed next, or started again"""
+
+    name: str
+    container: Container
+    is_ready: bool = False
+    is_stopping: bool = False
+    due: float = 0.0
+    reported: Resource | None = None
+
+
+class Nodes:
+    """`hosts` is the file with the names that the cluster's DNS would know."""
+
+    def __init__(self, folder: Path, network: Network, plane: ControlPlane) -> None:
+        self._folder, self._network, self._plane = folder, network, plane
+        self._pods: dict[str, Pod] = {}
+        """By uid."""
+        self._streams = StreamServer(network.outside_address, plane.tls, self._container_of)
+        self._closed = threading.Event()
+        self._threads = ThreadPoolExecutor(2)
+        self.hosts = folder / "hosts"
+        self.hosts.touch()
+        self._threads.submit(self._streams.serve_forever)
+        self._running = self._threads.submit(self._run)
+
+    def close(self) -> None:
+        """Raises what has ended the nodes' thread."""
+        self._closed.set()
+        self._streams.shutdown()
+        self._threads.shutdown()
+        self._streams.server_close()
+        self._running.result()
+
+    def logs(self) -> str:
+        """The end of what each pod wrote."""
+        pods = list(self._pods.values())
+        return "".join(f"\n--- {pod.name}\n{pod.container.process.tail()[-SHOWN_CHARACTERS:]}" for pod in pods)
+
+    def _container_of(self, name: str) -> Container:
+        return [pod.container for pod in list(self._pods.values()) if pod.name == name][-1]
+
+    def _run(self) -> None:
+        try:
+            self._register()
+            while not self._closed.wait(TURN_S):
+                issue_certificates(self._plane)
+                write_hosts(self._plane, self.hosts)
+                secrets = by_name(self._plane.all("v1", "secrets"))
+                for pod in self._plane.all("v1", "pods"):
+                    if "nodeName" in pod["spec"]:
+                        self._sync(pod, secrets)
+        finally:
+            for known in self._pods.values():
+                known.container.kill()
+
+    def _register(self) -> None:
+        """As in clouds, a claim gets its volume when a pod needs it."""
+        room = {"cpu": "64", "memory": "256Gi", "pods": "100"}
+        status = {
+            "capacity": room,
+            "allocatable": room,
+            "addresses": [{"type": "InternalIP", "address": self._network.outside_address}],
+            "daemonEndpoints": {"kubeletEndpoint": {"Port": self._streams.server_port}},
+        }
+        for name in (f"node-{number}" for number in range(NODES)):
+            node = {"apiVersion": "v1", "kind": "Node", "metadata": {"labels": {"kubernetes.io/hostname": name}}}
+            self._plane.apply(f"nodes/{name}", node)
+            self._plane.apply(f"nodes/{name}/status", {**node, "status": status})
+        folders = {
+            "apiVersion": "storage.k8s.io/v1",
+            "kind": "StorageClass",
+            "metadata": {"annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
+            "provisioner": "kubernetes.io/no-provisioner",
+            "volumeBindingMode": "WaitForFirstConsumer",
+        }
+        self._plane.apply("storageclasses/folders", folders)
+        spec = {"storageClassName": "folders", "capacity": {"storage": "1Ti"}, "accessModes": ["ReadWriteOnce"]}
+        for name in (f"volume-{number}" for number in range(VOLUMES)):
+            volume = {**spec, "hostPath": {"path": str(self._folder / name)}}
+            self._plane.apply(
+                f"persistentvolumes/{name}", {"apiVersion": "v1", "kind": "PersistentVolume", "spec": volume}
+            )
+
+    def _sync(self, resource: Resource, secrets: dict[str, Resource]) -> None:
+        metadata, spec = resource["metadata"], resource["spec"]
+        pod = self._pods.get(metadata["uid"])
+        is_deleted = "deletionTimestamp" in metadata
+        wanted = [volume["secret"] for volume in spec["volumes"] if "secret" in volume]
+        found = [one for one in wanted if one["secretName"] in secrets]
+        for one in found:
+            self._write_secret(secrets[one["secretName"]], one["defaultMode"], spec["securityContext"]["fsGroup"])
+        if pod is None:
+            if is_deleted:
+                self._plane.remove(resource)
+            elif found == wanted:
+                container = Container(resource, self._network, self._mounts(resource), self._folder / "logs")
+                self._pods[metadata["uid"]] = Pod(metadata["name"], container)
+                container.start()
+            return
+        process, is_restarted = pod.container.process, spec["restartPolicy"] == "Always" and not is_deleted
+        is_alive = process.alive
+        if is_alive and is_deleted and not pod.is_stopping:
+            pod.container.terminate()
+            pod.is_stopping = True
+        if time.monotonic() >= pod.due:
+            pod.is_ready = is_alive and pod.container.is_ready()
+            pod.due = time.monotonic() + (RESTART_AFTER_S if pod.is_ready or not is_alive else PROBE_EVERY_S)
+            if not is_alive and is_restarted:
+                pod.container.start()
+        status = _status(pod, "Running" if is_alive or is_restarted else "Failed" if process.exit_code else "Succeeded")
+        if status != pod.reported:
+            self._plane.report(resource, status)
+            pod.reported = status
+        if is_deleted and not is_alive:
+            self._plane.remove(resource)
+
+    def _mounts(self, pod: Resource) -> dict[str, tuple[Path, bool]]:
+        claims = by_name(self._plane.all("v1", "persistentvolumeclaims"))
+        group = pod["spec"]["securityContext"]["fsGroup"]
+        folders = {}
+        for volume in pod["spec"]["volumes"]:
+            if "secret" in volume:
+                folder = self._folder / f"secret-{volume['secret']['secretName']}"
+            elif "persistentVolumeClaim" in volume:
+                folder = self._folder / claims[volume["persistentVolumeClaim"]["claimName"]]["spec"]["volumeName"]
+            else:
+                folder = self._folder / f"{pod['metadata']['uid']}-{volume['name']}"
+            folder.mkdir(exist_ok=True)
+            os.chown(folder, 0, group)
+            folder.chmod(0o2770)
+            folders[volume["name"]] = folder
+        mounts = pod["spec"]["containers"][0]["volumeMounts"]
+        return {
+            "/etc/hosts": (self.hosts, False),
+            **{one["mountPath"]: (folders[one["name"]], not one.get("readOnly")) for one in mounts},
+        }
+
+    def _write_secret(self, secret: Resource, mode: int, group: int) -> None:
+        """As a kubelet does: each file is a link through `..data`, which changes at once for all of them."""
+        folder = self._folder / f"secret-{secret['metadata']['name']}"
+        version = folder / f"..{secret['metadata']['resourceVersion']}"
+        if version.exists():
+            return
+        version.mkdir(parents=True)
+        for file, content in files_of(secret).items():
+            (version / file).write_bytes(content)
+            (version / file).chmod(mode)
+            os.chown(version / file, 0, group)
+            if not (folder / file).is_symlink():
+                (folder / file).symlink_to(f"..data/{file}")
+        (folder / "..new").symlink_to(version.name)
+        (folder / "..new").replace(folder / "..data")
+
+
+def _status(pod: Pod, phase: str) -> Resource:
+    ready = str(pod.is_ready and pod.container.process.alive)
+    return {
+        "phase": phase,
+        "podIP": pod.container.address,
+        "podIPs": [{"ip": pod.container.address}],
+        "conditions": [{"type": "Ready", "status": ready, "lastTransitionTime": "2000-01-01T00:00:00Z"}],
+    }

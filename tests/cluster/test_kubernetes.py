@@ -1,0 +1,129 @@
+"""The commands of `docs/kubernetes.md`, with Helm, kubectl and the control plane of Kubernetes: `make kubernetes`.
+
+Nodes, DNS and cert-manager are stand-ins in `kubernetes/`. Pods run this checkout instead of an image, so the lines
+with `docker` are left out. Needs root.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+from cluster.harness import Process, until
+from cluster.kubernetes.control_plane import BIN, NAMESPACE, PROGRAMS, ControlPlane
+from cluster.kubernetes.nodes import Nodes
+from cluster.network import Network
+from docs.manual import ROOT, blocks_of
+
+pytestmark = pytest.mark.long
+
+INSTALL, HEALTH, PRODUCTION, OUTSIDE, TEAM, EMPTY_METADATA, RESTORE = (
+    block.text.replace("REGISTRY", "registry.example") for block in blocks_of(ROOT / "docs/kubernetes.md")
+)
+IN_THE_CONSOLE = "kubectl exec deploy/magnetar-console --"
+UPGRADE = "helm upgrade magnetar deploy/helm/magnetar --reuse-values"
+ALL_COPIED = f"until {IN_THE_CONSOLE} magnetar cluster check-rollout; do sleep 1; done"
+AS_THE_INGRESS = (
+    "curl --silent --show-error --retry 10 --retry-all-errors --header 'X-Forwarded-Proto: https' "
+    "--connect-to ::magnetar-console.default.svc:7640 http://console.example.com/login"
+)
+BLOCK_S = 180
+TEST_S = 900
+
+
+class Terminal:
+    """An operator's shell, on a host of its own and in a folder that has `deploy/`."""
+
+    def __init__(self, folder: Path, network: Network, plane: ControlPlane, nodes: Nodes) -> None:
+        folder.mkdir()
+        (folder / "deploy").symlink_to(ROOT / "deploy")
+        network.add("operator")
+        self._folder, self._nodes = folder, nodes
+        self._shell = [
+            *network.inside("operator"), "unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"',
+            str(nodes.hosts), "env", "-i", f"--chdir={folder}", f"HOME={folder}", f"KUBECONFIG={plane.kubeconfig}",
+            f"PATH={BIN}:{PROGRAMS}:/usr/bin:/bin", "bash", "-evo", "pipefail", "-c",
+        ]  # fmt: skip
+
+    def attempt(self, commands: str) -> subprocess.CompletedProcess[str]:
+        limited = ["timeout", "--kill-after", "5", str(BLOCK_S), *self._shell, commands]
+        return subprocess.run(limited, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+
+    def run(self, commands: str) -> str:
+        ran = self.attempt(commands)
+        assert ran.returncode == 0, f"{ran.stdout}{ran.stderr}{self._nodes.logs()}"
+        return ran.stdout
+
+    def start(self, command: str) -> Process:
+        process = Process("background", self._folder, self._shell)
+        process.start([f"exec {command}"])
+        return process
+
+
+@pytest.fixture
+def terminal(tmp_path: Path) -> Iterator[Terminal]:
+    if os.geteuid() or not PROGRAMS.exists() or not shutil.which("bwrap"):
+        pytest.skip("needs root, Debian's bubblewrap, and the programs that `make kubernetes` installs")
+    with ExitStack() as stack:
+        network = stack.enter_context(closing(Network()))
+        plane = stack.enter_context(closing(ControlPlane(tmp_path, network)))
+        plane.start()
+        for kind in ("Issuer", "Certificate"):
+            plane.define("cert-manager.io", kind)
+        for kind in ("ServiceMonitor", "PrometheusRule"):
+            plane.define("monitoring.coreos.com", kind)
+        nodes = stack.enter_context(closing(Nodes(tmp_path, network, plane)))
+        terminal = Terminal(tmp_path / "home", network, plane, nodes)
+        terminal.run(f"kubectl label namespace {NAMESPACE} pod-security.kubernetes.io/enforce=restricted")
+        until("nodes have volumes", lambda: "volume-0" in terminal.run("kubectl get persistentvolumes"))
+        yield terminal
+
+
+def replicas(terminal: Terminal) -> dict[str, int]:
+    found = json.loads(terminal.run("kubectl get statefulsets --output json"))
+    return {one["metadata"]["name"]: one["spec"]["replicas"] for one in found["items"]}
+
+
+def check_a_restore(terminal: Terminal, topic: str) -> None:
+    before = replicas(terminal)
+    terminal.run("kubectl create job backup --from cronjob/magnetar-backup")
+    terminal.run("kubectl wait --for condition=complete --timeout 2m job/backup")
+    terminal.run(EMPTY_METADATA + RESTORE)
+    assert terminal.run(f"{IN_THE_CONSOLE} magnetar read {topic}") == "hello\n"
+    assert replicas(terminal) == before
+    terminal.run(f"{ALL_COPIED}\n{UPGRADE} --set bookies.replicas=5,brokers.replicas=1")
+    assert replicas(terminal) == {**before, "magnetar-bookie": 5, "magnetar-broker": 1}
+
+
+@pytest.mark.timeout(TEST_S)
+def test_a_first_installation_serves_and_its_metadata_is_restored(terminal: Terminal) -> None:
+    *commands, forward = (line for line in INSTALL.splitlines() if not line.startswith("docker "))
+    terminal.run("\n".join(commands))
+    forwarding = terminal.start(forward)
+    try:
+        assert until("kubectl forwards", forwarding.first_line) == "Forwarding from 127.0.0.1:7640 -> 7640"
+        page = terminal.run("curl --silent --fail --header 'Connection: close' http://127.0.0.1:7640")
+    finally:
+        forwarding.kill()
+    assert "Magnetar" in page
+    terminal.run(HEALTH)
+    check_a_restore(terminal, "helm-test")
+
+
+@pytest.mark.timeout(TEST_S)
+def test_an_installation_for_production_serves_clients_outside_and_a_team(terminal: Terminal) -> None:
+    terminal.run(PRODUCTION)
+    terminal.run(OUTSIDE)
+    terminal.run(TEAM)
+    assert 'name="token"' in terminal.run(AS_THE_INGRESS)
+    before = replicas(terminal)
+    refused = terminal.attempt(f"{UPGRADE} --set bookies.replicas=3")
+    assert "pre-upgrade hooks failed" in refused.stderr
+    assert replicas(terminal) == before
+    check_a_restore(terminal, "orders")
