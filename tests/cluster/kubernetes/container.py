@@ -22,9 +22,11 @@ from cluster.network import Network
 from testing.helm import environment
 
 CHECKOUT = Path(__file__).resolve().parents[3]
-OF_THE_IMAGE = ("/usr", "/bin", "/lib", "/lib64", "/etc/host.conf", "/etc/nsswitch.conf", "/sys")
+IMAGE_PATHS = ("/usr", "/bin", "/lib", "/lib64", "/etc/host.conf", "/etc/nsswitch.conf", "/sys")
 PATH = f"{ETCD.parent}:{BIN}:/usr/bin:/bin"
 PROBE_S = 10.0
+ENDING_WITH_THE_TEST = ("unshare", "--pid", "--mount-proc", "--kill-child")
+"""Bubblewrap drops its privileges, and cannot kill the process of another user when it is killed itself."""
 
 
 class Container:
@@ -37,11 +39,11 @@ class Container:
         user = pod["spec"]["securityContext"]
         self._as_its_user = [
             "setpriv", f"--reuid={user['runAsUser']}", f"--regid={user['runAsGroup']}", "--clear-groups",
-            "--no-new-privs", "--pdeathsig=KILL", "env", "-i", f"PATH={PATH}",
+            "--no-new-privs", "env", "-i", f"PATH={PATH}",
             *(f"{key}={value}" for key, value in environment(self.spec, name).items()),
         ]  # fmt: skip
-        confined = ["bwrap", "--unshare-pid", "--as-pid-1", "--die-with-parent", "--proc", "/proc", "--dev", "/dev"]
-        image = {path: (Path(path), False) for path in (*OF_THE_IMAGE, sys.base_prefix, str(CHECKOUT), sys.prefix)}
+        confined = [*ENDING_WITH_THE_TEST, "bwrap", "--unshare-pid", "--as-pid-1", "--proc", "/proc", "--dev", "/dev"]
+        image = {path: (Path(path), False) for path in (*IMAGE_PATHS, sys.base_prefix, str(CHECKOUT), sys.prefix)}
         for path, (source, is_writable) in {**mounts, **image}.items():
             for parent in reversed(Path(path).parents):
                 confined += ["--dir", str(parent)]  # Otherwise only root may enter it.
@@ -53,14 +55,9 @@ class Container:
         self.process.start([*self.spec.get("command", ["magnetar"]), *self.spec.get("args", [])])
 
     def terminate(self) -> None:
-        self._signal(signal.SIGTERM)
-
-    def kill(self) -> None:
-        """Also while it starts: bubblewrap's child does not yet end with its parent then."""
-        if self.process.alive:
-            self.process.signal(signal.SIGSTOP)
-            self._signal(signal.SIGKILL)
-        self.process.kill()
+        if pid := self._pid():
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
 
     def within(self, command: list[str]) -> list[str]:
         """The command as it is run in this container."""
@@ -82,14 +79,10 @@ class Container:
                 return False
         return True
 
-    def _signal(self, number: signal.Signals) -> None:
-        if pid := self._pid():
-            with suppress(ProcessLookupError):
-                os.kill(pid, number)
-
     def _pid(self) -> int:
         """0: it does not run."""
         with suppress(psutil.NoSuchProcess):
-            for child in psutil.Process(self.process.pid).children():
-                return child.pid
+            for bubblewrap in psutil.Process(self.process.pid).children():
+                for command in bubblewrap.children():
+                    return command.pid
         return 0

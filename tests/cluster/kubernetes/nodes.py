@@ -78,7 +78,7 @@ class Nodes:
                         self._sync(pod, secrets)
         finally:
             for known in self._pods.values():
-                known.container.kill()
+                known.container.process.kill()
 
     def _register(self) -> None:
         """As in clouds, a claim gets its volume when a pod needs it."""
