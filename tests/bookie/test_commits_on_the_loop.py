@@ -93,8 +93,11 @@ def test_the_slower_commits_were_the_more_short_ones_are_needed(slow: list[float
     assert times.are_short
 
 
-async def test_a_fence_holds_whenever_an_add_comes(bookie: Any, disk: Disk, writer: Any) -> None:
+async def test_a_fence_holds_whenever_an_add_comes(
+    bookie: Any, disk: Disk, writer: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The answer to a fencing read stays true: an add that it denies is refused, also if it comes turns later."""
+    monkeypatch.setattr("magnetar.bookie.commit_times.SHORT_S", 60.0)
     local, stored = bookie.local(), set[bool]()
     for turns in range(8):
         old, new = writer(100 + turns, 1), writer(100 + turns, 2)
@@ -110,7 +113,7 @@ async def test_a_fence_holds_whenever_an_add_comes(bookie: Any, disk: Disk, writ
         )
         stored.add(status is AddStatus.OK)
     assert stored == {True, False}
-    assert disk.threads[0] == threading.get_ident()
+    assert set(disk.threads) == {threading.get_ident()}, "fences, too, were committed on the loop"
 
 
 async def test_large_groups_are_committed_in_a_thread(bookie: Any, disk: Disk, writer: Any) -> None:
