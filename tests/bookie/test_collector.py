@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -23,17 +23,15 @@ from magnetar.metadata.keyspace import COUNTER_LEDGER, Keyspace
 from magnetar.metadata.listing import PAGE_KEYS
 from magnetar.metadata.records import CopyClaim, Fragment, LedgerPurpose, LedgerRecord, LedgerState, Restored
 from magnetar.metadata.store import (
-    Compare,
     Delete,
     DeletePrefix,
-    KeyValue,
     MetadataStore,
     MetadataUnavailable,
     Operation,
     Put,
     RangeResult,
-    TxnResult,
 )
+from testing.faulty_store import FaultyStore, before, deliver
 
 ME = "bookie0"
 SHARD = 1
@@ -248,54 +246,13 @@ async def test_a_copy_that_returns_to_this_bookie_outlives_its_tombstone(
     assert [answer.outcome.name for answer in read.answers] == ["HAVE", "UNKNOWN"]
 
 
-class Intercepted:
-    """The metadata store, with actions of a test before its calls."""
-
-    def __init__(self, store: MetadataStore) -> None:
-        self._store = store
-        self.before_range: Callable[[str, str], Awaitable[None]] | None = None
-        self.before_compare: Callable[[], Awaitable[None]] | None = None
-        self.ranges: list[str] = []
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._store, name)
-
-    async def range(self, prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
-        self.ranges.append(prefix)
-        if self.before_range is not None:
-            await self.before_range(prefix, after)
-        return await self._store.range(prefix, after=after, limit=limit)
-
-    async def txn(self, compares: Sequence[Compare], operations: Sequence[Operation]) -> TxnResult:
-        if self.before_compare is not None and compares:
-            await self.before_compare()
-        return await self._store.txn(compares, operations)
-
-
-class StaleReads(Intercepted):
-    """Every read answers as of the last `look`."""
-
-    async def look(self) -> None:
-        self._past = await self._store.range("")
-
-    async def get(self, key: str) -> KeyValue | None:
-        return next((item for item in self._past.items if item.key == key), None)
-
-    async def range(self, prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
-        found = tuple(item for item in self._past.items if item.key.startswith(prefix) and item.key > after)
-        end = limit or len(found)
-        return RangeResult(found[:end], self._past.revision, more=len(found) > end)
-
-
 class Collection:
-    """A bookie with a collector whose metadata store is intercepted."""
+    """A bookie with a collector whose metadata store can fail."""
 
-    def __init__(
-        self, bookie: Any, metadata: MetadataStore, keyspace: Keyspace, kind: type[Intercepted] = Intercepted
-    ) -> None:
+    def __init__(self, bookie: Any, metadata: MetadataStore, keyspace: Keyspace) -> None:
         self.bookie = bookie
         self.local = bookie.local()
-        self.metadata = kind(metadata)
+        self.metadata = FaultyStore(metadata)
         metrics = BookieMetrics(CollectorRegistry(), ME)
         self.collector = Collector(
             ME,
@@ -331,10 +288,11 @@ async def test_an_incomplete_listing_deletes_nothing(
     pages = 0
 
     async def silent_at(page: int) -> None:
-        collection.metadata.ranges.clear()
+        ranges: list[str] = []
 
-        async def silence(prefix: str, after: str) -> None:
-            if len(collection.metadata.ranges) > page:
+        async def silence(prefix: str) -> None:
+            ranges.append(prefix)
+            if len(ranges) > page:
                 raise MetadataUnavailable("silent")
 
         collection.metadata.before_range = silence
@@ -384,7 +342,7 @@ async def test_metadata_that_vanishes_during_a_pass_deletes_nothing(
     await collection.local.add(writer(7).add(0))
     await records.put(7, ME, "b", "c", closed=True)
 
-    async def delete_all(prefix: str, after: str) -> None:
+    async def delete_all(prefix: str) -> None:
         collection.metadata.before_range = None
         await records.metadata.txn([], [DeletePrefix(keyspace.root)])
 
@@ -412,7 +370,7 @@ async def test_a_ledger_that_closes_between_the_listings_is_kept(
     await collection.local.add(writer(7).add(0))
     await records.put(7, ME, index=False)
 
-    async def close_it(prefix: str, after: str) -> None:
+    async def close_it(prefix: str) -> None:
         if prefix == keyspace.ledgers_prefix():
             await records.put(7, ME, closed=True, index=False)
 
@@ -423,7 +381,7 @@ async def test_a_ledger_that_closes_between_the_listings_is_kept(
 async def test_a_ledger_created_after_the_local_listing_is_not_judged(
     collection: Collection, records: Records, writer: Any
 ) -> None:
-    async def add_one(prefix: str, after: str) -> None:
+    async def add_one(prefix: str) -> None:
         collection.metadata.before_range = None
         assert (await collection.local.add(writer(9).add(0))).status is AddStatus.OK
 
@@ -434,19 +392,17 @@ async def test_a_ledger_created_after_the_local_listing_is_not_judged(
 
 @pytest.mark.parametrize("ensemble", [(ME, "b", "c"), ("a", "b", "c")], ids=["member", "spare of a recovery"])
 async def test_a_ledger_that_stale_reads_do_not_show_is_kept(
-    bookies: Any, records: Records, metadata: MetadataStore, keyspace: Keyspace, writer: Any, ensemble: tuple[str, ...]
+    collection: Collection, records: Records, writer: Any, ensemble: tuple[str, ...]
 ) -> None:
     """A bookie must not delete what it just acknowledged because the metadata store answers from a second ago."""
-    collection = Collection(await bookies.start(), metadata, keyspace, StaleReads)
-    assert isinstance(collection.metadata, StaleReads)
-    await collection.metadata.look()
+    collection.metadata.fall_behind()
     await records.put(7, *ensemble, index=ME in ensemble)
     assert (await collection.local.add(writer(7).add(0, recovery=ME not in ensemble))).status is AddStatus.OK
     assert (await collection.collector.collect()).deleted == ()
     assert (await collection.local.read(writer(7).read(0, 0))).answers[0].outcome is EntryOutcome.HAVE
     await records.unlink(7, *ensemble)
     assert (await collection.collector.collect()).deleted == ()
-    await collection.metadata.look()
+    collection.metadata.fall_behind()
     assert (await collection.collector.collect()).deleted == (7,)
 
 
@@ -459,11 +415,10 @@ async def test_a_copy_claimed_before_the_last_look_keeps_the_ledger(
     statuses: list[AddStatus] = []
 
     async def claim() -> None:
-        collection.metadata.before_compare = None
         await records.put(7, "a", "b", ME, closed=True)
         statuses.append((await collection.local.add(writer(7).add(1, recovery=True))).status)
 
-    collection.metadata.before_compare = claim
+    collection.metadata.faults += [deliver, before(claim)]  # The first transaction comes before the listings.
     assert (await collection.collector.collect()).deleted == ()
     assert statuses == [AddStatus.BUSY]
     assert (await collection.local.add(writer(7).add(1, recovery=True))).status is AddStatus.OK

@@ -18,7 +18,7 @@ from magnetar.ledger.bookie_rpc import AddStatus, EntryOutcome
 from magnetar.metadata.codec import decode_bookie, decode_cookie, encode_cookie, encode_counter
 from magnetar.metadata.keyspace import COUNTER_LEDGER, Keyspace
 from magnetar.metadata.records import JOINED_LATER
-from magnetar.metadata.store import Delete, KeyValue, MetadataStore, MetadataUnavailable, Put
+from magnetar.metadata.store import Delete, MetadataStore, MetadataUnavailable, Put
 from testing.faulty_store import Fault, FaultyStore, deliver, lose_reply, lose_request
 from testing.memory_entry_store import MemoryEntryStore
 from testing.memory_store import MemoryStore
@@ -198,22 +198,17 @@ async def test_an_incomplete_store_stays_incomplete_for_ledgers_below_the_counte
 
 
 async def test_the_floor_of_an_incomplete_store_ignores_a_stale_ledger_counter(
-    metadata: MetadataStore, keyspace: Keyspace, monkeypatch: pytest.MonkeyPatch
+    metadata: MetadataStore, keyspace: Keyspace
 ) -> None:
     store = MemoryEntryStore()
     await establish(store, metadata)
     key = keyspace.counter(COUNTER_LEDGER)
     await set_ledger_counter(metadata, keyspace, 101)
-    stale = [await metadata.get(key)]
+    behind = FaultyStore(metadata)
+    behind.stale[key] = [await metadata.get(key)]
     await set_ledger_counter(metadata, keyspace, 201)
-    get = metadata.get
-
-    async def stale_once(asked: str) -> KeyValue | None:
-        return stale.pop() if asked == key and stale else await get(asked)
-
-    monkeypatch.setattr(metadata, "get", stale_once)
-    assert (await establish(store.crash(lose_groups=True), metadata)).incomplete_below == 201
-    assert not stale
+    assert (await establish(store.crash(lose_groups=True), behind)).incomplete_below == 201
+    assert not behind.stale[key]
 
 
 async def test_an_incomplete_store_returns_its_entries_and_denies_none(

@@ -18,6 +18,7 @@ from magnetar.shard.purposes import Role
 from magnetar.shard.topics import TopicCatalog
 from magnetar.wire.names import schedule_of
 from testing.broker_world import KEYSPACE, TOPIC
+from testing.faulty_store import FaultyStore
 from testing.memory_store import MemoryStore
 
 
@@ -52,20 +53,17 @@ async def test_the_schedule_is_deleted_also_if_a_read_shows_the_topic_before_its
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A new topic with this name would get the messages that wait there."""
-    async with MemoryStore() as store:
+    async with FaultyStore(MemoryStore()) as store:
         await raise_level(store, KEYSPACE, NEWEST_LEVEL)
         topics = TopicCatalog(store, KEYSPACE, IdBlocks(store, KEYSPACE), lambda: 1_000)
         await topics.create(TOPIC, 1)
         await topics.get_or_create(schedule_of(TOPIC), Role(TopicPurpose.SCHEDULE, TOPIC))
-        past = {KEYSPACE.topic(TOPIC): await store.get(KEYSPACE.topic(TOPIC))}
-        mark, get = topics.mark_schedule, store.get
-
-        async def from_the_past(key: str) -> Any:
-            return past.pop(key) if key in past else await get(key)
+        past = [await store.get(KEYSPACE.topic(TOPIC))]
+        mark = topics.mark_schedule
 
         async def mark_late(topic: str) -> TopicRecord | None:
             topics._missed_changes(())
-            monkeypatch.setattr(store, "get", from_the_past)
+            store.stale[KEYSPACE.topic(TOPIC)] = past
             return await mark(topic)
 
         class Served:
@@ -75,4 +73,4 @@ async def test_the_schedule_is_deleted_also_if_a_read_shows_the_topic_before_its
         monkeypatch.setattr(topics, "mark_schedule", mark_late)
         served: Any = Served()
         await TopicDeletions(topics, served, Random(0)).delete(TOPIC)
-        assert (await topics.find(TOPIC), await topics.find(schedule_of(TOPIC)), past) == (None, None, {})
+        assert (await topics.find(TOPIC), await topics.find(schedule_of(TOPIC)), past) == (None, None, [])

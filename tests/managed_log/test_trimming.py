@@ -341,9 +341,7 @@ async def test_a_deleted_shard_leaves_nothing(cluster: Cluster, monkeypatch: pyt
     assert (await cluster.store.inner.range(space.owned_prefix())).items == ()
 
 
-async def test_a_deletion_leaves_no_ledger_that_stale_reads_do_not_show(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_deletion_leaves_no_ledger_that_stale_reads_do_not_show(cluster: Cluster) -> None:
     """Its space would never be free again."""
     owner = await filled(cluster, 2, replace(SMALL, inline_bytes=0))
     await owner.log.create_cursor("s", 1, QUEUE, 0)
@@ -351,16 +349,11 @@ async def test_a_deletion_leaves_no_ledger_that_stale_reads_do_not_show(
     await owner.log.close()
     key = cluster.keyspace.ledger((await cluster.shard_record()).cursor_ledger)
     assert await cluster.store.get(key) is not None
-    get, stale = cluster.store.get, [None, None]
-
-    async def from_the_past(asked: str) -> object:
-        return stale.pop() if asked == key and stale else await get(asked)
-
     metadata = await cluster.claim("broker1")
-    monkeypatch.setattr(cluster.store, "get", from_the_past)
+    cluster.store.stale[key] = [None, None]
     await delete_shard(metadata)
     assert (await cluster.store.inner.range(cluster.keyspace.ledgers_prefix())).items == ()
-    assert not stale
+    assert not cluster.store.stale[key]
 
 
 async def test_a_deletion_that_was_cut_off_is_finished_by_the_next_owner(cluster: Cluster) -> None:

@@ -28,6 +28,7 @@ from magnetar.shard.access_view import LOOKUPS_PER_S, AccessView
 from magnetar.shard.static_tokens import new_token
 from magnetar.v1 import access_pb2 as pb
 from magnetar.v1 import common_pb2
+from testing.faulty_store import FaultyStore
 from testing.memory_store import MemoryStore
 
 KEYSPACE = Keyspace("test")
@@ -74,31 +75,23 @@ async def test_a_token_counts_before_its_creation_is_noticed(store: MemoryStore,
 
 async def test_a_revoked_token_does_not_come_back_by_an_old_answer(store: MemoryStore) -> None:
     text, key = await create(store, "bob")
-    old = await store.get(key)
-    view = AccessView(store, KEYSPACE, lambda: 0, AuditLog(CollectorRegistry()))
+    behind = FaultyStore(store)
+    behind.fall_behind(key)
+    view = AccessView(behind, KEYSPACE, lambda: 0, AuditLog(CollectorRegistry()))
     await view.start()
     revoked = await store.txn([], [Delete(key)])
     await view.applied(revoked.revision)
-
-    async def stale(_key: str) -> object:
-        return old
-
-    store.get = stale  # type: ignore[method-assign,assignment]
     assert await refusal(view, text) == common_pb2.ERROR_REASON_UNAUTHENTICATED
     await view.close()
 
 
 async def test_a_token_that_was_revoked_before_the_broker_started_stays_revoked(store: MemoryStore) -> None:
     text, key = await create(store, "bob")
-    old = await store.get(key)
+    behind = FaultyStore(store)
+    behind.fall_behind(key)
     await store.txn([], [Delete(key)])
-    view = AccessView(store, KEYSPACE, lambda: 0, AuditLog(CollectorRegistry()))
+    view = AccessView(behind, KEYSPACE, lambda: 0, AuditLog(CollectorRegistry()))
     await view.start()
-
-    async def stale(_key: str) -> object:
-        return old
-
-    store.get = stale  # type: ignore[method-assign,assignment]
     assert await refusal(view, text) == common_pb2.ERROR_REASON_UNAUTHENTICATED
     await view.close()
 

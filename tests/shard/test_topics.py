@@ -129,17 +129,14 @@ async def test_a_cached_record_follows_the_watch(store: FaultyStore, topics: Top
 
 
 async def test_a_read_that_shows_the_past_does_not_replace_what_is_known(
-    store: FaultyStore, topics: TopicCatalog, monkeypatch: pytest.MonkeyPatch
+    store: FaultyStore, topics: TopicCatalog
 ) -> None:
     await topics.create(TOPIC, 1)
-    older = await store.get(KEYSPACE.topic(TOPIC))
+    older = store.inner.snapshot()
     changed = await topics.change(TOPIC, lambda record: replace(record, by_use=True))
+    await run_watches()  # A read that the watch overtakes is not cached.
     assert await topics.read(TOPIC) == changed
-
-    async def from_the_past(_: str) -> object:
-        return older
-
-    monkeypatch.setattr(store, "get", from_the_past)
+    store.past[KEYSPACE.topic(TOPIC)] = older
     assert await topics.read(TOPIC) == changed
     assert await topics.get(TOPIC) == changed.record
 

@@ -40,6 +40,8 @@ class FaultyStore:
     lease_factor    leases last so many times as long as requested, as short ones do in etcd
     lost_keys       transactions that put one of these keys do not arrive
     past            by prefix: the store that answers reads under it; see `fall_behind`
+    stale           by key: what its next reads answer, one each
+    before_range    runs with the prefix of a range, before that is read
     after_get       runs after a key was read, before the caller gets the answer
     late            requests that arrive when the test calls `arrive`
     hanging         set once a caller waits for an answer that never comes
@@ -63,6 +65,8 @@ class FaultyStore:
         self._reads = 0
         self.lost_keys: set[str] = set()
         self.past: dict[str, MetadataStore] = {}
+        self.stale: dict[str, list[KeyValue | None]] = {}
+        self.before_range: Callable[[str], Awaitable[object]] | None = None
         self.after_get: Callable[[str], Awaitable[object]] | None = None
         self.late: list[Send] = []
         self.hanging = asyncio.Event()
@@ -81,6 +85,7 @@ class FaultyStore:
         self.silent_keys.clear()
         self.lost_keys.clear()
         self.past.clear()
+        self.stale.clear()
 
     def fall_behind(self, prefix: str = "") -> None:
         """Until `heal`, reads under this prefix are stale: they show the keys and the revision of this moment."""
@@ -109,13 +114,15 @@ class FaultyStore:
 
     async def get(self, key: str) -> KeyValue | None:
         await self._read(key)
-        found = await self._readable(key).get(key)
+        found = self.stale[key].pop(0) if self.stale.get(key) else await self._readable(key).get(key)
         if self.after_get is not None:
             await self.after_get(key)
         return found
 
     async def range(self, prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
         await self._read(prefix)
+        if self.before_range is not None:
+            await self.before_range(prefix)
         return await self._readable(prefix).range(prefix, after=after, limit=limit)
 
     def watch(self, prefix: str, *, from_revision: int) -> Watch:
