@@ -84,7 +84,7 @@ bench-check: $(VENV)/.dev ## A short benchmark of ratios that must hold on any m
 bench-released: $(VENV)/.dev ## The loads of the benchmark beside the first release, in short turns; ONLY=words, AGAINST=another checkout
 	$(BIN)/python tests/performance/released.py $(if $(ONLY),--only '$(ONLY)') $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.)
 
-allocations: $(VENV)/.dev ## Memory that the broker allocates for each batch; needs a C compiler
+allocations: $(VENV)/.dev ## Memory that the broker allocates for each batch, beside the first release; needs a C compiler
 	$(BIN)/python tests/performance/allocations.py --data-dir $(or $(DATA_DIR),.)
 
 bench-peers: $(VENV)/.dev ## The same benchmarks with NATS, Kafka and Pulsar, which are downloaded into MAGNETAR_PEERS_CACHE

@@ -1,4 +1,4 @@
-"""How many objects a broker's Python allocates for a batch: `make allocations`.
+"""How many objects a broker's Python allocates for a batch, beside the first release: `make allocations`.
 
 Python does not count them, so a few lines of C do, between its object allocator and its callers (PEP 445). They are
 compiled for the measurement, by `cc`, and loaded by each process of the cluster when its interpreter starts. What
@@ -16,11 +16,11 @@ import sys
 import tempfile
 from pathlib import Path
 
+from magnetar.cli import local_cluster
 from magnetar.cli.bench.payloads import generated
 from magnetar.cli.bench.target import target
 from magnetar.cli.bench.topics import new_producers, new_topics
 from magnetar.cli.command import CommandFailed
-from magnetar.cli.local_cluster import ClusterSize
 from magnetar.client import MagnetarError, Producer, connect
 
 COUNTER = r"""
@@ -64,6 +64,8 @@ import ctypes, os
 folder = os.path.dirname(__file__)
 ctypes.CDLL(os.path.join(folder, "counter.so")).count_into(os.path.join(folder, str(os.getpid())).encode())
 """
+ClusterSize = getattr(local_cluster, "ClusterSize", None) or local_cluster.Size
+"""The first release has the second name."""
 BATCHES = 5000
 LOADS = (
     ("batches of 1,000 messages to one topic", 1, 1000, 32),
@@ -86,6 +88,17 @@ def main(data_dir: Path) -> None:
         with target(None, ClusterSize(3, 1), data_dir) as cluster:
             broker = next(member.process.pid for member in cluster.members if member.name == "broker0")
             asyncio.run(measure(cluster.servers, folder / str(broker)))
+
+
+def measure_the_release(data_dir: Path) -> int:
+    """Returns an exit code."""
+    sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+    from testing.released_version import RELEASED, released_environment
+
+    print(f"commit {RELEASED}:", flush=True)
+    with tempfile.TemporaryDirectory(prefix="magnetar-released-") as name:
+        command = [sys.executable, __file__, "--alone", "--data-dir", str(data_dir)]
+        return subprocess.run(command, env={**os.environ, **released_environment(Path(name))}).returncode
 
 
 async def measure(servers: str, counter: Path) -> None:
@@ -120,7 +133,11 @@ def count_of(counter: Path) -> int:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data-dir", type=Path, default=Path(), help="on a disk")
+    parser.add_argument("--alone", action="store_true", help="only the version that Python imports")
+    asked = parser.parse_args()
     try:
-        main(parser.parse_args().data_dir)
+        main(asked.data_dir)
+        if not asked.alone:
+            sys.exit(measure_the_release(asked.data_dir))
     except (CommandFailed, MagnetarError) as error:
         sys.exit(str(error))

@@ -37,6 +37,8 @@ LOADS = {
     "publish unbatched, 512 under way": "publish --mode single --batch 1 --in-flight 512",
     "publish batches of ten to 1,000 topics": "publish --size 100 --batch 10 --topics 1000 --in-flight 512",
     "publish from 1,000 producers": "publish --size 100 --mode single --topics 1000 --in-flight 1000",
+    "publish 1 KiB at 10,000 /s": "publish --size 1024 --rate 10000 --batch 250",
+    "publish from 1,000 producers at 3,000 /s": "publish --size 100 --mode single --topics 1000 --rate 3000",
     "publish one at a time": "latency --size 1024",
     "consume 100 B in batches": "consume --size 100 --form batches",
     "consume 100 B as messages": "consume --size 100 --form messages",
@@ -45,6 +47,8 @@ LOADS = {
     "queue, 1 consumer": "queue --size 100 --consumers 1",
     "queue, 8 consumers": "queue --size 100 --consumers 8",
 }
+
+FIGURES = {"rate": "messages/s", "cpu": "processor time", "p50": "p50", "p99": "p99", "memory": "memory of servers"}
 
 Turn = dict[str, float]
 
@@ -61,9 +65,8 @@ def as_client(arguments: list[str]) -> None:
             before_s = cpu_s(processes)
             tally = await run(seconds)
             turn = {"rate": tally.messages / tally.elapsed_s, "cpu": (cpu_s(processes) - before_s) / tally.messages}
-            if latencies := tally.latencies.figures_ms():
-                turn["p50"] = latencies["p50"]
-            print(json.dumps(turn), flush=True)
+            turn["memory"] = sum(server.memory_info().rss for server in processes[1:])
+            print(json.dumps({**turn, **tally.latencies.figures_ms()}), flush=True)
         sys.exit()
 
     measuring._run_once = take_turns
@@ -130,17 +133,20 @@ def main() -> None:
         parser.error(f"no load has {asked.only!r} in its name; there are: " + "; ".join(LOADS))
     if asked.turns < 2:
         parser.error("--turns must be at least 2")
+    if asked.against and not all((asked.against / source / "magnetar").is_dir() for source in SOURCES):
+        # Python would import the installed version instead, and this checkout would be compared with itself.
+        parser.error(f"--against must name the top folder of a checkout of Magnetar: folder=`{asked.against}`")
     with tempfile.TemporaryDirectory(prefix="magnetar-released-", dir=asked.data_dir) as name:
         folder = Path(name).resolve()
         if asked.against is None:
             other = released_environment(folder / "sources")
         else:
             other = {"PYTHONPATH": os.pathsep.join(str(asked.against.resolve() / source) for source in SOURCES)}
-        print("| load | messages/s | by the other's | processor time by the other's | p50 by the other's |")
-        print("|---|---|---|---|---|")
+        print("| load | messages/s | " + "".join(f"{name} by the other's | " for name in FIGURES.values()).rstrip())
+        print("|---|---|" + "---|" * len(FIGURES))
         for what, load in loads.items():
             pairs = compared(load, other, asked.turns, folder)
-            ratios = " | ".join(ratio(pairs, figure) for figure in ("rate", "cpu", "p50"))
+            ratios = " | ".join(ratio(pairs, figure) for figure in FIGURES)
             print(f"| {what} | {median(ours['rate'] for ours, _ in pairs):,.0f} | {ratios} |", flush=True)
 
 
