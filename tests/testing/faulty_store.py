@@ -86,6 +86,7 @@ class FaultyStore:
         self.lost_keys.clear()
         self.past.clear()
         self.stale.clear()
+        self.before_range = None
 
     def fall_behind(self, prefix: str = "") -> None:
         """Until `heal`, reads under this prefix are stale: they show the keys and the revision of this moment."""
