@@ -37,7 +37,7 @@ kafka-clients: $(VENV)/.dev ## Kafka's clients and tools, which are downloaded, 
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/kafka/clients)
 
 kubernetes: $(VENV)/.dev $(BIN)/helm $(VENV)/kubernetes/bin/kubectl ## The chart and the commands of its page, with the control plane of Kubernetes, which micromamba downloads
-	$(BIN)/python -m pytest -n 2 tests/cluster/test_kubernetes.py
+	CI=true $(BIN)/python -m pytest -n 2 tests/cluster/test_kubernetes.py  # CI: a skipped test is a failure
 
 lake-engines: $(VENV)/.dev ## Spark and ClickHouse, which are downloaded, read the lakes that a killed pipeline wrote
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/pipelines/engines)

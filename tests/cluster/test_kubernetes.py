@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 from cluster.harness import Process, until
+from cluster.kubernetes.container import ENDING_WITH_THE_TEST
 from cluster.kubernetes.control_plane import BIN, NAMESPACE, PROGRAMS, ControlPlane
 from cluster.kubernetes.nodes import Nodes
 from cluster.network import Network
@@ -46,13 +47,13 @@ class Terminal:
         network.add("operator")
         self._folder, self._nodes = folder, nodes
         self._shell = [
-            *network.inside("operator"), "unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"',
+            *network.inside("operator"), *ENDING_WITH_THE_TEST, "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"',
             str(nodes.hosts), "env", "-i", f"--chdir={folder}", f"HOME={folder}", f"KUBECONFIG={plane.kubeconfig}",
             f"PATH={BIN}:{PROGRAMS}:/usr/bin:/bin", "bash", "-evo", "pipefail", "-c",
         ]  # fmt: skip
 
     def attempt(self, commands: str) -> subprocess.CompletedProcess[str]:
-        limited = ["timeout", "--kill-after", "5", str(BLOCK_S), *self._shell, commands]
+        limited = ["timeout", "--signal=KILL", str(BLOCK_S), "setpriv", "--pdeathsig", "KILL", *self._shell, commands]
         return subprocess.run(limited, stdin=subprocess.DEVNULL, capture_output=True, text=True)
 
     def run(self, commands: str) -> str:
@@ -90,15 +91,19 @@ def replicas(terminal: Terminal) -> dict[str, int]:
     return {one["metadata"]["name"]: one["spec"]["replicas"] for one in found["items"]}
 
 
-def check_a_restore(terminal: Terminal, topic: str) -> None:
+def check_restore_upgrade_and_rollback(terminal: Terminal, topic: str) -> None:
     before = replicas(terminal)
     terminal.run("kubectl create job backup --from cronjob/magnetar-backup")
     terminal.run("kubectl wait --for condition=complete --timeout 2m job/backup")
     terminal.run(EMPTY_METADATA + RESTORE)
     assert terminal.run(f"{IN_THE_CONSOLE} magnetar read {topic}") == "hello\n"
     assert replicas(terminal) == before
-    terminal.run(f"{ALL_COPIED}\n{UPGRADE} --set bookies.replicas=5,brokers.replicas=1")
-    assert replicas(terminal) == {**before, "magnetar-bookie": 5, "magnetar-broker": 1}
+    history = json.loads(terminal.run("helm history magnetar --output json"))
+    [revision] = [one["revision"] for one in history if one["status"] == "deployed"]
+    terminal.run(f"{ALL_COPIED}\n{UPGRADE} --set brokers.replicas=1")
+    assert replicas(terminal) == {**before, "magnetar-broker": 1}
+    terminal.run(f"{ALL_COPIED}\nhelm rollback magnetar {revision}\nkubectl rollout status statefulset/magnetar-broker")
+    assert replicas(terminal) == before
 
 
 @pytest.mark.timeout(TEST_S)
@@ -113,11 +118,14 @@ def test_a_first_installation_serves_and_its_metadata_is_restored(terminal: Term
         forwarding.kill()
     assert "Magnetar" in page
     terminal.run(HEALTH)
-    check_a_restore(terminal, "helm-test")
+    check_restore_upgrade_and_rollback(terminal, "helm-test")
+    orphan = "kubectl delete statefulset magnetar-bookie --cascade=orphan"
+    assert f"`{orphan}`" in (ROOT / "docs/kubernetes.md").read_text()
+    terminal.run(f"{orphan}\n{ALL_COPIED}\n{UPGRADE} --set bookies.volume.size=60Gi\nhelm test magnetar")
 
 
 @pytest.mark.timeout(TEST_S)
-def test_an_installation_for_production_serves_clients_outside_and_a_team(terminal: Terminal) -> None:
+def test_an_installation_for_production_serves_clients_outside_and_a_team(terminal: Terminal, tmp_path: Path) -> None:
     terminal.run(PRODUCTION)
     terminal.run(OUTSIDE)
     terminal.run(TEAM)
@@ -125,5 +133,6 @@ def test_an_installation_for_production_serves_clients_outside_and_a_team(termin
     before = replicas(terminal)
     refused = terminal.attempt(f"{UPGRADE} --set bookies.replicas=3")
     assert "pre-upgrade hooks failed" in refused.stderr
+    assert any("magnetar-bookie-3 would be removed" in log.read_text() for log in tmp_path.glob("logs/*check*.out"))
     assert replicas(terminal) == before
-    check_a_restore(terminal, "orders")
+    check_restore_upgrade_and_rollback(terminal, "orders")

@@ -24,9 +24,8 @@ from testing.helm import environment
 CHECKOUT = Path(__file__).resolve().parents[3]
 IMAGE_PATHS = ("/usr", "/bin", "/lib", "/lib64", "/etc/host.conf", "/etc/nsswitch.conf", "/sys")
 PATH = f"{ETCD.parent}:{BIN}:/usr/bin:/bin"
-PROBE_S = 10.0
 ENDING_WITH_THE_TEST = ("unshare", "--pid", "--mount-proc", "--kill-child")
-"""Bubblewrap drops its privileges, and cannot kill the process of another user when it is killed itself."""
+"""All processes of the command end when this one is killed. Bubblewrap cannot kill those of another user."""
 
 
 class Container:
@@ -67,8 +66,8 @@ class Container:
     def is_ready(self) -> bool:
         probe = self.spec.get("readinessProbe", {})
         if "exec" in probe:
-            command = self.within(probe["exec"]["command"])
-            return subprocess.run(command, capture_output=True, timeout=PROBE_S).returncode == 0
+            command = ["timeout", "--signal=KILL", str(probe["timeoutSeconds"]), *self.within(probe["exec"]["command"])]
+            return subprocess.run(command, capture_output=True).returncode == 0
         if "httpGet" in probe:
             asked = probe["httpGet"]
             port = next(port["containerPort"] for port in self.spec["ports"] if port["name"] == asked["port"])

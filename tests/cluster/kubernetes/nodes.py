@@ -25,12 +25,14 @@ RESTART_AFTER_S = 3.0
 
 @dataclass
 class Pod:
-    """due: when it is probed next, or started again"""
+    """killed_at  when its time to stop is over; None: it was not asked to stop
+    due        when it is probed next, or started again
+    """
 
     name: str
     container: Container
     is_ready: bool = False
-    is_stopping: bool = False
+    killed_at: float | None = None
     due: float = 0.0
     reported: Resource | None = None
 
@@ -126,9 +128,11 @@ class Nodes:
             return
         process, is_restarted = pod.container.process, spec["restartPolicy"] == "Always" and not is_deleted
         is_alive = process.alive
-        if is_alive and is_deleted and not pod.is_stopping:
+        if is_alive and is_deleted and pod.killed_at is None:
             pod.container.terminate()
-            pod.is_stopping = True
+            pod.killed_at = time.monotonic() + metadata["deletionGracePeriodSeconds"]
+        if pod.killed_at is not None and time.monotonic() >= pod.killed_at:
+            process.kill()
         if time.monotonic() >= pod.due:
             pod.is_ready = is_alive and pod.container.is_ready()
             pod.due = time.monotonic() + (RESTART_AFTER_S if pod.is_ready or not is_alive else PROBE_EVERY_S)
