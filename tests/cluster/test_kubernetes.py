@@ -24,7 +24,7 @@ from docs.manual import ROOT, blocks_of
 
 pytestmark = pytest.mark.long
 
-INSTALL, HEALTH, PRODUCTION, OUTSIDE, TEAM, EMPTY_METADATA, RESTORE = (
+INSTALL, HEALTH, PRODUCTION, OUTSIDE, TEAM, EMPTY_METADATA, RESTORE, START_SERVERS = (
     block.text.replace("REGISTRY", "registry.example") for block in blocks_of(ROOT / "docs/kubernetes.md")
 )
 IN_THE_CONSOLE = "kubectl exec deploy/magnetar-console --"
@@ -95,7 +95,7 @@ def check_restore_upgrade_and_rollback(terminal: Terminal, topic: str) -> None:
     before = replicas(terminal)
     terminal.run("kubectl create job backup --from cronjob/magnetar-backup")
     terminal.run("kubectl wait --for condition=complete --timeout 2m job/backup")
-    terminal.run(EMPTY_METADATA + RESTORE)
+    terminal.run(EMPTY_METADATA + RESTORE + START_SERVERS)
     assert terminal.run(f"{IN_THE_CONSOLE} magnetar read {topic}") == "hello\n"
     assert replicas(terminal) == before
     history = json.loads(terminal.run("helm history magnetar --output json"))

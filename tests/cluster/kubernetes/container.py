@@ -18,10 +18,10 @@ import psutil
 from cluster.harness import Process
 from cluster.kubernetes.control_plane import BIN, ETCD, Resource
 from cluster.network import Network
+from docs.manual import ROOT
 
 from testing.helm import environment
 
-CHECKOUT = Path(__file__).resolve().parents[3]
 IMAGE_PATHS = ("/usr", "/bin", "/lib", "/lib64", "/etc/host.conf", "/etc/nsswitch.conf", "/sys")
 PATH = f"{ETCD.parent}:{BIN}:/usr/bin:/bin"
 ENDING_WITH_THE_TEST = ("unshare", "--pid", "--mount-proc", "--kill-child")
@@ -29,7 +29,7 @@ ENDING_WITH_THE_TEST = ("unshare", "--pid", "--mount-proc", "--kill-child")
 
 
 class Container:
-    """mounts: the folder or file of this machine for each path in it, and whether it may be written"""
+    """`mounts` has, for each path in the container, its source on this machine and whether it is writable."""
 
     def __init__(self, pod: Resource, network: Network, mounts: Mapping[str, tuple[Path, bool]], logs: Path) -> None:
         name, host = pod["metadata"]["name"], pod["metadata"]["uid"][:8]
@@ -42,7 +42,7 @@ class Container:
             *(f"{key}={value}" for key, value in environment(self.spec, name).items()),
         ]  # fmt: skip
         confined = [*ENDING_WITH_THE_TEST, "bwrap", "--unshare-pid", "--as-pid-1", "--proc", "/proc", "--dev", "/dev"]
-        image = {path: (Path(path), False) for path in (*IMAGE_PATHS, sys.base_prefix, str(CHECKOUT), sys.prefix)}
+        image = {path: (Path(path), False) for path in (*IMAGE_PATHS, sys.base_prefix, str(ROOT), sys.prefix)}
         for path, (source, is_writable) in {**mounts, **image}.items():
             for parent in reversed(Path(path).parents):
                 confined += ["--dir", str(parent)]  # Otherwise only root may enter it.

@@ -25,14 +25,16 @@ RESTART_AFTER_S = 3.0
 
 @dataclass
 class Pod:
-    """killed_at  when its time to stop is over; None: it was not asked to stop
-    due        when it is probed next, or started again
+    """A pod that a node has started.
+
+    kill_at  when its grace period ends; None: it was not asked to stop
+    due      when the node probes it next, or starts it again
     """
 
     name: str
     container: Container
     is_ready: bool = False
-    killed_at: float | None = None
+    kill_at: float | None = None
     due: float = 0.0
     reported: Resource | None = None
 
@@ -128,10 +130,10 @@ class Nodes:
             return
         process, is_restarted = pod.container.process, spec["restartPolicy"] == "Always" and not is_deleted
         is_alive = process.alive
-        if is_alive and is_deleted and pod.killed_at is None:
+        if is_alive and is_deleted and pod.kill_at is None:
             pod.container.terminate()
-            pod.killed_at = time.monotonic() + metadata["deletionGracePeriodSeconds"]
-        if pod.killed_at is not None and time.monotonic() >= pod.killed_at:
+            pod.kill_at = time.monotonic() + metadata["deletionGracePeriodSeconds"]
+        if pod.kill_at is not None and time.monotonic() >= pod.kill_at:
             process.kill()
         if time.monotonic() >= pod.due:
             pod.is_ready = is_alive and pod.container.is_ready()
