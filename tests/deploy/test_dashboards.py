@@ -15,7 +15,7 @@ from prometheus_client.metrics import MetricWrapperBase
 
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.kafka.metrics import KafkaMetrics
-from magnetar.ledger.metrics import LedgerMetrics, PlainCounter
+from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.metadata.server.metrics import ServerMetrics
 from magnetar.node.audit import AuditLog
 from magnetar.repair.metrics import RepairMetrics
@@ -42,11 +42,10 @@ def metrics_of_all_roles() -> dict[str, set[str]]:
     KafkaMetrics(registry, lambda: 0)
     series: dict[str, set[str]] = {}
     for collector in registry._collector_to_names:
-        assert isinstance(collector, MetricWrapperBase | PlainCounter)
-        (family,) = collector.describe()
-        labels = set(collector._labelnames) if isinstance(collector, MetricWrapperBase) else set()
-        for suffix in SUFFIXES[family.type]:
-            series[family.name + suffix] = labels
+        for family in collector.describe():
+            names = collector._labelnames if isinstance(collector, MetricWrapperBase) else family.samples[0].labels
+            for suffix in SUFFIXES[family.type]:
+                series[family.name + suffix] = set(names) - {"le"}
     return series
 
 

@@ -89,6 +89,7 @@ class Bookie:
         certificate: PortCertificate | None,
     ) -> None:
         self.settings = settings
+        self._loop = asyncio.get_running_loop()
         self._certificate = certificate
         self.identity = identity
         self._store = store
@@ -275,7 +276,7 @@ class Bookie:
     async def check_disk(self) -> None:
         """Measures the disk. A changed state, also by a drain, is registered at once."""
         self._measure()
-        self._forecast.add(asyncio.get_running_loop().time(), self._disk.usage.free_bytes)
+        self._forecast.add(self._loop.time(), self._disk.usage.free_bytes)
         self._state_changed.clear()
         usage = self._store.usage()
         metrics = self._metrics
@@ -372,7 +373,7 @@ class Bookie:
             self._registered_state = record.state
 
     async def _watch_disk(self) -> None:
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         report_at = loop.time() + DISK_REPORT_S
         while True:
             with suppress(TimeoutError):
@@ -384,7 +385,7 @@ class Bookie:
                 await self._report()
 
     async def _collect_periodically(self) -> None:
-        interval_s, loop = self.settings.gc_interval_s, asyncio.get_running_loop()
+        interval_s, loop = self.settings.gc_interval_s, self._loop
         collected_at = loop.time()
         while True:
             await asyncio.sleep(min(interval_s, FULL_GC_INTERVAL_S))
@@ -404,7 +405,7 @@ class Bookie:
 
     def _conditions(self) -> Conditions:
         # The disk may have filled up since the last measurement, and a write that finds no space ends the process.
-        held_bytes, now = self._commits.held_bytes, asyncio.get_running_loop().time()
+        held_bytes, now = self._commits.held_bytes, self._loop.time()
         self._unmeasured_bytes += held_bytes
         if self._unmeasured_bytes > GROUP_BYTES_MAX or now >= self._measured_at + MEASUREMENT_S:
             before = self._disk.state
@@ -423,7 +424,7 @@ class Bookie:
 
     def _measure(self) -> None:
         self._disk.update(self._gauge())
-        self._measured_at = asyncio.get_running_loop().time()
+        self._measured_at = self._loop.time()
         self._unmeasured_bytes = 0
 
     def _is_incomplete(self, ledger_id: int) -> bool:

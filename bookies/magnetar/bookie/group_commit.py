@@ -42,6 +42,7 @@ from magnetar.bookie.judge import Add, Conditions, Control, Done, Item, Malforme
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.ledger.bookie_rpc import AddResult, AddStatus, PendingResult
 from magnetar.ledger.prompt_answer import PromptAnswer
+from magnetar.rpc.wakeup import Wakeup
 
 GROUP_BYTES_MAX = 2 << 20
 """Writing a batch blocks the interpreter: for a few milliseconds at this size."""
@@ -72,8 +73,8 @@ class _Queued(PromptAnswer[list[Any]]):
 
     __slots__ = ("items", "size_bytes")
 
-    def __init__(self, items: Sequence[Item], size_bytes: int) -> None:
-        super().__init__(asyncio.get_running_loop())
+    def __init__(self, loop: asyncio.AbstractEventLoop, items: Sequence[Item], size_bytes: int) -> None:
+        super().__init__(loop)
         self.items = items
         self.size_bytes = size_bytes
 
@@ -104,7 +105,10 @@ class GroupCommit:
         self._committing: GroupWrites | None = None
         self._committed: asyncio.Future[None] | None = None
         """Completes with the group that is being committed, if a reader waits for it."""
-        self._work = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._work = Wakeup()
+        self.has_room = True
+        """The queue is less than half full."""
         self._room = asyncio.Event()
         self._room.set()
         self._closing = False
@@ -116,7 +120,7 @@ class GroupCommit:
     async def close(self) -> None:
         """Returns when all queued items are answered; later ones are refused."""
         self._closing = True
-        self._work.set()
+        self._work.notify()
         if self._task is not None:
             await self._task
 
@@ -124,7 +128,7 @@ class GroupCommit:
         """A result for each, after the fsync that covers them all, or BUSY at once when the queue is full."""
         size_bytes = sum([add.size_bytes for add in adds])
         if self._closing or (self.held_bytes and self.held_bytes + size_bytes > self._queue_bytes_max):
-            busy: PromptAnswer[list[AddResult]] = PromptAnswer(asyncio.get_running_loop())
+            busy: PromptAnswer[list[AddResult]] = PromptAnswer(self._loop)
             reason = "the bookie stops" if self._closing else "the queue is full"
             busy.set_result([AddResult(AddStatus.BUSY, reason)] * len(adds))
             return busy
@@ -136,10 +140,6 @@ class GroupCommit:
             return Done("the bookie stops" if self._closing else "the queue is full")
         done: list[Done] = await self._enqueue([item], ITEM_OVERHEAD_BYTES)
         return done[0]
-
-    @property
-    def has_room(self) -> bool:
-        return self._room.is_set()
 
     async def room(self) -> None:
         """Returns when the queue is less than half full. Call it before reading more from a network."""
@@ -154,28 +154,23 @@ class GroupCommit:
         if self._committing is None or self._committing.ledgers().isdisjoint(ledger_ids):
             return
         if self._committed is None:
-            self._committed = asyncio.get_running_loop().create_future()
+            self._committed = self._loop.create_future()
         await asyncio.shield(self._committed)
 
     def _enqueue(self, items: Sequence[Item], size_bytes: int) -> _Queued:
-        queued = _Queued(items, size_bytes)
+        queued = _Queued(self._loop, items, size_bytes)
         self._queue.append(queued)
         self.held_bytes += size_bytes
-        self._update_room()
-        self._work.set()
-        return queued
-
-    def _update_room(self) -> None:
-        if self.held_bytes * 2 < self._queue_bytes_max:
-            self._room.set()
-        else:
+        if self.held_bytes * 2 >= self._queue_bytes_max:
+            self.has_room = False
             self._room.clear()
+        self._work.notify()
+        return queued
 
     async def _run(self) -> None:
         try:
             while self._queue or not self._closing:
                 if not self._queue:
-                    self._work.clear()
                     await self._work.wait()
                     continue
                 await self._commit_group(self._take())
@@ -209,11 +204,13 @@ class GroupCommit:
         for ledger_id, state in judgement.states.items():
             self._remember(ledger_id, state)
         self.held_bytes -= sum([queued.size_bytes for queued in group])
-        self._update_room()
+        if not self.has_room and self.held_bytes * 2 < self._queue_bytes_max:
+            self.has_room = True
+            self._room.set()
         verdicts = iter(judgement.verdicts)
         for queued in group:
             queued.set_result(list(islice(verdicts, len(queued.items))))
-        self._metrics.count_group(items, judgement, self.held_bytes)
+        self._metrics.commits.count_group(judgement, self.held_bytes)
 
     def _not_remembered(self, items: Sequence[Item]) -> list[int]:
         """The items' ledgers whose states must be loaded."""
@@ -242,7 +239,7 @@ class GroupCommit:
                 self._metrics.stalls.inc()
                 await asyncio.sleep(pause_s)
                 pause_s = min(pause_s * 2, STALL_PAUSE_MAX_S)
-        self._metrics.commit_seconds.observe(time.perf_counter() - started)
+        self._metrics.commits.seconds.observe(time.perf_counter() - started)
         self._committing = None
         committed, self._committed = self._committed, None
         if committed is not None:

@@ -23,6 +23,7 @@ from magnetar.node.gate import Resource, Rule
 from magnetar.node.rpc import Refused, ServerStream, Service, malformed, parse, unavailable
 from magnetar.rpc.channel import MESSAGE_BYTES_MAX
 from magnetar.rpc.version import too_old
+from magnetar.rpc.wakeup import Wakeup
 from magnetar.v1 import bookie_pb2 as pb
 from magnetar.v1 import common_pb2
 
@@ -150,13 +151,13 @@ class _Conversation:
         """Request id, result, held bytes."""
         self._unanswered = 0
         self._writing = False
-        self._something_ready = asyncio.Event()
-        self._progress = asyncio.Event()
+        self._something_ready = Wakeup()
+        self._progress = Wakeup()
 
     async def run(self) -> None:
         """Ends when the client has sent all calls and received all answers. Raises Refused for an invalid frame."""
         writer = asyncio.create_task(self._write(), name="bookie answers")
-        writer.add_done_callback(lambda _: self._progress.set())
+        writer.add_done_callback(lambda _: self._progress.notify())
         try:
             while (data := await self._stream.read()) is not None:
                 await self._take(self._parse(data), writer)
@@ -195,12 +196,11 @@ class _Conversation:
 
     def _answered(self, request_id: int, cost: int, done: PendingResult[Any]) -> None:
         self._ready.append((request_id, done.result(), cost))
-        self._something_ready.set()
+        self._something_ready.notify()
 
     async def _wait_below(self, limit: int, writer: asyncio.Task[None]) -> None:
         """Returns when at most `limit` bytes are held for answers. Raises what ended the writer."""
         while self._unanswered > limit:
-            self._progress.clear()
             await self._progress.wait()
             if writer.done():
                 writer.result()
@@ -208,20 +208,18 @@ class _Conversation:
     async def _wait_written(self, writer: asyncio.Task[None]) -> None:
         """Returns when all answers are written: after a partial frame, the refusal could not be sent."""
         while (self._ready or self._writing) and not writer.done():
-            self._progress.clear()
             await self._progress.wait()
 
     async def _write(self) -> None:
         while True:
             if not self._ready:
-                self._something_ready.clear()
                 await self._something_ready.wait()
             frame, cost = self._next_frame()
             self._writing = True
             await self._stream.write(frame)
             self._writing = False
             self._unanswered -= cost
-            self._progress.set()
+            self._progress.notify()
 
     def _next_frame(self) -> tuple[bytes, int]:
         """All ready answers that fit, and the bytes that were held for them."""

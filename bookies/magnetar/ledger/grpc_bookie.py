@@ -46,6 +46,7 @@ from magnetar.ledger.bookie_wire import (
 )
 from magnetar.ledger.prompt_answer import PromptAnswer
 from magnetar.rpc.channel import Channel, open_channel
+from magnetar.rpc.wakeup import Wakeup
 from magnetar.v1 import bookie_pb2 as pb
 from magnetar.v1 import common_pb2
 
@@ -242,11 +243,11 @@ class _Pipe(Generic[ItemT, ResultT]):
         self._sent: dict[int, _Call[ItemT, ResultT]] = {}
         self._small_frames: deque[int] = deque()
         """The last request id of each that may be unanswered."""
-        self._answered = asyncio.Event()
+        self._answered = Wakeup()
         self._held_bytes = 0
         self._next_request = 1
         self._pause_s = PAUSE_FIRST_S
-        self._work = asyncio.Event()
+        self._work = Wakeup()
         self._task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
@@ -261,7 +262,7 @@ class _Pipe(Generic[ItemT, ResultT]):
             call.set_result(self._kind.refused("too many calls wait for this bookie"))
             return
         if not self._queue:
-            self._work.set()
+            self._work.notify()
         call.since = self._loop.time()
         self._queue.append(call)
         self._held_bytes = held_bytes
@@ -294,13 +295,14 @@ class _Pipe(Generic[ItemT, ResultT]):
             self._lose([self._sent.pop(next(iter(self._sent)))], LATE)
         while self._queue and self._queue[0].since <= late:
             self._lose([self._queue.popleft()], LATE)
-        self._answered.set()
+        self._answered.notify()
         oldest = next(iter(self._sent.values()), self._queue[0] if self._queue else None)
         self._timer = None if oldest is None else self._loop.call_later(oldest.since - late, self._end_late)
 
     async def _run(self) -> None:
         while True:
-            await self._wait_for_work()
+            while not self._queue:
+                await self._work.wait()
             try:
                 stream = await self._open()
             except StreamLost as lost:
@@ -312,11 +314,6 @@ class _Pipe(Generic[ItemT, ResultT]):
                 await self._converse(stream)
             await asyncio.sleep(self._pause_s)
             self._pause_s = min(self._pause_s * 2, PAUSE_MAX_S)
-
-    async def _wait_for_work(self) -> None:
-        while not self._queue:
-            self._work.clear()
-            await self._work.wait()
 
     async def _open(self) -> Any:
         """A stream after the exchange of Hello. Raises StreamLost."""
@@ -356,21 +353,18 @@ class _Pipe(Generic[ItemT, ResultT]):
 
     async def _send(self, stream: Any) -> None:
         while True:
-            await self._wait_for_work()
-            frame = self._next_frame()
-            if frame is not None:
+            if not self._queue:
+                await self._work.wait()
+            elif (frame := self._next_frame()) is not None:
                 await stream.write(frame)
-                await self._wait_for_answers()
+                while not self._may_send_small_frame():
+                    await self._answered.wait()
 
-    async def _wait_for_answers(self) -> None:
-        """Returns when another small frame may be sent."""
-        while True:
-            while self._small_frames and self._small_frames[0] not in self._sent:
-                self._small_frames.popleft()
-            if len(self._small_frames) < self._kind.small_frames_max:
-                return
-            self._answered.clear()
-            await self._answered.wait()
+    def _may_send_small_frame(self) -> bool:
+        frames = self._small_frames
+        while frames and frames[0] not in self._sent:
+            frames.popleft()
+        return len(frames) < self._kind.small_frames_max
 
     def _next_frame(self) -> bytes | None:
         """All queued calls that fit, without those whose callers have stopped waiting."""
@@ -405,7 +399,7 @@ class _Pipe(Generic[ItemT, ResultT]):
                 if one is not None:
                     self._held_bytes -= one.held_bytes
                     one.set_result(result)
-            self._answered.set()
+            self._answered.notify()
 
     def _parse(self, data: Any) -> Any:
         """Raises StreamLost at the end of the stream, for an error frame, and for a malformed one."""

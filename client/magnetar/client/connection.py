@@ -27,6 +27,7 @@ from google.protobuf.message import DecodeError
 from magnetar.client.inflight import StoredSequences
 from magnetar.client.refusal import PROTOCOL_VIOLATION, UNAUTHENTICATED, BrokerRefusal, ClientEnded, unavailable
 from magnetar.client.rpc import BROKER_SERVICE, BrokerRpc, RpcStream
+from magnetar.rpc.wakeup import Wakeup
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.framing import bytes_fields, message_field
 
@@ -113,8 +114,9 @@ class BrokerStream(ABC, Generic[HandleT]):
         self._handles: dict[int, HandleT] = {}
         self._next_handle = 1
         self._over: BrokerRefusal | None = None
-        self._work = asyncio.Event()
-        self._ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._loop = asyncio.get_running_loop()
+        self._work = Wakeup()
+        self._ready: asyncio.Future[None] = self._loop.create_future()
         self._task = asyncio.create_task(self._run(), name=f"{self.method} {address}")
 
     @property
@@ -215,7 +217,6 @@ class BrokerStream(ABC, Generic[HandleT]):
         while True:
             frame = self._next_frame()
             if frame is None:
-                self._work.clear()
                 await self._work.wait()
             else:
                 await stream.write(frame)
@@ -266,7 +267,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
 
     def open(self, request: broker_pb2.OpenProducer) -> None:
         self._control.append(broker_pb2.ProduceRequest(open=request))
-        self._work.set()
+        self._work.notify()
         self._answered.set()
 
     def close(self, number: int) -> None:
@@ -274,7 +275,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             self.remove(number)
             self._unanswered.pop(number, None)
             self._control.append(broker_pb2.ProduceRequest(close=broker_pb2.CloseProducer(handle=number)))
-            self._work.set()
+            self._work.notify()
             self._answered.set()
 
     def wake(self, number: int, *, at_once: bool = False) -> None:
@@ -282,7 +283,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
         if number not in self._queued:
             self._queued.add(number)
             self._waiting.append(number)
-            self._work.set()
+            self._work.notify()
         if at_once:
             self._answered.set()
 
@@ -294,7 +295,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
         if self._awaited:
             await self._wait_for_answers(GATHER_S)
             self._awaited = 0
-        now = asyncio.get_running_loop().time
+        now = self._loop.time
         while len(self._unanswered) >= UNANSWERED_MAX and not self._control:
             oldest = next(iter(self._unanswered))
             wait_s = self._unanswered[oldest] + UNANSWERED_S - now()
@@ -305,7 +306,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
                 del self._unanswered[oldest]
 
     async def _wait_for_answers(self, seconds: float) -> None:
-        late = asyncio.get_running_loop().call_later(seconds, self._answered.set)
+        late = self._loop.call_later(seconds, self._answered.set)
         await self._answered.wait()
         late.cancel()
 
@@ -352,7 +353,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
         if len(batches) < BATCHES_PER_FRAME_MAX and size < SMALL_FRAME_BYTES:
             self._awaited = handles[-1]
             self._answered.clear()
-        now = asyncio.get_running_loop().time()
+        now = self._loop.time()
         for number in handles:
             self._unanswered.setdefault(number, now)
         columns = [
@@ -415,7 +416,7 @@ class ConsumeStream(BrokerStream[ConsumerHandle]):
         """The handle has something to send: ask it."""
         if number not in self._waiting:
             self._waiting[number] = None
-            self._work.set()
+            self._work.notify()
 
     def request(self, number: int, answered: Callable[[broker_pb2.AckResult], None]) -> int:
         """An id for a request of the handle. The function is called with the result.
@@ -437,7 +438,7 @@ class ConsumeStream(BrokerStream[ConsumerHandle]):
             self.remove(number)
             if number <= self._last_asked:  # Else the broker does not know it, and would end the stream.
                 self._closing[number] = opens_again
-                self._work.set()
+                self._work.notify()
 
     def _greeting(self) -> bytes:
         return broker_pb2.ConsumeRequest(hello=self._hello()).SerializeToString()

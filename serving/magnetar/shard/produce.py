@@ -24,6 +24,7 @@ import structlog
 from magnetar.metadata.levels import ELASTIC
 from magnetar.node.gate import Resource, Rule
 from magnetar.node.rpc import GONE, Refused, ServerStream, invalid_argument, malformed, parse
+from magnetar.rpc.wakeup import Wakeup
 from magnetar.shard.budget import ByteBudget
 from magnetar.shard.dedup import NO_SEQUENCE, PRODUCER_ID_BYTES, LastStored, Verdict, named_producer_id
 from magnetar.shard.metrics import BrokerMetrics
@@ -194,9 +195,9 @@ class ProduceSession:
         # None: closed by an error, and not yet closed by the client.
         self._producers: dict[int, OpenProducer | None] = {}
         self._opening: set[asyncio.Task[None]] = set()
-        self._wake = asyncio.Event()
-        self._answered = asyncio.Event()
-        self._written = asyncio.Event()
+        self._wake = Wakeup()
+        self._answered = Wakeup()
+        self._written = Wakeup()
         self._ending = False
         self._opened: list[broker_pb2.ProducerOpened] = []
         self._stored: list[tuple[int, int, int, int]] = []
@@ -230,8 +231,10 @@ class ProduceSession:
         room = self._broker.budget.room
         while True:
             await room()
-            await self._wait_for_crowded_shards()
-            await self._wait_for_writer()
+            if self._crowded:
+                await self._wait_for_crowded_shards()
+            while len(self._stored) + len(self._opened) + len(self._errors) > UNSENT_RESPONSES_MAX:
+                await self._written.wait()
             frame = await self._read_frame()
             if frame is None:
                 return
@@ -255,11 +258,6 @@ class ProduceSession:
             await shard.pending.room()
         self._crowded.clear()
 
-    async def _wait_for_writer(self) -> None:
-        while len(self._stored) + len(self._opened) + len(self._errors) > UNSENT_RESPONSES_MAX:
-            self._written.clear()
-            await self._written.wait()
-
     async def _drain(self) -> None:
         """The client has ended its side: its batches are answered before the stream ends."""
         with suppress(TimeoutError):
@@ -268,7 +266,6 @@ class ProduceSession:
                     producer is not None and (producer.in_flight or producer.resent)
                     for producer in self._producers.values()
                 ):
-                    self._answered.clear()
                     await self._answered.wait()
 
     def _accept_batches(self, frame: broker_pb2.ProduceBatches) -> None:
@@ -494,12 +491,12 @@ class ProduceSession:
                 stored_epoch=stored.epoch,
             )
         )
-        self._wake.set()
+        self._wake.notify()
 
     def report_stored(self, handle: int, first_sequence: int, last_sequence: int, first_offset: int) -> None:
         self._stored.append((handle, first_sequence, last_sequence, first_offset))
-        self._wake.set()
-        self._answered.set()
+        self._wake.notify()
+        self._answered.notify()
 
     def report_failed(self, producer: OpenProducer, refused: Refused) -> None:
         self._broker.metrics.refused(refused.reason)
@@ -509,19 +506,20 @@ class ProduceSession:
         self._errors.append(
             broker_pb2.ProducerError(handle=producer.handle, error=error, sequence=producer.failure_sequence)
         )
-        self._wake.set()
-        self._answered.set()
+        self._wake.notify()
+        self._answered.notify()
 
     # --- writing ---
 
     async def _write(self, reader: asyncio.Task[None]) -> None:
         try:
-            while not self._ending or self._wake.is_set():
-                await self._wake.wait()
-                self._wake.clear()
+            while True:
                 while (frame := self._next_frame()) is not None:
                     await self._stream.write(frame)
-                    self._written.set()
+                    self._written.notify()
+                if self._ending:
+                    return
+                await self._wake.wait()
         except GONE:
             return  # The client is gone; reading ends too.
         except Exception:
@@ -551,7 +549,7 @@ class ProduceSession:
 
     async def _end_writer(self, writer: asyncio.Task[None]) -> None:
         self._ending = True
-        self._wake.set()
+        self._wake.notify()
         try:
             async with asyncio.timeout(DRAIN_S):
                 await writer

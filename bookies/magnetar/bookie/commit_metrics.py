@@ -1,0 +1,117 @@
+"""The metrics of a bookie's commits: ordinary numbers, which become metrics at each scrape.
+
+Prometheus's own classes take a lock and several calls for each number, and one message at a time is one commit each.
+Only the event loop changes these numbers, so they need no lock.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate
+from math import inf
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from magnetar.bookie.judge import Judgement
+from magnetar.ledger.bookie_rpc import STORED, AddResult, AddStatus
+
+_SECONDS = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
+_ITEMS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096)
+_OK = AddStatus.OK.name
+
+
+class PlainHistogram:
+    """Counts values in buckets with these upper bounds, and in one for all larger values."""
+
+    __slots__ = ("_bounds", "_counts", "total")
+
+    def __init__(self, bounds: Sequence[float]) -> None:
+        self._bounds = (*map(float, bounds), inf)
+        self._counts = [0] * len(self._bounds)
+        self.total = 0.0
+
+    def observe(self, value: float) -> None:
+        self._counts[bisect_left(self._bounds, value)] += 1
+        self.total += value
+
+    def buckets(self) -> list[tuple[str, float]]:
+        """Each bound as Prometheus writes it, with the number of values up to it."""
+        names = ["+Inf" if bound == inf else str(bound) for bound in self._bounds]
+        return list(zip(names, accumulate(self._counts), strict=True))
+
+
+class CommitCounts:
+    """What one bookie has committed."""
+
+    __slots__ = ("adds", "bytes", "entries", "groups", "items", "queue_bytes", "seconds")
+
+    def __init__(self) -> None:
+        self.groups = self.entries = self.bytes = self.queue_bytes = 0
+        self.adds = dict.fromkeys((status.name for status in AddStatus), 0)
+        self.items = PlainHistogram(_ITEMS)
+        self.seconds = PlainHistogram(_SECONDS)
+
+    def count_group(self, judgement: Judgement, queue_bytes: int) -> None:
+        verdicts, entries = judgement.verdicts, judgement.writes.entries
+        self.groups += 1
+        self.queue_bytes = queue_bytes
+        self.items.observe(len(verdicts))
+        self.entries += len(entries)
+        for _, _, data in entries:
+            self.bytes += len(data)
+        stored = verdicts.count(STORED)
+        self.adds[_OK] += stored
+        if stored < len(verdicts):
+            for verdict in verdicts:
+                if isinstance(verdict, AddResult) and verdict != STORED:
+                    self.adds[verdict.status.name] += 1
+
+
+class CommitCollector(Collector):
+    """The commits of all bookies of a registry."""
+
+    def __init__(self) -> None:
+        self._bookies: dict[str, CommitCounts] = {}
+
+    def counts_of(self, bookie_id: str) -> CommitCounts:
+        """A bookie that starts again in the same process continues its counts."""
+        return self._bookies.setdefault(bookie_id, CommitCounts())
+
+    def collect(self) -> Iterator[Metric]:
+        bookies = self._bookies.copy()  # A scrape has a thread of its own.
+
+        def numbers(
+            kind: type[CounterMetricFamily | GaugeMetricFamily], name: str, text: str, of: Callable[[CommitCounts], int]
+        ) -> Metric:
+            family = kind(f"magnetar_bookie_{name}", text, labels=["bookie"])
+            for bookie_id, counts in bookies.items():
+                family.add_metric([bookie_id], of(counts))
+            return family
+
+        def histogram(name: str, text: str, of: Callable[[CommitCounts], PlainHistogram]) -> Metric:
+            family = HistogramMetricFamily(f"magnetar_bookie_{name}", text, labels=["bookie"])
+            for bookie_id, counts in bookies.items():
+                family.add_metric([bookie_id], of(counts).buckets(), of(counts).total)
+            return family
+
+        yield numbers(CounterMetricFamily, "added_entries", "Entries stored", lambda counts: counts.entries)
+        yield numbers(
+            CounterMetricFamily, "added_bytes", "Bytes stored, with their envelopes", lambda counts: counts.bytes
+        )
+        yield numbers(
+            CounterMetricFamily, "groups", "Commits, each of one batch and one fsync", lambda counts: counts.groups
+        )
+        yield numbers(
+            GaugeMetricFamily, "queue_bytes", "Bytes queued or being committed", lambda counts: counts.queue_bytes
+        )
+        yield histogram("group_items", "Adds and fences in a commit", lambda counts: counts.items)
+        yield histogram("commit_seconds", "Duration of a commit, with its fsync", lambda counts: counts.seconds)
+        adds = CounterMetricFamily("magnetar_bookie_adds", "Add requests by answer", labels=["bookie", "status"])
+        for bookie_id, counts in bookies.items():
+            for status, count in counts.adds.items():
+                adds.add_metric([bookie_id, status], count)
+        yield adds
+
+    describe = collect  # So that the registry knows their names.
