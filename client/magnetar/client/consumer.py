@@ -61,6 +61,7 @@ from magnetar.client.schema_registry import Schemas
 from magnetar.client.several_topics import intake_of_topics
 from magnetar.client.shares_task import OnShards
 from magnetar.client.starts import check_message, check_offsets, first_in_each
+from magnetar.client.stride import STRIDE_MESSAGES_MAX, Stride
 from magnetar.client.subscription_feed import SubscriptionFeed, nothing_to_do
 from magnetar.client.timed_feed import TimedFeed
 from magnetar.client.worker_task import STOP_SIGNALS, Handler, WorkerTask, calling_on
@@ -82,10 +83,14 @@ log = logging.getLogger("magnetar.client")
 class Receiver(OnlyAsync):
     """What consumers and readers share: receiving single messages, lists, or columns."""
 
+    _stride_messages_max = STRIDE_MESSAGES_MAX
+
     def __init__(self, lifetime: Lifetime, intake: Intake, timeout_s: float, start: Start) -> None:
         self.topic = intake.topic
         self._start = start
         self._lifetime = lifetime
+        self._turn = lifetime.turn
+        self._stride = Stride(self._stride_messages_max)
         self._intake = intake
         self._inbox = intake.inbox
         self._timeout_s = timeout_s
@@ -170,8 +175,14 @@ class Receiver(OnlyAsync):
         Raises TimeoutError; ClusterUnavailable if a shard was not reached within the client's timeout, and the next
         call continues; or the failure of an acknowledgement that was not awaited.
         """
-        lifetime = self._lifetime
-        if self._intake.failure is None and lifetime.over is None and time.monotonic() < lifetime.turn.ends:
+        stride, ends = self._stride, self._turn.ends
+        if (
+            ends
+            and self._intake.failure is None
+            and self._lifetime.over is None
+            and (stride.left or stride.begins(time.monotonic(), ends))
+        ):
+            stride.left -= 1
             for message in self._inbox.messages:
                 return message
         await self._take_turns()
@@ -208,8 +219,14 @@ class Receiver(OnlyAsync):
         return self
 
     async def __anext__(self) -> Message:
-        lifetime = self._lifetime
-        if self._intake.failure is None and lifetime.over is None and time.monotonic() < lifetime.turn.ends:
+        stride, ends = self._stride, self._turn.ends
+        if (
+            ends
+            and self._intake.failure is None
+            and self._lifetime.over is None
+            and (stride.left or stride.begins(time.monotonic(), ends))
+        ):
+            stride.left -= 1
             for message in self._inbox.messages:
                 return message
         await self._take_turns()
@@ -264,7 +281,7 @@ class Receiver(OnlyAsync):
 
     async def _take_turns(self) -> None:
         """Let other tasks run if this one has received for TURN_S. Nothing is taken yet that a cancellation loses."""
-        if 0.0 < self._lifetime.turn.ends <= time.monotonic() and self._inbox:
+        if 0.0 < self._turn.ends <= time.monotonic() and self._inbox:
             await asyncio.sleep(0)
 
     def _raise_failure(self, *, outages: bool = True) -> None:
@@ -292,8 +309,7 @@ class Consumer(Receiver):
         acknowledge later, as a message keeps its whole batch in memory. A queue acknowledges only the message, or each
         one of the batch. The next call raises the failure of an acknowledgement that was not awaited.
         """
-        lifetime = self._lifetime
-        if self._intake.failure is not None or lifetime.over is not None or get_ident() != lifetime.turn.thread:
+        if self._intake.failure is not None or self._lifetime.over is not None or get_ident() != self._turn.thread:
             self._raise_failure(outages=False)
         if isinstance(messages, Message):
             batch = messages.batch
@@ -420,6 +436,9 @@ class QueueConsumer(Consumer):
                 ...
     """
 
+    _stride_messages_max = 1
+    """Acknowledgements never wait behind several slow jobs: after a crash, all those would be done again."""
+
     async def run(
         self,
         handle: Handler,
@@ -462,8 +481,7 @@ class QueueConsumer(Consumer):
         allow delays yet.
         """
         delay_s = None if delay is None else delay_in_s(delay)
-        lifetime = self._lifetime
-        if self._intake.failure is not None or lifetime.over is not None or get_ident() != lifetime.turn.thread:
+        if self._intake.failure is not None or self._lifetime.over is not None or get_ident() != self._turn.thread:
             self._raise_failure(outages=False)
         if not isinstance(messages, Message | MessageBatch):
             raise InvalidArgument(f"nack() takes a Message or a MessageBatch: type=`{type(messages).__name__}`")

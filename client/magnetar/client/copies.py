@@ -86,7 +86,7 @@ class BatchOfOne(MessageBatch):
         values = self.topic, self.shard, self._columns, self.offsets[0], self.publish_time_us
         return unpickled_one, (*values, self.redelivery_count(0), self.deleted[0])
 
-    @property
+    @cached_property
     def indices(self) -> Sequence[int]:
         return (self._index,)
 

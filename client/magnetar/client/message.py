@@ -413,7 +413,7 @@ class MessageBatch:
         except MalformedBatch as error:
             raise self._undecodable(error) from error
 
-    @property
+    @cached_property
     def indices(self) -> Sequence[int]:
         """The index of each message in the stored batch."""
         return self.body.indices if self.chosen else range(self._length)

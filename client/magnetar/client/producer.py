@@ -143,6 +143,7 @@ class Producer(OnlyAsync):
         self.topic = full_topic(topic)
         self.name = "" if name is None else checked_name("producer", name)
         self._lifetime = lifetime
+        self._turn = lifetime.turn
         self._timeout_s = cluster.timeout_s
         self._lanes = Lanes(
             cluster,
@@ -258,8 +259,8 @@ class Producer(OnlyAsync):
         Raises QueueFull while `max_pending_bytes` are unconfirmed, MessageTooLarge, InvalidArgument, ProducerFenced,
         ClientClosed, or the failure of an earlier message whose receipt was never awaited. Then this one is not sent.
         """
-        lanes, lifetime = self._lanes, self._lifetime
-        if lifetime.over is not None or lanes.failed or get_ident() != lifetime.turn.thread:
+        lanes = self._lanes
+        if self._lifetime.over is not None or lanes.failed or get_ident() != self._turn.thread:
             self._raise_failure()
         if (
             properties is not None
@@ -277,18 +278,18 @@ class Producer(OnlyAsync):
             if lanes.pending + cost > lanes.max_pending or cost > MESSAGE_BYTES_MAX:
                 return self._send_checked(payload, key)
             batch = self._keyless
-            if batch.size + cost > batch.limit or len(batch.payloads) >= self._max_messages:
+            if (index := len(batch.payloads)) >= self._max_messages or batch.size + cost > batch.limit:
                 batch = self._keyless_batch(cost)
-            index = len(batch.payloads)
+                index = len(batch.payloads)
         else:
             key_bytes, slot, outbox = self._route(key)
             cost = len(payload) + len(key_bytes) + MESSAGE_OVERHEAD
             if lanes.pending + cost > lanes.max_pending or cost > MESSAGE_BYTES_MAX:
                 return self._send_checked(payload, key)
             batch = outbox.open
-            if batch.size + cost > batch.limit or len(batch.payloads) >= self._max_messages:
+            if (index := len(batch.payloads)) >= self._max_messages or batch.size + cost > batch.limit:
                 batch = outbox.batch_for(cost, slot) if self._lingers else outbox.begin(slot)
-            index = len(batch.payloads)
+                index = len(batch.payloads)
             keys = batch.keys
             if len(keys) != index:
                 batch.pad_keys(index)

@@ -1,0 +1,77 @@
+"""How many messages pass between two readings of the clock."""
+
+import asyncio
+from itertools import groupby
+from math import inf
+from types import SimpleNamespace
+
+import pytest
+
+from magnetar.client import EARLIEST
+from magnetar.client.stride import STRIDE_MESSAGES_MAX, Stride
+from testing.clock import Clock
+
+QUICK_S, SLOW_S = 0.000_001, 1.0
+
+
+def strides(durations, stride):
+    """The durations of messages, grouped by the readings of the clock."""
+    now, groups = 1.0, []
+    for duration in durations:
+        if not stride.left:
+            assert stride.begins(now, inf)
+            groups.append([])
+        stride.left -= 1
+        groups[-1].append(duration)
+        now += duration
+    return groups
+
+
+def test_strides_double_up_to_their_limit_and_end_with_a_slow_message():
+    groups = strides([QUICK_S] * 62 + [SLOW_S] + [QUICK_S] * 3, Stride())
+    assert [len(group) for group in groups] == [1, 2, 4, 8, 16, 16, 16, 1, 2]
+
+
+@pytest.mark.parametrize("quick", range(40))
+def test_a_handler_that_is_slow_now_and_then_is_never_slow_twice_in_a_stride(quick):
+    groups = strides(([QUICK_S] * quick + [SLOW_S]) * 50, Stride())
+    assert max(group.count(SLOW_S) for group in groups) == 1
+
+
+def test_no_stride_begins_at_the_end_of_the_turn():
+    stride = Stride()
+    assert not stride.begins(5.0, 5.0)
+    assert stride.left == 0
+
+
+@pytest.mark.parametrize(("kind", "slow_max"), [("stream_consumer", STRIDE_MESSAGES_MAX), ("queue_consumer", 1)])
+@pytest.mark.parametrize("call", ["receive", "__anext__"])
+async def test_slow_messages_after_quick_ones_hold_up_other_tasks_once(
+    client, cluster, monkeypatch, kind, slow_max, call
+):
+    clock = Clock(1.0, 0.0)
+    for module in ("consumer", "lifetime"):
+        monkeypatch.setattr(f"magnetar.client.{module}.time", SimpleNamespace(monotonic=clock))
+    cluster.create("clicks")
+    async with client.producer("clicks") as producer:
+        await producer.send_many([b"x"] * 200)
+    turns = 0
+
+    async def count():
+        nonlocal turns
+        while True:
+            await asyncio.sleep(0)
+            turns += 1
+
+    options = {"prefetch": 1000} if kind == "queue_consumer" else {}
+    async with getattr(client, kind)("clicks", subscription="s", start=EARLIEST, **options) as consumer:
+        beside = asyncio.create_task(count())
+        seen = []
+        for duration in [QUICK_S] * 100 + [SLOW_S] * 50:
+            await getattr(consumer, call)()
+            clock.now += duration
+            seen.append(turns)
+        beside.cancel()
+    first, *others = [len(list(same)) for _, same in groupby(seen[100:])]
+    assert (1 if slow_max == 1 else 2) <= first <= slow_max
+    assert set(others) == {1}
