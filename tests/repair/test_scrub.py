@@ -158,6 +158,19 @@ async def test_a_scrub_goes_on_where_the_metadata_store_was_silent(
     assert looked_at == [5, 6, 6, 7]
 
 
+async def test_a_pass_that_is_asked_for_is_whole_although_another_one_was_interrupted(world: RepairWorld) -> None:
+    await world.start("abc")
+    for ledger_id in (6, 7):
+        await world.put_ledger(closed_ledger(ledger_id, 60, (0, ("a", "b", "c"))))
+    reborn = scrubber(world, "b", unknown_below=100)
+    world.store.silent_keys[world.keyspace.ledger(7)] = 1
+    reborn.start()
+    await world.until(lambda: not world.store.silent_keys[world.keyspace.ledger(7)], "the first pass is interrupted")
+    await world.put_ledger(closed_ledger(5, 60, (0, ("a", "b", "c"))), missing={"b": [3]})
+    assert await reborn.scrub() == 1
+    await reborn.stop()
+
+
 async def test_a_ledger_that_stays_open_does_not_keep_others_from_being_checked(
     world: RepairWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -168,14 +181,13 @@ async def test_a_ledger_that_stays_open_does_not_keep_others_from_being_checked(
     notes = Notes(world)
     reborn = scrubber(world, "b", unknown_below=100, note_gaps=notes)
     passed = asyncio.Event()
-    scrub_all = reborn._scrub_all
+    finish = reborn._finish
 
-    async def observed() -> tuple[int, list[int]]:
-        result = await scrub_all()
+    async def observed(current: Any) -> None:
+        await finish(current)
         passed.set()
-        return result
 
-    monkeypatch.setattr(reborn, "_scrub_all", observed)
+    monkeypatch.setattr(reborn, "_finish", observed)
     reborn.start()
     await passed.wait()
     await world.put_ledger(closed_ledger(5, 60, (0, ("a", "b", "c"))), missing={"b": [3]})

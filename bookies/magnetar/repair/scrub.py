@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from enum import Enum
 
 import structlog
@@ -56,6 +57,20 @@ class ScrubResult(Enum):
     UNSETTLED = "unsettled"
 
 
+@dataclass(slots=True)
+class _ScrubPass:
+    """A pass takes days, and goes on where it was after an interruption.
+
+    position    the index key of the last ledger that it has looked at
+    incomplete  ledgers that must be completed
+    unsettled   about as many ledgers as are open
+    """
+
+    position: str = ""
+    incomplete: int = 0
+    unsettled: list[int] = field(default_factory=list)
+
+
 class Scrubber:
     """Call `start` after that of the bookie's replicator, whose settings also apply here.
 
@@ -88,10 +103,6 @@ class Scrubber:
         self._note_gaps = note_gaps
         self._now_us = now_us
         self._throttle = Throttle(BYTES_PER_S, 0.0)
-        self._position = ""
-        """The index key of the last ledger that this pass has looked at. A pass takes days, and goes on there after an
-        interruption."""
-        self._unsettled: list[int] = []
         self._root: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -104,9 +115,11 @@ class Scrubber:
 
     async def _run(self) -> None:
         await asyncio.sleep(0 if self._unknown_below else FIRST_PASS_AFTER_S)
+        current = _ScrubPass()
         while True:
             try:
-                _, unsettled = await self._scrub_all()
+                await self._finish(current)
+                unsettled, current = current.unsettled, _ScrubPass()
                 self._metrics.last_scrub.labels(self._bookie_id).set(self._now_us() / 1e6)
                 # One that waits for an operator does not keep the others from being checked.
                 with suppress(TimeoutError):
@@ -123,21 +136,22 @@ class Scrubber:
                 await asyncio.sleep(RETRY_S)
 
     async def scrub(self) -> int:
-        """One pass. Returns how many ledgers must be completed. Raises MetadataUnavailable, DamagedRecord."""
-        return (await self._scrub_all())[0]
+        """A whole pass, apart from those that `start` makes. Returns how many ledgers must be completed.
 
-    async def _scrub_all(self) -> tuple[int, list[int]]:
-        """As `scrub`, with the unsettled ledgers: about as many as are open."""
-        incomplete = 0
-        async for item in self._records.under(self._keyspace.index_prefix(self._bookie_id), self._position):
+        Raises MetadataUnavailable, DamagedRecord.
+        """
+        whole = _ScrubPass()
+        await self._finish(whole)
+        return whole.incomplete
+
+    async def _finish(self, current: _ScrubPass) -> None:
+        async for item in self._records.under(self._keyspace.index_prefix(self._bookie_id), current.position):
             ledger_id = self._keyspace.parse_index(item.key)[1]
             result = await self._scrub_ledger(ledger_id)
-            incomplete += result is ScrubResult.HAS_TASK
+            current.incomplete += result is ScrubResult.HAS_TASK
             if result is ScrubResult.UNSETTLED:
-                self._unsettled.append(ledger_id)
-            self._position = item.key
-        unsettled, self._unsettled, self._position = self._unsettled, [], ""
-        return incomplete, unsettled
+                current.unsettled.append(ledger_id)
+            current.position = item.key
 
     async def _wait_for_copy_tasks(self, unsettled: list[int]) -> None:
         """Returns when each gap in older ledgers has a copy task, and the bookie has noted that."""
