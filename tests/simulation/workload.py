@@ -573,10 +573,12 @@ class Consuming:
         await consumer.seek(position)
         world = self._actor.world
         was_cut = position is EARLIEST and world.boundaries.lineages.was_cut(self._topic)
-        number = max((feed._progress.times_sought for feed in intake_of(consumer).subscription_feeds), default=0)
+        heard = {feed.shard_id: feed._progress.times_sought for feed in intake_of(consumer).subscription_feeds}
+        number = max(heard.values(), default=0)
         for shard, offset in targets.items():
             cursor = world.cursor(shard, self._subscription)
-            twice = was_cut and (cursor is None or not cursor.seeks)
+            # A shard that moved by itself moves again. Until the consumer has heard of that, its acks are void.
+            twice = was_cut and (cursor is None or not cursor.seeks or heard.get(shard) == 0)
             if was_cut and world.boundaries.lineages.is_sealed(shard) and (cursor is None or cursor.seeks < number):
                 self._oracle.follows_later(shard, number)
                 twice = True
