@@ -29,7 +29,6 @@ from magnetar.metadata.store import (
     MetadataUnavailable,
     Operation,
     Put,
-    RangeResult,
 )
 from testing.faulty_store import FaultyStore, before, deliver
 
@@ -312,11 +311,7 @@ async def test_an_incomplete_listing_deletes_nothing(
 
 async def test_a_listing_that_makes_no_progress_is_aborted(collection: Collection, writer: Any) -> None:
     await collection.local.add(writer(7).add(0))
-
-    async def range_(prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
-        return RangeResult((), 5, more=True)
-
-    collection.metadata.range = range_  # type: ignore[method-assign]
+    collection.metadata.endless = True
     assert "has no end" in (await collection.collector.collect()).aborted
     assert await stored_ids(collection.bookie) == [7]
 

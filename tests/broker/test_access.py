@@ -151,13 +151,7 @@ async def test_a_list_of_few_topics_does_not_read_all_others(operator: Person, c
         puts = [Put(KEYSPACE.topic(topic), stored.value) for topic in others[start : start + 100]]
         await cluster.store.txn([], puts)
     await operator.create("b/b/last")
-    range_of, reads = cluster.store.range, list[str]()
-
-    async def counted(prefix: str, **options: Any) -> Any:
-        reads.append(prefix)
-        return await range_of(prefix, **options)
-
-    cluster.store.range = counted  # type: ignore[method-assign]
+    reads = cluster.store.ranges
     ann = operator.with_token((await operator.token("ann")).secret)
     for topics, reads_max in (("b/b/last", 1), ("*/b/last", 10)):
         await operator.grant("token:ann", topics, pb.ACTION_CONSUME)

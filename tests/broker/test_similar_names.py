@@ -41,7 +41,7 @@ async def test_calls_with_a_wrong_name_are_told_the_right_one(calls: Calls) -> N
     assert "did you mean audit?" in unknown.message
 
 
-async def test_few_of_many_names_are_read(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_few_of_many_names_are_read(cluster: Cluster) -> None:
     """The wrong name is far behind the first page, and is found by its beginning."""
     names = [f"public/default/{letter}-sensor-{number:03}" for letter in "abcxyz" for number in range(PAGE_NAMES)]
     for start in range(0, len(names), 100):
@@ -49,14 +49,7 @@ async def test_few_of_many_names_are_read(cluster: Cluster, monkeypatch: pytest.
             Put(KEYSPACE.topic(name), encode_topic(TopicRecord(name, 1, ()))) for name in names[start : start + 100]
         ]
         await cluster.store.txn([], puts)
-    limits = []
-    range_ = cluster.store.range
-
-    async def counted(prefix: str, *, after: str = "", limit: int = 0) -> object:
-        limits.append(limit)
-        return await range_(prefix, after=after, limit=limit)
-
-    monkeypatch.setattr(cluster.store, "range", counted)
+    cluster.store.ranges.clear()
     refused = await SimilarNames(cluster.store, KEYSPACE).not_found("public/default/z-sensor-0007")
     assert "did you mean public/default/z-sensor-007?" in refused.message
-    assert limits == [PAGE_NAMES] * 3
+    assert [limit for _, limit in cluster.store.ranges] == [PAGE_NAMES] * 3

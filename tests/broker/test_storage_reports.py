@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import pytest
-
 from magnetar.broker.broker import Broker
-from magnetar.metadata.store import Lease, MetadataUnavailable
 from magnetar.v1 import admin_pb2 as pb
 from testing.broker_world import Calls, Cluster, ProduceClient, batch, eventually
 
@@ -35,12 +32,9 @@ async def test_a_bookie_that_does_not_answer_one_of_the_brokers_is_a_problem(
 
 
 async def test_a_metadata_store_that_is_full_is_a_problem_although_it_can_be_read(
-    cluster: Cluster, calls: Calls, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, calls: Calls
 ) -> None:
-    async def full(ttl_s: float) -> Lease:
-        raise MetadataUnavailable("database or disk is full")
-
-    monkeypatch.setattr(cluster.store, "grant_lease", full)
+    cluster.store.is_full = True
     assert "the metadata store accepts no changes" in await problems(calls)
 
 

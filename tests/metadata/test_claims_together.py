@@ -22,8 +22,8 @@ from magnetar.metadata.records import (
 )
 from magnetar.metadata.shard_txns import claim_txn, first_together
 from magnetar.metadata.shards import ShardChange, ShardMetadata, ShardSnapshot, read_shards, shard_creation_operations
-from magnetar.metadata.store import Delete, MetadataUnavailable, Put, RangeResult
-from testing.faulty_store import lose_reply
+from magnetar.metadata.store import Delete, MetadataUnavailable, Put
+from testing.faulty_store import FaultyStore, lose_reply
 from testing.memory_store import MemoryStore
 
 SHARDS = range(5, 45)
@@ -160,20 +160,11 @@ async def test_a_claim_without_an_answer_is_excluded_by_the_next_one(world: Worl
     await alone.renew_session(ann)
 
 
-async def test_neighbours_are_read_at_once_and_what_is_not_there_is_left_out(
-    world: World, dead: Owner, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    reads: list[str] = []
-    read = world.store.range
-
-    async def count(prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
-        reads.append(prefix)
-        return await read(prefix, after=after, limit=limit)
-
-    monkeypatch.setattr(world.store, "range", count)
-    found = await read_shards(world.store, world.keyspace, [44, 300, *SHARDS, 1000])
+async def test_neighbours_are_read_at_once_and_what_is_not_there_is_left_out(world: World, dead: Owner) -> None:
+    store = FaultyStore(world.store)
+    found = await read_shards(store, world.keyspace, [44, 300, *SHARDS, 1000])
     assert [snapshot.record.shard_id for snapshot in found] == list(SHARDS)
-    assert len(reads) == 5  # 5 to 15, 16 to 31, 32 to 44, and each of two that are not there.
+    assert len(store.ranges) == 5  # 5 to 15, 16 to 31, 32 to 44, and each of two that are not there.
 
 
 async def test_claims_with_many_ledgers_or_large_records_are_fewer_in_a_transaction(world: World, dead: Owner) -> None:

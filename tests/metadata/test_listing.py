@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from magnetar.metadata.listing import IncompleteListing, StaleListing, items, pages
-from magnetar.metadata.store import MetadataUnavailable, Put, RangeResult
+from magnetar.metadata.store import MetadataUnavailable, Put
+from testing.faulty_store import FaultyStore
 from testing.memory_store import MemoryStore
 
 
@@ -38,27 +39,16 @@ async def test_a_page_from_before_the_revision_that_is_asked_for_is_refused() ->
 
 
 async def test_a_store_that_stops_answering_ends_the_listing_with_an_error() -> None:
-    store = await stored(7)
-    answered = store.range
-
-    async def silent(prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
-        if after:
-            raise MetadataUnavailable("silent")
-        return await answered(prefix, after=after, limit=limit)
-
-    store.range = silent  # type: ignore[method-assign]
+    store = FaultyStore(await stored(7))
     listing = items(store, "/a/", page_keys=3)
     assert [(await anext(listing)).key for _ in range(3)] == ["/a/00", "/a/01", "/a/02"]
+    store.silent = True
     with pytest.raises(MetadataUnavailable):
         await anext(listing)
 
 
 async def test_a_page_that_promises_more_and_has_nothing_is_no_end() -> None:
-    store = await stored(0)
-
-    async def endless(prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
-        return RangeResult((), 5, more=True)
-
-    store.range = endless  # type: ignore[method-assign]
+    store = FaultyStore(await stored(0))
+    store.endless = True
     with pytest.raises(IncompleteListing, match="has no end"):
         assert not [item async for item in items(store, "/a/")]

@@ -422,23 +422,18 @@ async def test_a_client_that_does_not_follow_cuts_and_comes_while_one_is_prepare
         await older.answers(1)
 
 
-async def test_producers_go_on_when_the_store_refuses_to_show_a_shard_that_was_cut(
-    topic: Topic, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    store = topic.cluster.store
-    read = store.range
+async def test_producers_go_on_when_the_store_refuses_to_show_a_shard_that_was_cut(topic: Topic) -> None:
     refusals = [MetadataError("etcd refuses the request")]
 
-    async def refuse_once(prefix: str, **how: Any) -> Any:
+    async def refuse_once(prefix: str) -> None:
         if refusals and prefix == KEYSPACE.shard_prefix(topic.shard):
             raise refusals.pop()
-        return await read(prefix, **how)
 
     async with ProduceClient(topic.calls) as producer:
         await producer.open(topic.shard)
         await producer.publish(batch(0))
         await producer.answers(1)
-        monkeypatch.setattr(store, "range", refuse_once)
+        topic.cluster.store.before_range = refuse_once
         topic.cuts_meet(lose_reply)
         done = await topic.split()
         assert not refusals

@@ -7,17 +7,18 @@ import random
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any
 
 import pytest
 
 from magnetar.metadata.keyspace import Keyspace
 from magnetar.metadata.records import CopyMove, CopyOperation, Goal, LedgerRecord, MoveState, OperationState
-from magnetar.metadata.store import Compare, Delete, TxnResult, exists
+from magnetar.metadata.store import Compare, Delete, MetadataStore, exists
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.operations_task import OperationsTask
 from magnetar.repair.orders import InvalidOrder, Orders
 from magnetar.repair.replicator import COPIES_AT_ONCE
+from testing.broker_world import eventually
+from testing.faulty_store import FaultyStore
 from testing.repair_world import MIB, RepairWorld, closed_ledger
 
 LEDGERS = 8
@@ -40,9 +41,11 @@ class Rebalanced:
             await self.world.put_ledger(closed_ledger(number, 60, (0, tuple("abc"))))
         await self.start_runner()
 
-    async def start_runner(self) -> None:
+    async def start_runner(self, store: MetadataStore | None = None) -> None:
         metrics = RepairMetrics.of(self.world.registry)
-        runner = OperationsTask(self.world.store, self.world.keyspace, metrics, now_us=self.now_us, pass_s=0.02)
+        runner = OperationsTask(
+            store or self.world.store, self.world.keyspace, metrics, now_us=self.now_us, pass_s=0.02
+        )
         self._runner = asyncio.create_task(runner.run(self.still_leader()))
 
     def still_leader(self) -> Compare:
@@ -134,25 +137,13 @@ async def test_another_process_continues_where_a_killed_one_stopped(cluster: Reb
         assert (await cluster.check_all_complete())["d"] == 6
 
 
-async def test_a_process_that_lost_its_election_changes_nothing(
-    cluster: Rebalanced, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    store = cluster.world.store
-    send, refused = store.txn, asyncio.Event()
-
-    async def watched_txn(*txn: Any) -> TxnResult:
-        result = await send(*txn)
-        if not result.succeeded:
-            refused.set()
-        return result
-
+async def test_a_process_that_lost_its_election_changes_nothing(cluster: Rebalanced) -> None:
     cluster.still_leader = lambda: exists(Keyspace("elsewhere").instance())  # type: ignore[method-assign]
     await cluster.kill_runner()
     await cluster.begin()
-    monkeypatch.setattr(store, "txn", watched_txn)
-    await cluster.start_runner()
-    async with asyncio.timeout(10):
-        await refused.wait()
+    store = FaultyStore(cluster.world.store)
+    await cluster.start_runner(store)
+    await eventually(lambda: store.refused > 0)
     assert not await cluster.world.tasks()
 
 

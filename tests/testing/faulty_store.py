@@ -37,6 +37,8 @@ class FaultyStore:
     silent_keys     so many of the next reads of this key, or under this prefix, get no answer
     silent_watches  watches that begin now deliver nothing
     refuses_read    whether the store refuses the read with this number, counted from 1
+    endless         every page of a range is empty, and promises more
+    is_full         no lease is granted
     lease_factor    leases last so many times as long as requested, as short ones do in etcd
     lost_keys       transactions that put one of these keys do not arrive
     past            by prefix: the store that answers reads under it; see `fall_behind`
@@ -48,6 +50,7 @@ class FaultyStore:
     sent            transactions that were sent
     applied         those that succeeded, and `refused` those whose comparisons failed
     transactions    the operations of those that arrived
+    ranges          prefix and limit of the ranges that were read
     requests        calls of any kind that were sent
     leases          those that were granted
     """
@@ -61,6 +64,8 @@ class FaultyStore:
         self.silent_keys: Counter[str] = Counter()
         self.silent_watches = False
         self.refuses_read: Callable[[int], bool] = lambda number: False
+        self.endless = False
+        self.is_full = False
         self.lease_factor = 1
         self._reads = 0
         self.lost_keys: set[str] = set()
@@ -74,6 +79,7 @@ class FaultyStore:
         self.applied = 0
         self.refused = 0
         self.transactions: list[tuple[Operation, ...]] = []
+        self.ranges: list[tuple[str, int]] = []
         self.requests = 0
         self.leases: list[Lease] = []
 
@@ -82,6 +88,7 @@ class FaultyStore:
         self.faults.clear()
         self.fault_of = lambda operations: deliver
         self.silent, self.silent_reads = False, 0
+        self.endless = self.is_full = False
         self.silent_keys.clear()
         self.lost_keys.clear()
         self.past.clear()
@@ -124,13 +131,17 @@ class FaultyStore:
         await self._read(prefix)
         if self.before_range is not None:
             await self.before_range(prefix)
-        return await self._readable(prefix).range(prefix, after=after, limit=limit)
+        self.ranges.append((prefix, limit))
+        page = await self._readable(prefix).range(prefix, after=after, limit=limit)
+        return RangeResult((), page.revision, more=True) if self.endless else page
 
     def watch(self, prefix: str, *, from_revision: int) -> Watch:
         return self.inner.watch("nothing/" if self.silent_watches else prefix, from_revision=from_revision)
 
     async def grant_lease(self, ttl_s: float) -> Lease:
         await self._read("")
+        if self.is_full:
+            raise MetadataUnavailable("database or disk is full")
         self.leases.append(await self.inner.grant_lease(self.lease_factor * ttl_s))
         return self.leases[-1]
 
