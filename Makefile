@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo screenshots test test-fast test-other-python cluster-test kafka-clients kubernetes lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
+.PHONY: help demo screenshots test test-fast test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
 .PHONY: check proto proto-check kafka-tables deploy-check clean
 
 help: ## List the recipes
@@ -38,6 +38,9 @@ kafka-clients: $(VENV)/.dev ## Kafka's clients and tools, which are downloaded, 
 
 kubernetes: $(VENV)/.dev $(BIN)/helm $(VENV)/kubernetes/bin/kubectl ## The chart and the commands of its page, with the control plane of Kubernetes, which micromamba downloads
 	CI=true $(BIN)/python -m pytest -n 2 tests/cluster/test_kubernetes.py  # CI: a skipped test is a failure
+
+packaging: $(VENV)/.dev $(VENV)/debian/.ready ## The manual's commands for systemd and for the image, in a Debian that debootstrap downloads
+	CI=true $(BIN)/python -m pytest tests/cluster/test_packaging.py
 
 lake-engines: $(VENV)/.dev ## Spark and ClickHouse, which are downloaded, read the lakes that a killed pipeline wrote
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/pipelines/engines)
@@ -147,6 +150,16 @@ $(BIN)/helm: | $(VENV)/.dev
 
 $(VENV)/kubernetes/bin/kubectl: | $(VENV)/bin/python
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/kubernetes --channel conda-forge kubernetes-server=1.34 kubernetes-client=1.34
+
+$(VENV)/debian/etc/pip.conf: | $(VENV)/bin/python
+	debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,python3-venv,python3-pip,python-is-python3 bookworm $(VENV)/debian
+	printf '[global]\nno-index = true\nfind-links = /srv/wheels\n' >$@
+
+# That Debian has no network in the tests, so it gets all wheels that installing needs.
+$(VENV)/debian/.ready: pyproject.toml $(VENV)/debian/etc/pip.conf
+	$(BIN)/python -m pip download --quiet --disable-pip-version-check --python-version 3.11 --only-binary :all: \
+		--dest $(VENV)/debian/srv/wheels '.[server]' hatchling
+	@touch $@
 
 $(OTHER_VENV)/.ready: pyproject.toml | $(VENV)/bin/python
 	python=$$(tests/other_python.sh $(BIN)/python) && "$$python" -m venv $(OTHER_VENV)

@@ -1,7 +1,7 @@
 """The commands of `docs/kubernetes.md`, with Helm, kubectl and the control plane of Kubernetes: `make kubernetes`.
 
 Nodes, DNS and cert-manager are stand-ins in `kubernetes/`. Pods run this checkout instead of an image, so the lines
-with `docker` are left out. Needs root.
+with `docker` are left to `test_packaging.py`. Needs root.
 """
 
 from __future__ import annotations
@@ -61,6 +61,9 @@ class Terminal:
         assert ran.returncode == 0, f"{ran.stdout}{ran.stderr}{self._nodes.logs()}"
         return ran.stdout
 
+    def newest_backup(self) -> str:
+        return max(self._folder.parent.glob("volume-*/*.backup"), key=lambda path: path.stat().st_mtime).name
+
     def start(self, command: str) -> Process:
         process = Process("background", self._folder, self._shell)
         process.start([f"exec {command}"])
@@ -91,11 +94,12 @@ def replicas(terminal: Terminal) -> dict[str, int]:
     return {one["metadata"]["name"]: one["spec"]["replicas"] for one in found["items"]}
 
 
-def check_restore_upgrade_and_rollback(terminal: Terminal, topic: str) -> None:
+def check_restore_upgrade_and_rollback(terminal: Terminal, topic: str, *, by_name: bool) -> None:
     before = replicas(terminal)
     terminal.run("kubectl create job backup --from cronjob/magnetar-backup")
     terminal.run("kubectl wait --for condition=complete --timeout 2m job/backup")
-    terminal.run(EMPTY_METADATA + RESTORE + START_SERVERS)
+    restore = RESTORE.replace("RESTORE=newest", f"RESTORE={terminal.newest_backup()}") if by_name else RESTORE
+    terminal.run(EMPTY_METADATA + restore + START_SERVERS)
     assert terminal.run(f"{IN_THE_CONSOLE} magnetar read {topic}") == "hello\n"
     assert replicas(terminal) == before
     history = json.loads(terminal.run("helm history magnetar --output json"))
@@ -104,6 +108,24 @@ def check_restore_upgrade_and_rollback(terminal: Terminal, topic: str) -> None:
     assert replicas(terminal) == {**before, "magnetar-broker": 1}
     terminal.run(f"{ALL_COPIED}\nhelm rollback magnetar {revision}\nkubectl rollout status statefulset/magnetar-broker")
     assert replicas(terminal) == before
+
+
+def check_fewer_and_more_bookies(terminal: Terminal) -> None:
+    magnetar, settled = f"{IN_THE_CONSOLE} magnetar", "kubectl rollout status statefulset/magnetar-bookie"
+    terminal.run(f"""
+        {ALL_COPIED}
+        {magnetar} bookies drain magnetar-bookie-3 --wait
+        {UPGRADE} --set bookies.replicas=3
+        until {magnetar} bookies decommission magnetar-bookie-3; do sleep 1; done
+        kubectl delete pvc data-magnetar-bookie-3""")
+    assert "magnetar-bookie-3" not in terminal.run(f"{magnetar} bookies list")
+    terminal.run(f"""
+        {UPGRADE} --set bookies.replicas=4 --no-hooks
+        {settled}
+        {magnetar} rebalance apply
+        {ALL_COPIED}""")
+    assert "magnetar-bookie-3" in terminal.run(f"{magnetar} bookies list")
+    assert terminal.run(f"{magnetar} read orders") == "hello\n"
 
 
 @pytest.mark.timeout(TEST_S)
@@ -118,7 +140,7 @@ def test_a_first_installation_serves_and_its_metadata_is_restored(terminal: Term
         forwarding.kill()
     assert "Magnetar" in page
     terminal.run(HEALTH)
-    check_restore_upgrade_and_rollback(terminal, "helm-test")
+    check_restore_upgrade_and_rollback(terminal, "helm-test", by_name=False)
     orphan = "kubectl delete statefulset magnetar-bookie --cascade=orphan"
     assert f"`{orphan}`" in (ROOT / "docs/kubernetes.md").read_text()
     terminal.run(f"{orphan}\n{ALL_COPIED}\n{UPGRADE} --set bookies.volume.size=60Gi\nhelm test magnetar")
@@ -135,4 +157,5 @@ def test_an_installation_for_production_serves_clients_outside_and_a_team(termin
     assert "pre-upgrade hooks failed" in refused.stderr
     assert any("magnetar-bookie-3 would be removed" in log.read_text() for log in tmp_path.glob("logs/*check*.out"))
     assert replicas(terminal) == before
-    check_restore_upgrade_and_rollback(terminal, "orders")
+    check_restore_upgrade_and_rollback(terminal, "orders", by_name=True)
+    check_fewer_and_more_bookies(terminal)
