@@ -2,56 +2,68 @@
 
 import asyncio
 from itertools import groupby
-from math import inf
 from types import SimpleNamespace
 
 import pytest
 
-from magnetar.client import EARLIEST
-from magnetar.client.stride import STRIDE_MESSAGES_MAX, Stride
+from magnetar.client import EARLIEST, ConsumerStopped
+from magnetar.client.stride import STRIDE_MESSAGES_MAX, Strides
 from testing.clock import Clock
 
 QUICK_S, SLOW_S = 0.000_001, 1.0
 
 
-def strides(durations, stride):
+def strides(durations):
     """The durations of messages, grouped by the readings of the clock."""
-    now, groups = 1.0, []
-    for duration in durations:
-        if not stride.left:
-            assert stride.begins(now, inf)
-            groups.append([])
-        stride.left -= 1
-        groups[-1].append(duration)
-        now += duration
+    now, groups, lengths, messages = 1.0, [], Strides(), iter(durations)
+    for first in messages:
+        groups.append([first, *lengths.begin(now, messages)])
+        now += sum(groups[-1])
     return groups
 
 
 def test_strides_double_up_to_their_limit_and_end_with_a_slow_message():
-    groups = strides([QUICK_S] * 62 + [SLOW_S] + [QUICK_S] * 3, Stride())
+    groups = strides([QUICK_S] * 62 + [SLOW_S] + [QUICK_S] * 3)
     assert [len(group) for group in groups] == [1, 2, 4, 8, 16, 16, 16, 1, 2]
 
 
 @pytest.mark.parametrize("quick", range(40))
 def test_a_handler_that_is_slow_now_and_then_is_never_slow_twice_in_a_stride(quick):
-    groups = strides(([QUICK_S] * quick + [SLOW_S]) * 50, Stride())
+    groups = strides(([QUICK_S] * quick + [SLOW_S]) * 50)
     assert max(group.count(SLOW_S) for group in groups) == 1
 
 
-def test_no_stride_begins_at_the_end_of_the_turn():
-    stride = Stride()
-    assert not stride.begins(5.0, 5.0)
-    assert stride.left == 0
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Clock(1.0, 0.0)
+    for module in ("consumer", "lifetime"):
+        monkeypatch.setattr(f"magnetar.client.{module}.time", SimpleNamespace(monotonic=clock))
+    return clock
+
+
+@pytest.mark.parametrize("call", ["receive", "__anext__"])
+async def test_a_stride_has_no_message_that_was_taken_or_dropped_meanwhile(client, cluster, clock, call):
+    cluster.create("clicks")
+    async with client.producer("clicks") as producer:
+        await producer.send_many([b"%d" % number for number in range(200)])
+    async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
+
+        async def received(count):
+            return [int((await getattr(consumer, call)()).payload) for _ in range(count)]
+
+        assert await received(20) == list(range(20))
+        assert [int(message.payload) for message in await consumer.receive_batch(3)] == [20, 21, 22]
+        assert await received(2) == [23, 24]
+        await consumer.seek(EARLIEST)
+        assert await received(25) == list(range(25))
+        consumer.stop()
+        with pytest.raises((ConsumerStopped, StopAsyncIteration)):
+            await received(1)
 
 
 @pytest.mark.parametrize(("kind", "slow_max"), [("stream_consumer", STRIDE_MESSAGES_MAX), ("queue_consumer", 1)])
 @pytest.mark.parametrize("call", ["receive", "__anext__"])
-async def test_slow_messages_after_quick_ones_hold_up_other_tasks_once(
-    client, cluster, monkeypatch, kind, slow_max, call
-):
-    clock = Clock(1.0, 0.0)
-    for module in ("consumer", "lifetime"):
-        monkeypatch.setattr(f"magnetar.client.{module}.time", SimpleNamespace(monotonic=clock))
+async def test_slow_messages_after_quick_ones_hold_up_other_tasks_once(client, cluster, clock, kind, slow_max, call):
     cluster.create("clicks")
     async with client.producer("clicks") as producer:
         await producer.send_many([b"x"] * 200)

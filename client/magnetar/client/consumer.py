@@ -10,7 +10,7 @@ import logging
 import secrets
 import signal
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from threading import get_ident
@@ -61,7 +61,7 @@ from magnetar.client.schema_registry import Schemas
 from magnetar.client.several_topics import intake_of_topics
 from magnetar.client.shares_task import OnShards
 from magnetar.client.starts import check_message, check_offsets, first_in_each
-from magnetar.client.stride import STRIDE_MESSAGES_MAX, Stride
+from magnetar.client.stride import Strides
 from magnetar.client.subscription_feed import SubscriptionFeed, nothing_to_do
 from magnetar.client.timed_feed import TimedFeed
 from magnetar.client.worker_task import STOP_SIGNALS, Handler, WorkerTask, calling_on
@@ -83,14 +83,16 @@ log = logging.getLogger("magnetar.client")
 class Receiver(OnlyAsync):
     """What consumers and readers share: receiving single messages, lists, or columns."""
 
-    _stride_messages_max = STRIDE_MESSAGES_MAX
+    _has_strides = True
 
     def __init__(self, lifetime: Lifetime, intake: Intake, timeout_s: float, start: Start) -> None:
         self.topic = intake.topic
         self._start = start
         self._lifetime = lifetime
         self._turn = lifetime.turn
-        self._stride = Stride(self._stride_messages_max)
+        self._strides = Strides() if self._has_strides else None
+        self._stride: Iterator[Message] = iter(())
+        """The inbox's next messages that can be received without reading the clock."""
         self._intake = intake
         self._inbox = intake.inbox
         self._timeout_s = timeout_s
@@ -175,16 +177,14 @@ class Receiver(OnlyAsync):
         Raises TimeoutError; ClusterUnavailable if a shard was not reached within the client's timeout, and the next
         call continues; or the failure of an acknowledgement that was not awaited.
         """
-        stride, ends = self._stride, self._turn.ends
-        if (
-            ends
-            and self._intake.failure is None
-            and self._lifetime.over is None
-            and (stride.left or stride.begins(time.monotonic(), ends))
-        ):
-            stride.left -= 1
-            for message in self._inbox.messages:
+        if self._intake.failure is None and self._lifetime.over is None:
+            for message in self._stride:
                 return message
+            if (now := time.monotonic()) < self._turn.ends:
+                if self._strides is not None:
+                    self._stride = self._strides.begin(now, self._inbox.messages)
+                for message in self._inbox.messages:
+                    return message
         await self._take_turns()
         following = await _within(timeout, self._next_message())
         if following is None and self._intake.stopped.is_set():
@@ -219,16 +219,14 @@ class Receiver(OnlyAsync):
         return self
 
     async def __anext__(self) -> Message:
-        stride, ends = self._stride, self._turn.ends
-        if (
-            ends
-            and self._intake.failure is None
-            and self._lifetime.over is None
-            and (stride.left or stride.begins(time.monotonic(), ends))
-        ):
-            stride.left -= 1
-            for message in self._inbox.messages:
+        if self._intake.failure is None and self._lifetime.over is None:
+            for message in self._stride:
                 return message
+            if (now := time.monotonic()) < self._turn.ends:
+                if self._strides is not None:
+                    self._stride = self._strides.begin(now, self._inbox.messages)
+                for message in self._inbox.messages:
+                    return message
         await self._take_turns()
         following = await self._through_outages(self._next_message)
         if following is None:
@@ -291,7 +289,7 @@ class Receiver(OnlyAsync):
         """
         self._lifetime.check_loop()
         self._intake.raise_failure(outages=outages)
-        self._lifetime.check()
+        self._lifetime.check_open()
 
 
 class Consumer(Receiver):
@@ -436,7 +434,7 @@ class QueueConsumer(Consumer):
                 ...
     """
 
-    _stride_messages_max = 1
+    _has_strides = False
     """Acknowledgements never wait behind several slow jobs: after a crash, all those would be done again."""
 
     async def run(

@@ -36,7 +36,8 @@ class BatchQueue(Protocol):
 
 
 class Inbox:
-    """messages     the next message objects: take from it, and call `load` when it is empty
+    """messages     the next message objects: take from it, and call `load` when it is empty. It is emptied before
+                 it is replaced, so an iterator over it never gives a message that was dropped
     has_schemas  whether the values of a batch can be decoded now; else it stays here, and `is_waiting`
     """
 

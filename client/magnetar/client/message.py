@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
-from itertools import repeat
+from itertools import count, repeat
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
@@ -399,7 +399,13 @@ class MessageBatch:
     def messages(self, start: int = 0, stop: int | None = None) -> list[Message]:
         """Message objects for the messages from index start up to stop."""
         payloads = self.payloads[start:stop] if start or stop is not None else self.payloads
-        return list(map(Message, repeat(self), range(start, start + len(payloads)), payloads))
+        # `Message.__init__` written out: calling it would be a twentieth of all that receiving a message costs.
+        messages = list(map(object.__new__, repeat(Message, len(payloads))))
+        for message, index, payload in zip(messages, count(start), payloads):
+            message._batch = self
+            message._index = index
+            message.payload = payload
+        return messages
 
     def __iter__(self) -> Iterator[Message]:
         return iter(self.messages())

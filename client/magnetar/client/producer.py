@@ -76,6 +76,7 @@ Compression: TypeAlias = Literal["none", "lz4", "zstd"]
 Access: TypeAlias = Literal["shared"]
 
 _CODECS: Mapping[str, Codec] = {"none": Codec.NONE, "lz4": Codec.LZ4, "zstd": Codec.ZSTD}
+_new = object.__new__
 
 Span: TypeAlias = tuple[Batch, int, int]
 """Batch, first index, count: where messages that were sent together are."""
@@ -271,34 +272,35 @@ class Producer(OnlyAsync):
             or type(payload) is not bytes
         ):
             return self._send_checked(payload, key, properties, event_time, sequence)
-        # Payload and key alone, with room for them: `_checked` and `_enqueue` written out, because calls cost as much
-        # as all the rest.
+        # Payload and key alone, with room for them: `_checked`, `_enqueue` and `Receipt.__init__` written out, because
+        # calls cost as much as all the rest.
         if key is None:
             cost = len(payload) + MESSAGE_OVERHEAD
-            if lanes.pending + cost > lanes.max_pending or cost > MESSAGE_BYTES_MAX:
+            if (pending := lanes.pending + cost) > lanes.max_pending or cost > MESSAGE_BYTES_MAX:
                 return self._send_checked(payload, key)
             batch = self._keyless
-            if (index := len(batch.payloads)) >= self._max_messages or batch.size + cost > batch.limit:
+            if (index := len(batch.payloads)) >= self._max_messages or (size := batch.size + cost) > batch.limit:
                 batch = self._keyless_batch(cost)
-                index = len(batch.payloads)
+                index, size, pending = len(batch.payloads), batch.size + cost, lanes.pending + cost
         else:
             key_bytes, slot, outbox = self._route(key)
             cost = len(payload) + len(key_bytes) + MESSAGE_OVERHEAD
-            if lanes.pending + cost > lanes.max_pending or cost > MESSAGE_BYTES_MAX:
+            if (pending := lanes.pending + cost) > lanes.max_pending or cost > MESSAGE_BYTES_MAX:
                 return self._send_checked(payload, key)
             batch = outbox.open
-            if (index := len(batch.payloads)) >= self._max_messages or batch.size + cost > batch.limit:
+            if (index := len(batch.payloads)) >= self._max_messages or (size := batch.size + cost) > batch.limit:
                 batch = outbox.batch_for(cost, slot) if self._lingers else outbox.begin(slot)
-                index = len(batch.payloads)
-            keys = batch.keys
-            if len(keys) != index:
+                index, size, pending = len(batch.payloads), batch.size + cost, lanes.pending + cost
+            if len(keys := batch.keys) != index:
                 batch.pad_keys(index)
             keys.append(key_bytes)
             batch.slots.append(slot)
         batch.payloads.append(payload)
-        batch.size += cost
-        lanes.pending += cost
-        return Receipt(batch, index)
+        batch.size = size
+        lanes.pending = pending
+        receipt = _new(Receipt)
+        receipt._batch, receipt._index, receipt._seen = batch, index, None
+        return receipt
 
     async def send(
         self,
