@@ -6,8 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from magnetar.client import EARLIEST, ConsumerStopped
-from magnetar.client.stride import STRIDE_MESSAGES_MAX, Strides
+from magnetar.client import EARLIEST, ClientClosed, ConsumerStopped
+from magnetar.client.consumer import intake_of
+from magnetar.client.stride import STRIDE_MESSAGES_MAX, Stride
 from testing.clock import Clock
 
 QUICK_S, SLOW_S = 0.000_001, 1.0
@@ -15,9 +16,10 @@ QUICK_S, SLOW_S = 0.000_001, 1.0
 
 def strides(durations):
     """The durations of messages, grouped by the readings of the clock."""
-    now, groups, lengths, messages = 1.0, [], Strides(), iter(durations)
+    now, groups, stride, messages = 1.0, [], Stride([]), iter(durations)
     for first in messages:
-        groups.append([first, *lengths.begin(now, messages)])
+        stride.begin(now, messages)
+        groups.append([first, *stride.messages])
         now += sum(groups[-1])
     return groups
 
@@ -59,6 +61,47 @@ async def test_a_stride_has_no_message_that_was_taken_or_dropped_meanwhile(clien
         consumer.stop()
         with pytest.raises((ConsumerStopped, StopAsyncIteration)):
             await received(1)
+
+
+@pytest.mark.parametrize("call", ["receive", "__anext__"])
+async def test_another_event_loop_gets_no_message_of_a_stride(client, cluster, clock, call):
+    cluster.create("clicks")
+    async with client.producer("clicks") as producer:
+        await producer.send_many([b"%d" % number for number in range(200)])
+    async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
+        for _ in range(20):
+            await consumer.receive()
+        await asyncio.sleep(0)
+        with pytest.raises(ClientClosed, match="another event loop"):
+            await asyncio.to_thread(asyncio.run, getattr(consumer, call)())
+        assert (await consumer.receive()).payload == b"20"
+
+
+@pytest.mark.parametrize("acknowledges", [False, True])
+async def test_nothing_is_received_while_on_shards_runs(client, cluster, clock, acknowledges):
+    """An acknowledgement begins a turn, in which messages are taken with fewer checks."""
+    cluster.create("clicks")
+    async with client.producer("clicks") as producer:
+        await producer.send_many([b"%d" % number for number in range(200)])
+    may_return = asyncio.Event()
+    may_return.set()
+
+    async def on_shards(gained, released):
+        await may_return.wait()
+
+    async with client.stream_consumer("clicks", subscription="s", start=EARLIEST, on_shards=on_shards) as consumer:
+        messages = [await consumer.receive() for _ in range(20)]
+        may_return.clear()
+        try:
+            intake_of(consumer).shares.gain(99)
+            assert await consumer.receive_batch(timeout=0.01) == []
+            if acknowledges:
+                consumer.ack(messages[-1])
+            with pytest.raises(TimeoutError):
+                await consumer.receive(0.01)
+        finally:
+            may_return.set()
+        assert (await consumer.receive()).payload == b"20"
 
 
 @pytest.mark.parametrize(("kind", "slow_max"), [("stream_consumer", STRIDE_MESSAGES_MAX), ("queue_consumer", 1)])

@@ -10,7 +10,7 @@ import logging
 import secrets
 import signal
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from threading import get_ident
@@ -61,7 +61,7 @@ from magnetar.client.schema_registry import Schemas
 from magnetar.client.several_topics import intake_of_topics
 from magnetar.client.shares_task import OnShards
 from magnetar.client.starts import check_message, check_offsets, first_in_each
-from magnetar.client.stride import Strides
+from magnetar.client.stride import Stride
 from magnetar.client.subscription_feed import SubscriptionFeed, nothing_to_do
 from magnetar.client.timed_feed import TimedFeed
 from magnetar.client.worker_task import STOP_SIGNALS, Handler, WorkerTask, calling_on
@@ -90,9 +90,7 @@ class Receiver(OnlyAsync):
         self._start = start
         self._lifetime = lifetime
         self._turn = lifetime.turn
-        self._strides = Strides() if self._has_strides else None
-        self._stride: Iterator[Message] = iter(())
-        """The inbox's next messages that can be received without reading the clock."""
+        self._stride: Stride[Message] = Stride(lifetime.turn.at_end)
         self._intake = intake
         self._inbox = intake.inbox
         self._timeout_s = timeout_s
@@ -178,11 +176,9 @@ class Receiver(OnlyAsync):
         call continues; or the failure of an acknowledgement that was not awaited.
         """
         if self._intake.failure is None and self._lifetime.over is None:
-            for message in self._stride:
+            for message in self._stride.messages:
                 return message
-            if (now := time.monotonic()) < self._turn.ends:
-                if self._strides is not None:
-                    self._stride = self._strides.begin(now, self._inbox.messages)
+            if self._go_on_at_once():
                 for message in self._inbox.messages:
                     return message
         await self._take_turns()
@@ -220,11 +216,9 @@ class Receiver(OnlyAsync):
 
     async def __anext__(self) -> Message:
         if self._intake.failure is None and self._lifetime.over is None:
-            for message in self._stride:
+            for message in self._stride.messages:
                 return message
-            if (now := time.monotonic()) < self._turn.ends:
-                if self._strides is not None:
-                    self._stride = self._strides.begin(now, self._inbox.messages)
+            if self._go_on_at_once():
                 for message in self._inbox.messages:
                     return message
         await self._take_turns()
@@ -276,6 +270,15 @@ class Receiver(OnlyAsync):
             if self._intake.at_end and not self._inbox.is_waiting:
                 return None
             await self._intake.next_arrival()
+
+    def _go_on_at_once(self) -> bool:
+        """Whether a message may be taken without waiting for other tasks or `on_shards`. A stride begins then."""
+        now, shares = time.monotonic(), self._intake.shares
+        if now >= self._turn.ends or (shares is not None and shares.is_due):
+            return False
+        if self._has_strides:
+            self._stride.begin(now, self._inbox.messages)
+        return True
 
     async def _take_turns(self) -> None:
         """Let other tasks run if this one has received for TURN_S. Nothing is taken yet that a cancellation loses."""

@@ -64,14 +64,16 @@ class Turn:
     loop     the only event loop in which the client can be used; None before it is entered
     thread   of the caller; 0: other tasks had their turn since the last call
     ends     when the caller should let other tasks run
+    at_end   functions that are called once, when this turn is over
     """
 
-    __slots__ = ("ends", "loop", "thread")
+    __slots__ = ("at_end", "ends", "loop", "thread")
 
     def __init__(self) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.thread = 0
         self.ends = 0.0
+        self.at_end: list[Callable[[], None]] = []
 
     def begin(self, kind: str) -> None:
         """Raises ClientClosed in another event loop or thread, where a call would wait without end, and would break the
@@ -91,6 +93,8 @@ class Turn:
     def _end(self) -> None:
         self.thread = 0
         self.ends = 0.0
+        while self.at_end:
+            self.at_end.pop()()
 
 
 class Lifetime:

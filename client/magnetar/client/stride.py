@@ -7,32 +7,44 @@ is slow for every few messages never gets long ones.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import TypeVar
+from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
 
 STRIDE_MESSAGES_MAX = 16
-"""So many slow messages can hold up other tasks, once, if they follow as many quick ones."""
+"""So many slow messages can hold up other tasks, once, if they follow quick ones."""
 QUICK_S = 0.0002
 """A stride that takes longer is followed by one of a single message."""
 
+_NONE: Iterator[Any] = iter(())
 
-class Strides:
-    """Counts in an iterator, because a counter in Python costs as much as the clock."""
 
-    __slots__ = ("_length", "_quick_until")
+class Stride(Generic[T]):
+    """A stride ends with its turn: anything can change while other tasks run, also the event loop of the caller.
 
-    def __init__(self) -> None:
+    messages   those that may be received before the next `begin`. A counter would cost as much as the clock
+    """
+
+    __slots__ = ("_at_end_of_turn", "_length", "_quick_until", "messages")
+
+    def __init__(self, at_end_of_turn: list[Callable[[], None]]) -> None:
+        self.messages: Iterator[T] = _NONE
+        self._at_end_of_turn = at_end_of_turn
         self._length = 1
         self._quick_until = 0.0
 
-    def begin(self, now: float, messages: Iterator[T]) -> Iterator[T]:
-        """The caller takes the first message of the next stride from `messages`. Returns those that follow in it."""
+    def begin(self, now: float, messages: Iterator[T]) -> None:
+        """Begins the next stride, within a turn. The caller takes its first message from the given ones."""
         if now >= self._quick_until:
             self._length = 1
         elif self._length < STRIDE_MESSAGES_MAX:
             self._length *= 2
         self._quick_until = now + QUICK_S
-        return islice(messages, self._length - 1)
+        if self.messages is _NONE:
+            self._at_end_of_turn.append(self._end)
+        self.messages = islice(messages, self._length - 1)
+
+    def _end(self) -> None:
+        self.messages = _NONE
