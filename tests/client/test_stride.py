@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from magnetar.client import EARLIEST, ClientClosed, ConsumerStopped
+from magnetar.client import EARLIEST, ClientClosed, ClusterUnavailable, ConsumerStopped
 from magnetar.client.consumer import intake_of
 from magnetar.client.stride import STRIDE_MESSAGES_MAX, Stride
 from testing.clock import Clock
@@ -75,6 +75,29 @@ async def test_another_event_loop_gets_no_message_of_a_stride(client, cluster, c
         with pytest.raises(ClientClosed, match="another event loop"):
             await asyncio.to_thread(asyncio.run, getattr(consumer, call)())
         assert (await consumer.receive()).payload == b"20"
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        pytest.param(lambda one: intake_of(one).request_failed(ClusterUnavailable("no")), ClusterUnavailable, id="ack"),
+        pytest.param(lambda one: one._lifetime.fail(ClientClosed("no")), ClientClosed, id="failed"),
+        pytest.param(lambda one: one._lifetime.close(), ClientClosed, id="closing"),
+        pytest.param(lambda one: one._lifetime.forked(), ClientClosed, id="forked"),
+    ],
+)
+async def test_a_failure_within_a_stride_is_raised_by_the_next_call(client, cluster, clock, change, error):
+    cluster.create("clicks")
+    async with client.producer("clicks") as producer:
+        await producer.send_many([b"x"] * 200)
+    async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
+        for _ in range(20):
+            await consumer.receive()
+        change(consumer)
+        with pytest.raises(error):
+            await consumer.receive()
+        await intake_of(consumer).stop()
+        consumer._lifetime.end()
 
 
 @pytest.mark.parametrize("acknowledges", [False, True])

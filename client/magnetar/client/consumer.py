@@ -90,7 +90,7 @@ class Receiver(OnlyAsync):
         self._start = start
         self._lifetime = lifetime
         self._turn = lifetime.turn
-        self._stride: Stride[Message] = Stride(lifetime.turn.at_end)
+        self._stride: Stride[Message] = Stride(lifetime.turn.on_change)
         self._intake = intake
         self._inbox = intake.inbox
         self._timeout_s = timeout_s
@@ -175,12 +175,11 @@ class Receiver(OnlyAsync):
         Raises TimeoutError; ClusterUnavailable if a shard was not reached within the client's timeout, and the next
         call continues; or the failure of an acknowledgement that was not awaited.
         """
-        if self._intake.failure is None and self._lifetime.over is None:
-            for message in self._stride.messages:
+        for message in self._stride.messages:
+            return message
+        if self._go_on_at_once():
+            for message in self._inbox.messages:
                 return message
-            if self._go_on_at_once():
-                for message in self._inbox.messages:
-                    return message
         await self._take_turns()
         following = await _within(timeout, self._next_message())
         if following is None and self._intake.stopped.is_set():
@@ -215,12 +214,11 @@ class Receiver(OnlyAsync):
         return self
 
     async def __anext__(self) -> Message:
-        if self._intake.failure is None and self._lifetime.over is None:
-            for message in self._stride.messages:
+        for message in self._stride.messages:
+            return message
+        if self._go_on_at_once():
+            for message in self._inbox.messages:
                 return message
-            if self._go_on_at_once():
-                for message in self._inbox.messages:
-                    return message
         await self._take_turns()
         following = await self._through_outages(self._next_message)
         if following is None:
@@ -272,9 +270,11 @@ class Receiver(OnlyAsync):
             await self._intake.next_arrival()
 
     def _go_on_at_once(self) -> bool:
-        """Whether a message may be taken without waiting for other tasks or `on_shards`. A stride begins then."""
-        now, shares = time.monotonic(), self._intake.shares
-        if now >= self._turn.ends or (shares is not None and shares.is_due):
+        """Whether there is nothing to raise, and nothing to wait for. A stride begins then."""
+        intake = self._intake
+        if intake.failure is not None or self._lifetime.over is not None:
+            return False
+        if (now := time.monotonic()) >= self._turn.ends or (intake.shares is not None and intake.shares.is_due):
             return False
         if self._has_strides:
             self._stride.begin(now, self._inbox.messages)

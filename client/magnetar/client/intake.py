@@ -621,12 +621,12 @@ class Intake:
 
     def feed_failed(self, error: MagnetarError) -> None:
         self._lifetime.fail(error)
-        self.failure, self._unreachable = error, None
+        self._keep_failure(error)
         self.changed.set()
 
     def request_failed(self, error: MagnetarError) -> None:
         if self.failure is None or self._unreachable is not None:
-            self.failure, self._unreachable = error, None
+            self._keep_failure(error)
         self.changed.set()
 
     def feed_unreachable(self, feed: Feed, error: MagnetarError) -> None:
@@ -634,5 +634,9 @@ class Intake:
         if self._ancestors.is_drained(feed.shard_id) or (is_opening and feed.shard_id not in self._open):
             return
         if self.failure is None:
-            self.failure, self._unreachable = error, feed
+            self._keep_failure(error, unreachable=feed)
         self.changed.set()
+
+    def _keep_failure(self, error: MagnetarError, unreachable: Feed | None = None) -> None:
+        self.failure, self._unreachable = error, unreachable
+        self._lifetime.turn.changed()

@@ -61,19 +61,19 @@ class Turn:
     It begins when a call has found that it is in the right loop. Calls of the thread that follow need not look again:
     that takes a system call in Python 3.11.
 
-    loop     the only event loop in which the client can be used; None before it is entered
-    thread   of the caller; 0: other tasks had their turn since the last call
-    ends     when the caller should let other tasks run
-    at_end   functions that are called once, when this turn is over
+    loop        the only event loop in which the client can be used; None before it is entered
+    thread      of the caller; 0: other tasks had their turn since the last call
+    ends        when the caller should let other tasks run
+    on_change   functions that the next `changed` calls: they end what was allowed without further checks
     """
 
-    __slots__ = ("at_end", "ends", "loop", "thread")
+    __slots__ = ("ends", "loop", "on_change", "thread")
 
     def __init__(self) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.thread = 0
         self.ends = 0.0
-        self.at_end: list[Callable[[], None]] = []
+        self.on_change: list[Callable[[], None]] = []
 
     def begin(self, kind: str) -> None:
         """Raises ClientClosed in another event loop or thread, where a call would wait without end, and would break the
@@ -90,11 +90,15 @@ class Turn:
         self.ends = time.monotonic() + TURN_S
         self.loop.call_soon(self._end)
 
+    def changed(self) -> None:
+        """The turn is over, or an object of the client has a failure or can no longer be used."""
+        while self.on_change:
+            self.on_change.pop()()
+
     def _end(self) -> None:
         self.thread = 0
         self.ends = 0.0
-        while self.at_end:
-            self.at_end.pop()()
+        self.changed()
 
 
 class Lifetime:
@@ -173,6 +177,7 @@ class Lifetime:
     def fail(self, error: MagnetarError) -> None:
         """It can no longer be used, but still has to be closed."""
         self.over = error
+        self.turn.changed()
 
     def close(self) -> bool:
         """It is being closed. False: it is not open. Raises ClientClosed in another event loop."""
@@ -180,7 +185,7 @@ class Lifetime:
         if was_open:
             self.check_loop()
             self._state = _State.CLOSING
-            self.over = ClientClosed(f"this {self._kind} is closed: create another one")
+            self.fail(ClientClosed(f"this {self._kind} is closed: create another one"))
         return was_open
 
     async def closed(self) -> None:
@@ -203,7 +208,7 @@ class Lifetime:
         """This is a copy in a child process after a fork: the connections belong to the parent."""
         for lifetime in (self, *self.children):
             lifetime._state = _State.CLOSED
-            lifetime.over = ClientClosed(f"this {lifetime._kind} belongs to the parent process: {forks.remedy()}")
+            lifetime.fail(ClientClosed(f"this {lifetime._kind} belongs to the parent process: {forks.remedy()}"))
 
 
 _clients: weakref.WeakSet[Lifetime] = weakref.WeakSet()

@@ -22,16 +22,17 @@ _NONE: Iterator[Any] = iter(())
 
 
 class Stride(Generic[T]):
-    """A stride ends with its turn: anything can change while other tasks run, also the event loop of the caller.
+    """Its messages are received without any check. So it ends with its turn, and when something fails or is closed.
 
     messages   those that may be received before the next `begin`. A counter would cost as much as the clock
     """
 
-    __slots__ = ("_at_end_of_turn", "_length", "_quick_until", "messages")
+    __slots__ = ("_length", "_on_change", "_quick_until", "messages")
 
-    def __init__(self, at_end_of_turn: list[Callable[[], None]]) -> None:
+    def __init__(self, on_change: list[Callable[[], None]]) -> None:
+        """`on_change`: that of the client's `Turn`."""
         self.messages: Iterator[T] = _NONE
-        self._at_end_of_turn = at_end_of_turn
+        self._on_change = on_change
         self._length = 1
         self._quick_until = 0.0
 
@@ -43,7 +44,7 @@ class Stride(Generic[T]):
             self._length *= 2
         self._quick_until = now + QUICK_S
         if self.messages is _NONE:
-            self._at_end_of_turn.append(self._end)
+            self._on_change.append(self._end)
         self.messages = islice(messages, self._length - 1)
 
     def _end(self) -> None:
