@@ -1,10 +1,12 @@
 """This checkout beside the first release: the loads of `magnetar bench`, in turns of half a second.
 
-    python tests/performance/released.py [--only WORDS] [--turns 24] [--data-dir DIR] [--against CHECKOUT]
+    python tests/performance/released.py [--only WORDS] [--turns 24] [--runs 4] [--data-dir DIR] [--against CHECKOUT]
 
 Each version has a cluster and a client of its own, and both clusters run all the time. The speed of a virtual machine
 can change by half within seconds, so only turns that follow each other are compared: a figure is the median of their
 ratios, with the lowest and highest quartile. Processor time counts all processes, the client's too.
+
+A second table has what needs a run of its own, such as a fault: the median of each version, and its extremes.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median, quantiles
@@ -37,6 +39,10 @@ LOADS = {
     "publish unbatched, 512 under way": "publish --mode single --batch 1 --in-flight 512",
     "publish batches of ten to 1,000 topics": "publish --size 100 --batch 10 --topics 1000 --in-flight 512",
     "publish from 1,000 producers": "publish --size 100 --mode single --topics 1000 --in-flight 1000",
+    "publish to 100 topics": "publish --size 1024 --batch 10 --topics 100 --in-flight 256",
+    "publish to 10,000 topics": "publish --size 1024 --batch 10 --topics 10000 --in-flight 256",
+    "publish on top of 1 GB": "publish --size 1024 --backlog 1000000000",
+    "publish to two brokers": "publish --local 3,2 --size 1024 --batch 100 --topics 16 --in-flight 256",
     "publish 1 KiB at 10,000 /s": "publish --size 1024 --rate 10000 --batch 250",
     "publish from 1,000 producers at 3,000 /s": "publish --size 100 --mode single --topics 1000 --rate 3000",
     "publish one at a time": "latency --size 1024",
@@ -47,6 +53,15 @@ LOADS = {
     "queue, 1 consumer": "queue --size 100 --consumers 1",
     "queue, 8 consumers": "queue --size 100 --consumers 8",
 }
+
+RUNS = {
+    "a broker is killed": ("failover --local 3,2 --seconds 8", ["pause_s"]),
+    "a bookie stops": ("failover --local 3,1 --fault bookie --seconds 8", ["p999_ratio"]),
+    "catch up beside a tail": ("catch-up --bytes 400000000 --tail-rate 10 --seconds 5", ["mb_per_s", "tail_p99_ratio"]),
+    "costs of 1 KiB": ("publish --size 1024 --seconds 15", ["bytes_written_per_byte", "brokers_rss_growth_mb"]),
+    "costs of 100 B": ("publish --size 100 --in-flight 32 --seconds 3", ["frames_per_message"]),
+}
+"""A load, and which of its results to compare."""
 
 FIGURES = {"rate": "messages/s", "cpu": "processor time", "p50": "p50", "p99": "p99", "memory": "memory of servers"}
 
@@ -118,6 +133,46 @@ def ratio(pairs: list[tuple[Turn, Turn]], figure: str) -> str:
     return f"{middle:.2f} ({low:.2f} to {high:.2f})"
 
 
+def run_of(load: str, variables: Mapping[str, str], data_dir: Path) -> Turn:
+    """The results of `magnetar bench`, with a new cluster."""
+    options = [*load.split(), "--warm-up", "1", "--timeout", "60", "--data-dir", str(data_dir), "--output", "json"]
+    command = [sys.executable, "-P", "-m", "magnetar.cli.main", "bench", *options]
+    ran = subprocess.run(command, capture_output=True, text=True, env={**os.environ, **variables})
+    if ran.returncode:
+        sys.exit(f"a load failed: {ran.stderr.strip()}")
+    result = json.loads(ran.stdout)
+    brokers = [process for process in result["processes"] if process["role"].startswith("broker")]
+    return {**result, "brokers_rss_growth_mb": sum(broker["rss_growth_mb"] or 0 for broker in brokers)}
+
+
+def spread(runs: Iterable[Turn], figure: str) -> str:
+    found = [run[figure] for run in runs]
+    return "-" if None in found else f"{median(found):.3g} ({min(found):.3g} to {max(found):.3g})"
+
+
+def print_turns(names: list[str], other: Mapping[str, str], turns: int, data_dir: Path) -> None:
+    print("| load | messages/s | " + "".join(f"{name} by the other's | " for name in FIGURES.values()).rstrip())
+    print("|---|---|" + "---|" * len(FIGURES))
+    for name in names:
+        pairs = compared(LOADS[name], other, turns, data_dir)
+        ratios = " | ".join(ratio(pairs, figure) for figure in FIGURES)
+        print(f"| {name} | {median(ours['rate'] for ours, _ in pairs):,.0f} | {ratios} |", flush=True)
+    print()
+
+
+def print_runs(names: list[str], other: Mapping[str, str], runs: int, data_dir: Path) -> None:
+    print("| load | result | this checkout | the other |\n|---|---|---|---|")
+    for name in names:
+        load, figures = RUNS[name]
+        pairs = []
+        for number in range(runs):
+            order = -1 if number % 2 else 1
+            pairs.append([run_of(load, variables, data_dir) for variables in ({}, other)[::order]][::order])
+        for figure in figures:
+            spreads = " | ".join(spread(version, figure) for version in zip(*pairs, strict=True))
+            print(f"| {name} | `{figure}` | {spreads} |", flush=True)
+
+
 def main() -> None:
     sys.path.insert(0, str(TESTS))
     from testing.released_version import SOURCES, released_environment
@@ -125,14 +180,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", help="loads whose name has this text")
     parser.add_argument("--turns", type=int, default=24, help="of each version, at least 2")
+    parser.add_argument("--runs", type=int, default=4, help="of each version, for the second table")
     parser.add_argument("--data-dir", type=Path, default=Path(), help="on the disk to measure")
     parser.add_argument("--against", type=Path, help="another checkout, instead of the first release")
     asked = parser.parse_args()
-    loads = {name: load for name, load in LOADS.items() if asked.only in name}
-    if not loads:
-        parser.error(f"no load has {asked.only!r} in its name; there are: " + "; ".join(LOADS))
-    if asked.turns < 2:
-        parser.error("--turns must be at least 2")
+    in_turns, in_runs = ([name for name in table if asked.only in name] for table in (LOADS, RUNS))
+    if not in_turns and not in_runs:
+        parser.error(f"no load has {asked.only!r} in its name; there are: " + "; ".join([*LOADS, *RUNS]))
+    if asked.turns < 2 or asked.runs < 1:
+        parser.error("--turns must be at least 2, and --runs at least 1")
     if asked.against and not all((asked.against / source / "magnetar").is_dir() for source in SOURCES):
         # Python would import the installed version instead, and this checkout would be compared with itself.
         parser.error(f"--against must name the top folder of a checkout of Magnetar: folder=`{asked.against}`")
@@ -142,12 +198,10 @@ def main() -> None:
             other = released_environment(folder / "sources")
         else:
             other = {"PYTHONPATH": os.pathsep.join(str(asked.against.resolve() / source) for source in SOURCES)}
-        print("| load | messages/s | " + "".join(f"{name} by the other's | " for name in FIGURES.values()).rstrip())
-        print("|---|---|" + "---|" * len(FIGURES))
-        for what, load in loads.items():
-            pairs = compared(load, other, asked.turns, folder)
-            ratios = " | ".join(ratio(pairs, figure) for figure in FIGURES)
-            print(f"| {what} | {median(ours['rate'] for ours, _ in pairs):,.0f} | {ratios} |", flush=True)
+        if in_turns:
+            print_turns(in_turns, other, asked.turns, folder)
+        if in_runs:
+            print_runs(in_runs, other, asked.runs, folder)
 
 
 if __name__ == "__main__":
