@@ -36,6 +36,14 @@ def test_a_handler_that_is_slow_now_and_then_is_never_slow_twice_in_a_stride(qui
 
 
 @pytest.fixture
+async def clicks(client, cluster):
+    """A topic whose messages are the numbers up to 200."""
+    cluster.create("clicks")
+    async with client.producer("clicks") as producer:
+        await producer.send_many([b"%d" % number for number in range(200)])
+
+
+@pytest.fixture
 def clock(monkeypatch):
     clock = Clock(1.0, 0.0)
     for module in ("consumer", "lifetime"):
@@ -44,10 +52,7 @@ def clock(monkeypatch):
 
 
 @pytest.mark.parametrize("call", ["receive", "__anext__"])
-async def test_a_stride_has_no_message_that_was_taken_or_dropped_meanwhile(client, cluster, clock, call):
-    cluster.create("clicks")
-    async with client.producer("clicks") as producer:
-        await producer.send_many([b"%d" % number for number in range(200)])
+async def test_a_stride_has_no_message_that_was_taken_or_dropped_meanwhile(client, clicks, clock, call):
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
 
         async def received(count):
@@ -64,10 +69,7 @@ async def test_a_stride_has_no_message_that_was_taken_or_dropped_meanwhile(clien
 
 
 @pytest.mark.parametrize("call", ["receive", "__anext__"])
-async def test_another_event_loop_gets_no_message_of_a_stride(client, cluster, clock, call):
-    cluster.create("clicks")
-    async with client.producer("clicks") as producer:
-        await producer.send_many([b"%d" % number for number in range(200)])
+async def test_another_event_loop_gets_no_message_of_a_stride(client, clicks, clock, call):
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
         for _ in range(20):
             await consumer.receive()
@@ -86,10 +88,7 @@ async def test_another_event_loop_gets_no_message_of_a_stride(client, cluster, c
         pytest.param(lambda one: one._lifetime.forked(), ClientClosed, id="forked"),
     ],
 )
-async def test_a_failure_within_a_stride_is_raised_by_the_next_call(client, cluster, clock, change, error):
-    cluster.create("clicks")
-    async with client.producer("clicks") as producer:
-        await producer.send_many([b"x"] * 200)
+async def test_a_failure_within_a_stride_is_raised_by_the_next_call(client, clicks, clock, change, error):
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
         for _ in range(20):
             await consumer.receive()
@@ -101,11 +100,8 @@ async def test_a_failure_within_a_stride_is_raised_by_the_next_call(client, clus
 
 
 @pytest.mark.parametrize("acknowledges", [False, True])
-async def test_nothing_is_received_while_on_shards_runs(client, cluster, clock, acknowledges):
+async def test_nothing_is_received_while_on_shards_runs(client, clicks, clock, acknowledges):
     """An acknowledgement begins a turn, in which messages are taken with fewer checks."""
-    cluster.create("clicks")
-    async with client.producer("clicks") as producer:
-        await producer.send_many([b"%d" % number for number in range(200)])
     may_return = asyncio.Event()
     may_return.set()
 
@@ -129,10 +125,7 @@ async def test_nothing_is_received_while_on_shards_runs(client, cluster, clock, 
 
 @pytest.mark.parametrize(("kind", "slow_max"), [("stream_consumer", STRIDE_MESSAGES_MAX), ("queue_consumer", 1)])
 @pytest.mark.parametrize("call", ["receive", "__anext__"])
-async def test_slow_messages_after_quick_ones_hold_up_other_tasks_once(client, cluster, clock, kind, slow_max, call):
-    cluster.create("clicks")
-    async with client.producer("clicks") as producer:
-        await producer.send_many([b"x"] * 200)
+async def test_slow_messages_after_quick_ones_hold_up_other_tasks_once(client, clicks, clock, kind, slow_max, call):
     turns = 0
 
     async def count():

@@ -90,7 +90,7 @@ class Receiver(OnlyAsync):
         self._start = start
         self._lifetime = lifetime
         self._turn = lifetime.turn
-        self._stride: Stride[Message] = Stride(lifetime.turn.on_change)
+        self._stride: Stride[Message] = Stride(lifetime.turn.strides)
         self._intake = intake
         self._inbox = intake.inbox
         self._timeout_s = timeout_s
@@ -270,7 +270,7 @@ class Receiver(OnlyAsync):
             await self._intake.next_arrival()
 
     def _go_on_at_once(self) -> bool:
-        """Whether there is nothing to raise, and nothing to wait for. A stride begins then."""
+        """Returns whether the caller may take a message now: it has nothing to raise or wait for. Begins a stride."""
         intake = self._intake
         if intake.failure is not None or self._lifetime.over is not None:
             return False

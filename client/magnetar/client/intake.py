@@ -639,4 +639,4 @@ class Intake:
 
     def _keep_failure(self, error: MagnetarError, unreachable: Feed | None = None) -> None:
         self.failure, self._unreachable = error, unreachable
-        self._lifetime.turn.changed()
+        self._lifetime.turn.end_strides()

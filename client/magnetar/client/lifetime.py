@@ -61,19 +61,19 @@ class Turn:
     It begins when a call has found that it is in the right loop. Calls of the thread that follow need not look again:
     that takes a system call in Python 3.11.
 
-    loop        the only event loop in which the client can be used; None before it is entered
-    thread      of the caller; 0: other tasks had their turn since the last call
-    ends        when the caller should let other tasks run
-    on_change   functions that the next `changed` calls: they end what was allowed without further checks
+    loop      the only event loop in which the client can be used; None before it is entered
+    thread    of the caller; 0: other tasks had their turn since the last call
+    ends      when the caller should let other tasks run
+    strides   for each consumer that has a stride (`stride.py`), the function that ends it
     """
 
-    __slots__ = ("ends", "loop", "on_change", "thread")
+    __slots__ = ("ends", "loop", "strides", "thread")
 
     def __init__(self) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.thread = 0
         self.ends = 0.0
-        self.on_change: list[Callable[[], None]] = []
+        self.strides: list[Callable[[], None]] = []
 
     def begin(self, kind: str) -> None:
         """Raises ClientClosed in another event loop or thread, where a call would wait without end, and would break the
@@ -90,15 +90,15 @@ class Turn:
         self.ends = time.monotonic() + TURN_S
         self.loop.call_soon(self._end)
 
-    def changed(self) -> None:
-        """The turn is over, or an object of the client has a failure or can no longer be used."""
-        while self.on_change:
-            self.on_change.pop()()
+    def end_strides(self) -> None:
+        """Call it when an object of the client has a failure to raise, or can no longer be used."""
+        while self.strides:
+            self.strides.pop()()
 
     def _end(self) -> None:
         self.thread = 0
         self.ends = 0.0
-        self.changed()
+        self.end_strides()
 
 
 class Lifetime:
@@ -175,9 +175,9 @@ class Lifetime:
             self.over = None
 
     def fail(self, error: MagnetarError) -> None:
-        """It can no longer be used, but still has to be closed."""
+        """It can no longer be used, for this reason. That does not close it."""
         self.over = error
-        self.turn.changed()
+        self.turn.end_strides()
 
     def close(self) -> bool:
         """It is being closed. False: it is not open. Raises ClientClosed in another event loop."""

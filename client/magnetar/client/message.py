@@ -115,6 +115,7 @@ class Message:
     _value: Any
 
     def __init__(self, batch: MessageBatch, index: int, payload: bytes) -> None:
+        # `MessageBatch.messages` sets the same fields without this call.
         self._batch = batch
         self._index = index
         self.payload = payload

@@ -27,12 +27,12 @@ class Stride(Generic[T]):
     messages   those that may be received before the next `begin`. A counter would cost as much as the clock
     """
 
-    __slots__ = ("_length", "_on_change", "_quick_until", "messages")
+    __slots__ = ("_in_turn", "_length", "_quick_until", "messages")
 
-    def __init__(self, on_change: list[Callable[[], None]]) -> None:
-        """`on_change`: that of the client's `Turn`."""
+    def __init__(self, in_turn: list[Callable[[], None]]) -> None:
+        """`in_turn`: the `strides` of the client's `Turn`."""
         self.messages: Iterator[T] = _NONE
-        self._on_change = on_change
+        self._in_turn = in_turn
         self._length = 1
         self._quick_until = 0.0
 
@@ -44,7 +44,7 @@ class Stride(Generic[T]):
             self._length *= 2
         self._quick_until = now + QUICK_S
         if self.messages is _NONE:
-            self._on_change.append(self._end)
+            self._in_turn.append(self._end)
         self.messages = islice(messages, self._length - 1)
 
     def _end(self) -> None:
