@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Any
@@ -681,3 +682,77 @@ async def test_the_owner_of_a_child_asks_the_owner_of_the_parent_when_it_misses_
         await above.offsets(10)
         await above.ack(floor=10)
         assert await below.offsets(10) == list(range(10, 20))
+
+
+async def chain_of(topic: CutTopic, first: int, shards: int) -> list[int]:
+    """Each shard continues the one before."""
+    chain = [first]
+    while len(chain) < shards:
+        chain += await topic.cut(chain[-1])
+    return chain
+
+
+async def test_a_shard_whose_ancestors_are_known_as_drained_does_not_wait_for_reads_of_others(
+    topic: CutTopic, parent: int, client: ConsumeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await topic.subscribe(kind=QUEUE)
+    await topic.subscribe(name="keeps-the-parent")
+    low, high = await topic.cut(parent, ranges=HALVES)
+    await topic.publish(low)
+    await topic.publish(high)
+    (behind_low,) = await topic.cut(low, ranges=HALVES[:1])
+    await client.open(parent, parent, kind=QUEUE, key_ordered=True)
+    await client.open(behind_low, behind_low, kind=QUEUE, key_ordered=True)
+    await client.offsets(10, handle=parent)
+    await client.ack((0, 10), handle=parent, request_id=1)
+    waiting = (await topic.broker.shard(TOPIC, behind_low)).subscriptions["audit"]._lineage
+    await eventually(lambda: list(waiting.undrained or ()) == [low])
+    is_reading = asyncio.Event()
+
+    async def unanswered(*_: object) -> None:
+        is_reading.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(DrainedRecords, "read", unanswered)
+    waiting.wake()
+    await is_reading.wait()
+    await client.open(high, high, kind=QUEUE, key_ordered=True)
+    assert await client.offsets(10, handle=high) == list(range(10, 20))
+
+
+async def test_shards_that_wait_for_the_same_ancestors_do_not_repeat_each_others_requests(
+    topic: CutTopic, parent: int, client: ConsumeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lineage_task, "ASK_S", 3600.0)
+    await topic.subscribe(kind=QUEUE)
+    chain = await chain_of(topic, parent, 12)
+    asked, reads = [], []
+    ask_owner, read = topic.broker.topics.ask_owner, DrainedRecords.read
+
+    async def noted_ask(name: str, shard: int, *more: Any) -> AncestorState:
+        asked.append(shard)
+        return await ask_owner(name, shard, *more)
+
+    async def noted_read(records: DrainedRecords, shard: int, subscription_id: int) -> Any:
+        reads.append(shard)
+        return await read(records, shard, subscription_id)
+
+    monkeypatch.setattr(topic.broker.topics, "ask_owner", noted_ask)
+    monkeypatch.setattr(DrainedRecords, "read", noted_read)
+    for shard in chain[1:]:
+        await client.open(shard, shard, kind=QUEUE, key_ordered=True)
+    lineages = [(await topic.broker.shard(TOPIC, shard)).subscriptions["audit"]._lineage for shard in chain[1:]]
+    told = [f"waits for shard {parent} (10 unacknowledged)"]
+    await eventually(lambda: all(one.describe(some_keys=False) == told for one in lineages))
+    assert asked.count(parent) == 1
+    assert reads.count(parent) <= 2
+
+
+async def test_a_plain_queue_keeps_nothing_about_ancestors(topic: CutTopic, parent: int, client: ConsumeClient) -> None:
+    """In a topic with a thousand sealed shards that would be megabytes for each of them."""
+    await topic.subscribe(kind=QUEUE)
+    (child,) = await topic.cut(parent)
+    await client.open(child, CHILD, kind=QUEUE)
+    served = await topic.broker.shard(TOPIC, child)
+    served.layout_changed(await topic.broker.topics.get(TOPIC))
+    assert not served.subscriptions["audit"]._lineage.undrained

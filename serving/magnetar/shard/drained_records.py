@@ -6,7 +6,8 @@ The owner of a sealed shard writes them. The owners of its descendants follow th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 from magnetar.metadata.codec import decode_drained
@@ -54,16 +55,37 @@ class DrainedListener(Protocol):
     def drained_changed(self, shard_id: int, record: Drained) -> None: ...
 
 
+class RecentRequests:
+    """Which shard has made which request last, and when."""
+
+    def __init__(self) -> None:
+        self._last: OrderedDict[Hashable, tuple[int, float]] = OrderedDict()
+
+    def note(self, request: Hashable, shard_id: int, now_s: float) -> None:
+        self._last[request] = shard_id, now_s
+        self._last.move_to_end(request)
+
+    def is_of_another(self, request: Hashable, shard_id: int, since_s: float) -> bool:
+        """Whether another shard has made it since then. Older requests are forgotten."""
+        while self._last and next(iter(self._last.values()))[1] < since_s:
+            self._last.popitem(last=False)
+        return request in self._last and self._last[request][0] != shard_id
+
+
 class FollowedSubscription:
     """What is known of one subscription, shared by all shards of this broker that wait: a topic may have hundreds, each
     with hundreds of ancestors.
 
     records   by sealed shard
+    answers   the last one of each sealed shard's owner
+    reading   held while a record is read
     """
 
     def __init__(self, subscription_id: int) -> None:
         self.subscription_id = subscription_id
         self.records: dict[int, Drained] = {}
+        self.answers: dict[int, AncestorState] = {}
+        self.requests = RecentRequests()
         self.listeners: dict[DrainedListener, None] = {}
         self.reading = asyncio.Lock()
         self._revisions: dict[int, int] = {}
@@ -80,6 +102,9 @@ class FollowedSubscription:
             left = {shard.shard_id for shard in layout}
             for shard_id in [shard_id for shard_id in self.records if shard_id not in left][:-RETIRED_KEPT]:
                 del self.records[shard_id], self._revisions[shard_id]
+        if len(self.answers) > len(layout):
+            kept = (shard.shard_id for shard in layout if shard.shard_id in self.answers)
+            self.answers = {shard_id: self.answers[shard_id] for shard_id in kept}
 
 
 class DrainedRecords:
@@ -93,14 +118,6 @@ class DrainedRecords:
 
     async def read(self, shard_id: int, subscription_id: int) -> StoredDrained | None:
         return _stored(await self._store.get(self._keyspace.drained(shard_id, subscription_id)))
-
-    async def refresh(self, shard_id: int, seeks: int, followed: FollowedSubscription) -> None:
-        """Reads the record unless it is known to say that the shard is drained. Raises MetadataUnavailable."""
-        async with followed.reading:
-            if followed.records.get(shard_id) != Drained(seeks):
-                stored = await self.read(shard_id, followed.subscription_id)
-                if stored is not None:
-                    followed.learn(shard_id, stored)
 
     async def write(self, owned: OwnedLog, subscription_id: int, record: Drained, *, again: bool = False) -> None:
         """Durable on return. `again`: also if the record says so already, so that no late request can change it.

@@ -6,13 +6,15 @@ It runs while consumers are attached:
    next one would get messages before older ones to which the subscription was moved back meanwhile.
 2. While the shard holds messages back, it asks the ancestors' owners to look, at once and every ASK_S. That opens idle
    shards, too. So a change that was missed delays the messages, and never holds them back for good.
-3. What is not known holds back: the order of keys does not depend on the metadata store's answers.
+3. It does not repeat a read or a question that another shard of this broker has made in the last half of ASK_S. A
+   subscription that is far behind has hundreds of shards that wait for the same ancestors.
+4. What is not known holds back: the order of keys does not depend on the metadata store's answers.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 
 import structlog
@@ -20,7 +22,7 @@ import structlog
 from magnetar.metadata.records import Drained, SubscriptionRecord, TopicRecord
 from magnetar.shard import lineage
 from magnetar.shard.dispatch import CursorView
-from magnetar.shard.drained_records import FollowedSubscription
+from magnetar.shard.drained_records import AncestorState, FollowedSubscription
 from magnetar.shard.refusals import refusal_of
 from magnetar.shard.topics import TopicCatalog
 
@@ -33,6 +35,8 @@ ASKED_MAX = 16
 
 READ_MAX = 256
 """Records that are read in one round; the next round begins with those that were read least recently."""
+
+NO_ANSWER = AncestorState("", 0)
 
 log = structlog.get_logger("magnetar.lineage")
 
@@ -65,7 +69,6 @@ class LineageTask:
         self._layout: TopicRecord | None = None
         self._followed = FollowedSubscription(subscription.subscription_id)
         self._barred = lineage.ALL_SLOTS
-        self._backlogs: dict[int, int] = {}
         self._read_at: dict[int, int] = {}
         self._reads = 0
         self._woken = asyncio.Event()
@@ -105,7 +108,7 @@ class LineageTask:
         return [f"{what} for {self._describe(ancestor)}" for ancestor in list(self.undrained)[:ASKED_MAX]]
 
     def _describe(self, ancestor: int) -> str:
-        left = self._backlogs.get(ancestor, 0)
+        left = self._followed.answers.get(ancestor, NO_ANSWER).backlog_messages
         return f"shard {ancestor}" + (f" ({left:,} unacknowledged)" if left else "")
 
     # --- events ---
@@ -156,6 +159,7 @@ class LineageTask:
     # --- the task ---
 
     async def _run(self) -> None:
+        self.evaluate()  # Other shards may know the records: then this one does not wait behind their reads.
         while True:
             self._woken.clear()
             try:
@@ -185,12 +189,35 @@ class LineageTask:
         for ancestor in sorted(self.undrained or (), key=lambda ancestor: self._read_at.get(ancestor, 0))[:READ_MAX]:
             self._reads += 1
             self._read_at[ancestor] = self._reads
-            await self._topics.drained.refresh(ancestor, self._cursor.seeks, self._followed)
+            await self._refresh(ancestor)
             record = self._followed.records.get(ancestor)
             without += record is None or record.seeks != self._cursor.seeks
             if without >= ASKED_MAX:
                 break  # They hold back all their slots, and are asked first.
         self.evaluate()
+
+    async def _refresh(self, ancestor: int) -> None:
+        """Reads its record, unless that is not needed. Raises MetadataUnavailable."""
+        followed = self._followed
+
+        def is_needed() -> bool:
+            return followed.records.get(ancestor) != Drained(self._cursor.seeks) and not self._is_repeated(ancestor)
+
+        if not is_needed():
+            return
+        async with followed.reading:
+            if is_needed():
+                stored = await self._topics.drained.read(ancestor, followed.subscription_id)
+                if stored is not None:
+                    followed.learn(ancestor, stored)
+                self._note(ancestor)
+
+    def _is_repeated(self, request: Hashable) -> bool:
+        since_s = asyncio.get_running_loop().time() - ASK_S / 2
+        return self._followed.requests.is_of_another(request, self._shard_id, since_s)
+
+    def _note(self, request: Hashable) -> None:
+        self._followed.requests.note(request, self._shard_id, asyncio.get_running_loop().time())
 
     async def _ask_owners(self, undrained: Sequence[int]) -> None:
         """The active consumer of the first one is named to the others.
@@ -204,7 +231,10 @@ class LineageTask:
 
     async def _ask(self, ancestor: int, consumer: str) -> str:
         """Returns the active consumer there; "" also if no owner answers."""
-        subscription = self.subscription
+        subscription, question = self.subscription, (ancestor, consumer, self._cursor.seeks)
+        if self._is_repeated(question):
+            return self._followed.answers.get(ancestor, NO_ANSWER).consumer
+        self._note(question)
         try:
             state = await self._topics.ask_owner(subscription.topic, ancestor, subscription.name, consumer)
         except Exception as error:
@@ -212,5 +242,5 @@ class LineageTask:
                 raise
             log.info("the owner of an older shard does not answer", shard=ancestor, problem=str(error))
             return ""
-        self._backlogs[ancestor] = state.backlog_messages
+        self._followed.answers[ancestor] = state
         return state.consumer

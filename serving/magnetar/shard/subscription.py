@@ -517,7 +517,7 @@ class Subscription:
         self._core.bar(ALL_SLOTS)
         layout = topics.known_layout(record.topic)
         if layout is not None:
-            self._lineage.layout_changed(layout)  # All ancestors may have left it.
+            self._follow_layout(layout)  # All ancestors may have left it.
 
     def record_changed(self, record: SubscriptionRecord) -> None:
         """Call it before the cursor applies the record. One that was read from an old state of the store is ignored."""
@@ -526,10 +526,15 @@ class Subscription:
             self._lineage.subscription = record
 
     def layout_changed(self, layout: TopicRecord) -> None:
-        if self._lineage is not None:
-            self._lineage.layout_changed(layout)
+        self._follow_layout(layout)
         if self._assignment is not None:
             self._assignment.changed()
+
+    def _follow_layout(self, layout: TopicRecord) -> None:
+        """Not in a queue that has never kept the order of keys. It reads no records, so it would keep the slots of all
+        ancestors, as if none were drained."""
+        if self._lineage is not None and (self._keeps_order or self._lineage.undrained is not None):
+            self._lineage.layout_changed(layout)
 
     def seal(self, on_drained: Callable[[], None]) -> None:
         """No more messages come. `on_drained` is called when everything is acknowledged, not yet durably, and when a
