@@ -26,7 +26,7 @@ from pyroaring import BitMap64
 
 from magnetar.managed_log.returned import pack_slots
 from magnetar.shard.dispatch import DispatchConsumer, Effect, LoadedBatch, Read, Waiting, WaitReason
-from magnetar.shard.offset_set import CHUNK, OffsetSet, first_bit, indices, lowest
+from magnetar.shard.offset_set import CHUNK, OffsetSet, first_bit, indices, lowest, pieces_of
 from magnetar.shard.queue_dispatch import QueueCursor, QueueDispatch
 from magnetar.shard.slot_assignment import CLEAR, ONLY, SET, UNASSIGNED, Assignment, SlotIndex, bits_of, digits_of
 from magnetar.wire import batch as wire_batch
@@ -468,10 +468,14 @@ class KeyOrderedDispatch(QueueDispatch):
         return found
 
     def _withhold(self, start: int, bits: int) -> None:
+        if bits:
+            first = start + first_bit(bits)
+            self.withheld_from = min(self.withheld_from, first) if self.withheld else first
         for index in indices(bits):
             slot = self.slots[start + index]
-            self.withheld_from = min(self.withheld_from, start + index) if self.withheld else start + index
-            self.withheld.setdefault(slot, BitMap64()).add(start + index)
+            if slot not in self.withheld:
+                self.withheld[slot] = BitMap64()
+            self.withheld[slot].add(start + index)
             self.blocked[slot] = SET
 
     def _is_too_far(self) -> bool:
@@ -488,6 +492,7 @@ class KeyOrderedDispatch(QueueDispatch):
     def _release_freed(self) -> None:
         """The first withheld messages of these slots wait, unless others of the slot do, or one before is delayed."""
         freed, self.freed = self.freed, set()
+        unacked: list[int] = []
         for slot in freed:
             offsets = self.withheld.get(slot)
             if offsets is None or slot in self.waiting_slots or self._is_barred(slot):
@@ -495,9 +500,11 @@ class KeyOrderedDispatch(QueueDispatch):
             released, delayed = offsets[:RELEASED_MAX], self.delayed.get(slot)
             if delayed is not None:
                 released.remove_range(delayed.min(), released.max() + 1)
-            self._release(slot, released)
-            if released and slot not in self.waiting_slots:  # All of them were acknowledged.
+            found = self._release(slot, released)
+            if released and not found:
                 self._unblock(slot)
+            unacked += found
+        self._let_all_wait(unacked)
 
     def _release_held(self, held: Sequence[tuple[int, int]]) -> None:
         """A consumer has these."""
@@ -506,16 +513,21 @@ class KeyOrderedDispatch(QueueDispatch):
             for start, end in held:
                 theirs.add_range(start, end)
             for slot, offsets in list(self.withheld.items()):
-                self._release(slot, offsets & theirs)
+                self._let_all_wait(self._release(slot, offsets & theirs))
 
-    def _release(self, slot: int, offsets: BitMap64) -> None:
+    def _release(self, slot: int, offsets: BitMap64) -> list[int]:
+        """These are no longer withheld. Returns those that are not acknowledged: they have to wait."""
         self.withheld[slot] -= offsets
         if not self.withheld[slot]:
             del self.withheld[slot]
-        for offset in offsets:
-            if self.cursor.unacked_selection(offset, 1) is not None:
-                self.slots.put(offset, slot)
-                self._let_wait(offset, 1)
+        unacked = [offset for offset in offsets if self.cursor.next_unacked(offset) == offset]
+        for offset in unacked:
+            self.slots.put(offset, slot)
+        return unacked
+
+    def _let_all_wait(self, offsets: Iterable[int]) -> None:
+        for start, bits in pieces_of((offset, offset + 1) for offset in offsets):
+            self._let_wait(start, bits)
 
     # Pending messages, and slots that drain
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Iterator
+from itertools import compress
 
 CHUNK = 2048
 """Offsets of a chunk."""
@@ -15,6 +16,7 @@ CHUNK = 2048
 _SHIFT = CHUNK.bit_length() - 1
 _WITHIN = CHUNK - 1
 _FULL = (1 << CHUNK) - 1
+_VALUES = bytes.maketrans(b"01", b"\0\1")
 
 
 def ones(count: int) -> int:
@@ -49,7 +51,8 @@ def indices(bits: int) -> list[int]:
         return []
     if bits & (bits + 1) == 0:
         return list(range(bits.bit_length()))
-    return [i for i, digit in enumerate(reversed(f"{bits:b}")) if digit == "1"]
+    digits = f"{bits:b}"[::-1].encode()
+    return list(compress(range(len(digits)), digits.translate(_VALUES)))
 
 
 def pieces_of(ranges: Iterable[tuple[int, int]]) -> Iterable[tuple[int, int]]:
