@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from magnetar.client import Message, QueueConsumer, StreamConsumer
+from magnetar.client import MessageBatch, QueueConsumer, StreamConsumer
 from magnetar.client.refusal import BrokerRefusal
 from magnetar.client.subscription_feed import SubscriptionFeed
 
@@ -32,8 +32,8 @@ def watch(
     consumer: StreamConsumer | QueueConsumer,
     lost: Callable[[int, str, str, str], None],
     found: Callable[[int, str], None],
-) -> Callable[[Message], float]:
-    """Call it before the consumer is opened. Returns a function that says when a message has arrived in its client.
+) -> Callable[[MessageBatch], float]:
+    """Call it before the consumer is opened. Returns a function that says when a batch has arrived in its client.
 
     lost   called with a shard, its broker, the cause, and the client's own words for it
     found  called with a shard that is open, again or for the first time, and its broker
@@ -65,7 +65,7 @@ def watch(
         take(batch)
 
     intake._kind, intake.arrived = watched, arrived
-    return lambda message: arrivals.get((message.batch.shard, message.batch.first_offset), time.monotonic())
+    return lambda batch: arrivals.get((batch.shard, batch.first_offset), time.monotonic())
 
 
 def _cause(feed: Any, refused: BrokerRefusal) -> str:

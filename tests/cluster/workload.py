@@ -23,6 +23,7 @@ from random import Random
 from typing import Any, TextIO
 
 from cluster.absences import watch
+from pydantic_core import to_json
 
 from magnetar.client import (
     EARLIEST,
@@ -30,6 +31,7 @@ from magnetar.client import (
     Batching,
     MagnetarError,
     Message,
+    MessageBatch,
     QueueConsumer,
     Receipt,
     StreamConsumer,
@@ -96,7 +98,8 @@ class Recorder:
 
     def event(self, event: str, at: float | None = None, **facts: object) -> None:
         time_s = time.monotonic() if at is None else at
-        self._file.write(json.dumps({"event": event, "time": time_s, **facts}, separators=(",", ":")) + "\n")
+        # `json.dumps` would take a tenth of this process's time from the cluster beside it.
+        self._file.write(to_json({"event": event, "time": time_s, **facts}).decode() + "\n")
 
     def count(self, what: str, number: int) -> None:
         self.progress[what] += number
@@ -161,7 +164,7 @@ class Publisher:
                     sent_at = time.monotonic()
                     receipts = []
                     for n in range(first, first + group):
-                        payload = b"%d:%d:" % (number, n) + padding[: random.randrange(PADDING_MAX)]
+                        payload = b"%d:%d:" % (number, n) + padding[: int(random.random() * PADDING_MAX)]
                         key = f"{number}/{n % keys}" if keys else None
                         receipts.append(producer.send_nowait(payload, key=key))
                     self.recorder.event("sent", sent_at, producer=number, count=group)
@@ -211,7 +214,7 @@ class Reading:
     name: str
     recorder: Recorder
     stop: asyncio.Event
-    arrived_at: Callable[[Message], float] = lambda message: 0.0
+    arrived_at: Callable[[MessageBatch], float] = lambda batch: 0.0
 
     async def run(self, consumer: StreamConsumer | QueueConsumer) -> None:
         subscription = self.config.subscription
@@ -240,13 +243,14 @@ class Reading:
 
     def _note(self, shard: int, messages: Sequence[Message]) -> list[int | None]:
         sent = [message.payload.split(b":", 2) for message in messages]
-        offsets = [message.id.offset for message in messages]
+        batches = [message.batch for message in messages]
+        offsets = [batch.offsets[message.index] for batch, message in zip(batches, messages, strict=True)]
         now = time.monotonic()
-        waited = [now - self.arrived_at(message) for message in messages]
+        waited = {batch: round(now - self.arrived_at(batch), 3) for batch in set(batches)}
         self.recorder.event(
             "delivered", subscription=self.config.subscription, consumer=self.name, shard=shard, offsets=offsets,
             producers=[int(parts[0]) for parts in sent], numbers=[int(parts[1]) for parts in sent],
-            **({"waited": [round(seconds, 3) for seconds in waited]} if max(waited) > WAITED_S else {}),
+            **({"waited": [waited[batch] for batch in batches]} if max(waited.values()) > WAITED_S else {}),
         )  # fmt: skip
         self.recorder.count("delivered", len(messages))
         return offsets
@@ -266,7 +270,7 @@ class Reading:
 def _by_shard(messages: Sequence[Message]) -> dict[int, list[Message]]:
     found: defaultdict[int, list[Message]] = defaultdict(list)
     for message in messages:
-        found[message.id.shard].append(message)
+        found[message.batch.shard].append(message)
     return found
 
 

@@ -16,6 +16,7 @@ import re
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from functools import cached_property
+from typing import NamedTuple
 
 from magnetar.client.any_broker import ATTEMPT_S_MAX, Brokers
 from magnetar.client.backoff import Delays
@@ -41,8 +42,7 @@ CLOCKS_DIFFER_US = 3_600_000_000
 log = logging.getLogger("magnetar.client")
 
 
-@dataclass(frozen=True, slots=True)
-class ShardLocation:
+class ShardLocation(NamedTuple):
     """A shard, its inclusive slots, and the address of its owner; empty: it has none.
 
     open     it takes messages. Others were split or merged, and have children
@@ -101,7 +101,11 @@ class Layout:
 
     def same_shards(self, other: Layout) -> bool:
         """The layouts differ at most in owners."""
-        return [(s.shard_id, s.open) for s in self.shards] == [(s.shard_id, s.open) for s in other.shards]
+        return self._open_by_id == other._open_by_id
+
+    @cached_property
+    def _open_by_id(self) -> dict[int, bool]:
+        return {shard.shard_id: shard.open for shard in self.shards}
 
 
 class Layouts:
