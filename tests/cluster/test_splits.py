@@ -148,14 +148,17 @@ def test_a_kill_in_the_middle_of_a_split_or_merge(
             WINDOW_OF_MANY_CUTS,
             0.95 * MESSAGES_PER_S,
             id="to-16-shards",
-            marks=[pytest.mark.long, pytest.mark.timeout(3600)],
+            marks=[pytest.mark.long, pytest.mark.timeout(2 * 3600)],
         ),
     ],
 )
 def test_a_topic_grows_and_shrinks_to_one_shard(
     load: Load, operator: Operator, judge: Judge, most: int, cuts: int, rate_min: float
 ) -> None:
-    """`cuts`: at least so many. It comes last: its hundreds of sealed shards would prolong the takeovers of others."""
+    """`cuts`: at least so many. It comes last: its hundreds of sealed shards would prolong the takeovers of others.
+
+    On two cores 500 cuts take almost an hour, and judging their ten million messages takes 18 GB of memory.
+    """
     load.run(QUIET_S)
     while len(operator.paused_s) < cuts:
         while len(operator.shards) < most:
