@@ -39,7 +39,7 @@ kafka-clients: $(VENV)/.dev ## Kafka's clients and tools, which are downloaded, 
 kubernetes: $(VENV)/.dev $(BIN)/helm $(VENV)/kubernetes/bin/kubectl ## The chart and the commands of its page, with the control plane of Kubernetes, which micromamba downloads
 	CI=true $(BIN)/python -m pytest -n 2 tests/cluster/test_kubernetes.py  # CI: a skipped test is a failure
 
-packaging: $(VENV)/.dev $(VENV)/debian/.ready ## The manual's commands for systemd and for the image, in a Debian that debootstrap downloads
+packaging: $(VENV)/.dev $(VENV)/debian/.ready $(VENV)/compose/bin/docker-compose ## The manual's commands for systemd, Docker and Compose, with a Debian that debootstrap downloads
 	CI=true $(BIN)/python -m pytest tests/cluster/test_packaging.py
 
 lake-engines: $(VENV)/.dev ## Spark and ClickHouse, which are downloaded, read the lakes that a killed pipeline wrote
@@ -150,6 +150,10 @@ $(BIN)/helm: | $(VENV)/.dev
 
 $(VENV)/kubernetes/bin/kubectl: | $(VENV)/bin/python
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/kubernetes --channel conda-forge kubernetes-server=1.34 kubernetes-client=1.34
+
+# Later versions need a newer Docker than Debian 12 has.
+$(VENV)/compose/bin/docker-compose: | $(VENV)/bin/python
+	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/compose --channel conda-forge docker-compose=2.29
 
 $(VENV)/debian/etc/pip.conf: | $(VENV)/bin/python
 	debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,python3-venv,python3-pip,python-is-python3 bookworm $(VENV)/debian

@@ -1,4 +1,3 @@
-# syntax=docker/dockerfile:1
 # One image for every role: docker run magnetar broker --set id=broker0 --set metadata=etcd://...
 # Build it in the root of the checkout: docker build --file deploy/Dockerfile --tag magnetar:local .
 

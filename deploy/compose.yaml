@@ -49,8 +49,6 @@ x-magnetar: &magnetar
   cap_drop: [ALL]
   read_only: true
   tmpfs: [/tmp]
-  ulimits:
-    nofile: {soft: 65536, hard: 65536}
 
 x-bookie: &bookie
   <<: *magnetar

@@ -1,7 +1,7 @@
-"""The manual's commands for systemd and for the image, in a minimal Debian: `make packaging`.
+"""The manual's commands for systemd, Docker and Compose: `make packaging`.
 
-Needs root, and Debian's `debootstrap`, `systemd-container`, `buildah` and `docker-registry`. Neither test has a network
-beyond its own loopback. Buildah stands in for Docker, and that Debian for the image that the Dockerfile starts from.
+Needs root, and Debian's `debootstrap`, `systemd-container`, `docker.io` and `docker-registry`. No test has a network
+beyond its own. A minimal Debian is the host for systemd, and stands in for the image that the Dockerfile starts from.
 """
 
 from __future__ import annotations
@@ -20,10 +20,14 @@ from pathlib import Path
 
 import psutil
 import pytest
+import yaml
 from cluster.harness import Process, until
+from cluster.kubernetes.container import ENDING_WITH_THE_TEST
+from cluster.kubernetes.control_plane import ETCD
 from docs.manual import ROOT, blocks_of
 
 DEBIAN = Path(sys.prefix) / "debian"
+COMPOSE = Path(sys.prefix) / "compose/bin/docker-compose"
 COMMANDS_S = 400
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -57,8 +61,8 @@ class Host:
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
-    if os.geteuid() or not DEBIAN.exists() or not all(map(shutil.which, ("systemd-nspawn", "buildah"))):
-        pytest.skip("needs root, the programs in the module's docstring, and the Debian of `make packaging`")
+    if os.geteuid() or not DEBIAN.exists() or not all(map(shutil.which, ("systemd-nspawn", "dockerd", COMPOSE))):
+        pytest.skip("needs root, the programs in the module's docstring, and what `make packaging` downloads")
     copy = tmp_path / "checkout"
     copy.mkdir()
     subprocess.run(
@@ -132,62 +136,110 @@ def test_systemd_runs_a_cluster_that_survives_kills_and_restarts(booted: Host) -
     assert booted.run("systemctl show --value --property NRestarts magnetar-broker@wrong") == "0\n"
 
 
-# --- the image ---
+# --- Docker ---
 
 REGISTRY = "127.0.0.1:5000"
+COMPOSE_FILE = ROOT / "deploy/compose.yaml"
+
+
+class Engine:
+    """Docker's daemon and a registry, with a network, a /run and an /etc/hosts of their own."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._process = Process("dockerd", folder)
+        storage = {"filesystem": {"rootdirectory": f"{folder}/work/registry"}}
+        (folder / "registry.yaml").write_text(
+            json.dumps({"version": "0.1", "storage": storage, "http": {"addr": REGISTRY}})
+        )
+        (folder / "hosts").write_text("127.0.0.1 localhost\n")
+        # With a relative parent, containers stay within the control group of the test.
+        settings = {"data-root": f"{folder}/work/docker", "cgroup-parent": "magnetar-test"}
+        (folder / "daemon.json").write_text(json.dumps(settings))
+        (folder / ".docker/cli-plugins").mkdir(parents=True)
+        (folder / ".docker/cli-plugins/docker-compose").symlink_to(COMPOSE)
+
+    def boot(self) -> Host:
+        script = f"""
+            ip link set lo up
+            mount --make-rshared /
+            mount --types tmpfs none /run
+            mount --bind {self._folder}/hosts /etc/hosts
+            docker-registry serve {self._folder}/registry.yaml &
+            dockerd --config-file {self._folder}/daemon.json &
+            wait"""
+        self._process.start(["unshare", "--net", *ENDING_WITH_THE_TEST[1:], "sh", "-ec", script])
+        [init] = until("the namespaces exist", psutil.Process(self._process.pid).children)
+        host = Host(init.pid, "--net", "--mount", "--pid", variables=[f"HOME={self._folder}"])
+        until("Docker answers", lambda: host.attempt("[ -S /run/docker.sock ] && docker info").returncode == 0, 60)
+        return host
+
+    def cut_power(self) -> None:
+        """The daemon and all containers are killed."""
+        inside = psutil.Process(self._process.pid).children(recursive=True) if self._process.alive else []
+        self._process.kill()
+        psutil.wait_procs(inside, 30)
 
 
 @pytest.fixture
-def builder(checkout: Path, tmp_path: Path) -> Iterator[Host]:
-    """A host whose only registry is its own, and has the image that the Dockerfile starts from."""
-    files = {
-        "registry.yaml": json.dumps(
-            {"version": "0.1", "storage": {"filesystem": {"rootdirectory": f"{tmp_path}/work/registry"}}}
-            | {"http": {"addr": REGISTRY}}
-        ),
-        "storage.conf": f'[storage]\ndriver = "overlay"\ngraphroot = "{tmp_path}/work/images"\n'
-        f'runroot = "{tmp_path}/work/run"\n',
-        "registries.conf": f'unqualified-search-registries = ["{REGISTRY}"]\n'
-        f'[[registry]]\nlocation = "{REGISTRY}"\ninsecure = true\n',
-    }
-    for name, text in files.items():
-        (tmp_path / name).write_text(text)
-    registry = Process("registry", tmp_path)
-    serve = f"ip link set lo up && exec docker-registry serve {tmp_path}/registry.yaml"
-    registry.start(["unshare", "--net", "--mount", "sh", "-c", serve])
+def engine(checkout: Path, tmp_path: Path) -> Iterator[Engine]:
+    engine = Engine(tmp_path)
     try:
-        until("the registry listens", lambda: "listening on" in registry.log.read_text())
-        variables = (
-            f"CONTAINERS_STORAGE_CONF={tmp_path}/storage.conf",
-            f"CONTAINERS_REGISTRIES_CONF={tmp_path}/registries.conf",
-            "BUILDAH_ISOLATION=chroot", "BUILDAH_FORMAT=docker", f"HOME={tmp_path}",
-        )  # fmt: skip
-        host = Host(registry.pid, "--net", "--mount", variables=variables)
-        [base] = set(re.findall(r"^FROM (\S+)", (ROOT / "deploy/Dockerfile").read_text(), re.MULTILINE))
-        host.run(f'base=$(buildah from scratch); buildah add "$base" {DEBIAN} /; buildah commit --rm "$base" {base}')
-        yield host
+        yield engine
     finally:
-        registry.kill()
+        engine.cut_power()
         shutil.rmtree(tmp_path / "work", ignore_errors=True)
 
 
-def test_the_image_is_built_and_pushed_and_serves_without_root(builder: Host, checkout: Path) -> None:
+@pytest.fixture
+def docker(engine: Engine) -> Host:
+    """It has stand-ins for the images of Python and etcd."""
+    host = engine.boot()
+    [python] = set(re.findall(r"^FROM (\S+)", (ROOT / "deploy/Dockerfile").read_text(), re.MULTILINE))
+    etcd = yaml.safe_load(COMPOSE_FILE.read_text())["x-etcd"]["image"]
+    host.run(f"""
+        tar -cC {DEBIAN} . | docker import - {python}
+        tar -cC {ETCD.parent} --transform 's|^|usr/local/bin/|' etcd etcdctl |
+            docker import --change 'CMD ["/usr/local/bin/etcd"]' - {etcd}""")
+    return host
+
+
+def test_the_image_is_built_and_pushed_and_serves_without_root(docker: Host, checkout: Path) -> None:
     block = blocks_of(ROOT / "docs/kubernetes.md")[0].text.replace("REGISTRY", REGISTRY)
-    build, push = (line.replace("docker", "buildah", 1) for line in block.splitlines() if line.startswith("docker "))
+    build, push = (line for line in block.splitlines() if line.startswith("docker "))
     image = push.split()[-1]
-    builder.run(f"cd {checkout}\n{build}\n{push}\nbuildah rmi {image}\nbuildah from --name pulled {image}")
-    config = json.loads(builder.run(f"buildah inspect --type image {image}"))["Docker"]["config"]
-    entrypoint, (_, *health_check) = shlex.join(config["Entrypoint"]), config["Healthcheck"]["Test"]
-    inside = "buildah run pulled --"
-    assert builder.run(f"{inside} id --user") == "65530\n"
-    assert image.rpartition(":")[2] in builder.run(f"{inside} {entrypoint} --version")
-    assert builder.attempt(f"{inside} {shlex.join(health_check)}").returncode
-    session = f"""
-        {entrypoint} standalone >&2 & server=$!
-        trap 'kill $server' EXIT
-        for attempt in $(seq 120); do {shlex.join(health_check)} 2>/dev/null && break; sleep 0.5; done
-        {shlex.join(health_check)}
-        {entrypoint} produce orders --message hello >&2
-        {entrypoint} read orders
-        trap - EXIT; kill -s {config["StopSignal"].removeprefix("SIG")} $server; wait $server"""
-    assert builder.run(f"{inside} sh -ec {shlex.quote(session)}") == "hello\n"
+    docker.run(f"cd {checkout}\n{build}\n{push}\ndocker rmi {image}\ndocker run --detach --name it {image} standalone")
+    assert image.rpartition(":")[2] in docker.run(f"docker run --rm {image} --version")
+    assert docker.run("docker exec it id --user") == "65530\n"
+
+    def health() -> str:
+        return docker.run("docker inspect --format '{{.State.Health.Status}}' it").strip()
+
+    until("the container is healthy", lambda: health() == "healthy", 60)
+    docker.run("docker exec it magnetar produce orders --message hello\ndocker stop it")
+    assert docker.run("docker wait it") == "0\n"
+    docker.run("docker start it")
+    assert docker.run("docker exec it magnetar read orders") == "hello\n"
+    _, *check = json.loads(docker.run(f"docker inspect --format '{{{{json .Config.Healthcheck.Test}}}}' {image}"))
+    assert "Connection refused" in docker.attempt(f"docker run --rm --entrypoint '' {image} {shlex.join(check)}").stderr
+
+
+def test_compose_runs_a_cluster_that_survives_a_power_cut(engine: Engine, docker: Host, checkout: Path) -> None:
+    up, topics, down, name_brokers = re.findall(r"^#   (.+?)(?: +#.*)?$", COMPOSE_FILE.read_text(), re.MULTILINE)
+    up, topics, down = (f"cd {checkout}\n{command}" for command in (up, topics, down))
+    on_the_host = f"MAGNETAR_SERVER=broker0:7650,broker1:7652 {Path(sys.executable).with_name('magnetar')}"
+    docker.run(f"{up}\n{name_brokers.replace('sudo ', '')}")
+    docker.run(f"{on_the_host} topics create orders --shards 8\nseq 100 | {on_the_host} produce orders")
+    assert "orders" in docker.run(topics)
+
+    def stored() -> list[int]:
+        return sorted(map(int, docker.run(f"{on_the_host} read orders").split()))
+
+    engine.cut_power()
+    docker = engine.boot()
+    until("the cluster is back", lambda: docker.attempt(f"{on_the_host} cluster health").returncode == 0, 120)
+    assert stored() == list(range(1, 101))
+    docker.run(f"{down}\n{up}")
+    assert stored() == list(range(1, 101))
+    docker.run(f"{down} --volumes\n{up}")
+    assert "orders" not in docker.run(topics)
