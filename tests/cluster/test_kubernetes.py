@@ -24,17 +24,31 @@ from docs.manual import ROOT, blocks_of
 
 pytestmark = pytest.mark.long
 
-INSTALL, HEALTH, PRODUCTION, OUTSIDE, TEAM, EMPTY_METADATA, RESTORE, START_SERVERS = (
-    block.text.replace("REGISTRY", "registry.example") for block in blocks_of(ROOT / "docs/kubernetes.md")
+PAGE = ROOT / "docs/kubernetes.md"
+
+
+def in_a_sentence(command: str) -> str:
+    assert f"`{command}`" in PAGE.read_text()
+    return command
+
+
+INSTALL, HEALTH, PRODUCTION, OUTSIDE, TEAM, TAINT, EMPTY_METADATA, RESTORE, START_SERVERS = (
+    block.text.replace("REGISTRY", "registry.example") for block in blocks_of(PAGE)
 )
 IN_THE_CONSOLE = "kubectl exec deploy/magnetar-console --"
 UPGRADE = "helm upgrade magnetar deploy/helm/magnetar --reuse-values"
 ALL_COPIED = f"until {IN_THE_CONSOLE} magnetar cluster check-rollout; do sleep 1; done"
+ALL_READY = "kubectl rollout status statefulset/magnetar-bookie statefulset/magnetar-broker deploy/magnetar-console"
 AS_THE_INGRESS = (
     "curl --silent --show-error --retry 10 --retry-all-errors --header 'X-Forwarded-Proto: https' "
     "--connect-to ::magnetar-console.default.svc:7640 http://console.example.com/login"
 )
-BLOCK_S = 180
+FAILED_RESTORE = (
+    RESTORE.replace("RESTORE=newest", "RESTORE=missing.backup").replace("=complete", "=failed")
+    + f"{in_a_sentence('kubectl logs job/restore')} | grep 'no such file.*missing.backup'\n"
+    + f"{in_a_sentence('kubectl delete job restore')}\n"
+)
+BLOCK_S = 300
 TEST_S = 900
 
 
@@ -63,6 +77,15 @@ class Terminal:
 
     def newest_backup(self) -> str:
         return max(self._folder.parent.glob("volume-*/*.backup"), key=lambda path: path.stat().st_mtime).name
+
+    def lose_node_of(self, pod: str) -> str:
+        node = self.node_of(pod)
+        self._nodes.lose(node)
+        return node
+
+    def node_of(self, pod: str) -> str:
+        """Empty while it has none."""
+        return self.run(f"kubectl get pod {pod} --ignore-not-found --output 'jsonpath={{.spec.nodeName}}'")
 
     def start(self, command: str) -> Process:
         process = Process("background", self._folder, self._shell)
@@ -99,7 +122,7 @@ def check_restore_upgrade_and_rollback(terminal: Terminal, topic: str, *, by_nam
     terminal.run("kubectl create job backup --from cronjob/magnetar-backup")
     terminal.run("kubectl wait --for condition=complete --timeout 2m job/backup")
     restore = RESTORE.replace("RESTORE=newest", f"RESTORE={terminal.newest_backup()}") if by_name else RESTORE
-    terminal.run(EMPTY_METADATA + restore + START_SERVERS)
+    terminal.run(EMPTY_METADATA + ("" if by_name else FAILED_RESTORE) + restore + START_SERVERS)
     assert terminal.run(f"{IN_THE_CONSOLE} magnetar read {topic}") == "hello\n"
     assert replicas(terminal) == before
     history = json.loads(terminal.run("helm history magnetar --output json"))
@@ -108,6 +131,14 @@ def check_restore_upgrade_and_rollback(terminal: Terminal, topic: str, *, by_nam
     assert replicas(terminal) == {**before, "magnetar-broker": 1}
     terminal.run(f"{ALL_COPIED}\nhelm rollback magnetar {revision}\nkubectl rollout status statefulset/magnetar-broker")
     assert replicas(terminal) == before
+
+
+def check_lost_node(terminal: Terminal) -> None:
+    node = terminal.lose_node_of("magnetar-bookie-0")
+    terminal.run(TAINT.replace("NODE", node))
+    until("the bookie has another node", lambda: terminal.node_of("magnetar-bookie-0") not in ("", node), BLOCK_S)
+    terminal.run(f"{ALL_READY}\n{ALL_COPIED}")
+    assert terminal.run(f"{IN_THE_CONSOLE} magnetar read helm-test") == "hello\n"
 
 
 def check_fewer_and_more_bookies(terminal: Terminal) -> None:
@@ -141,8 +172,8 @@ def test_a_first_installation_serves_and_its_metadata_is_restored(terminal: Term
     assert "Magnetar" in page
     terminal.run(HEALTH)
     check_restore_upgrade_and_rollback(terminal, "helm-test", by_name=False)
-    orphan = "kubectl delete statefulset magnetar-bookie --cascade=orphan"
-    assert f"`{orphan}`" in (ROOT / "docs/kubernetes.md").read_text()
+    check_lost_node(terminal)
+    orphan = in_a_sentence("kubectl delete statefulset magnetar-bookie --cascade=orphan")
     terminal.run(f"{orphan}\n{ALL_COPIED}\n{UPGRADE} --set bookies.volume.size=60Gi\nhelm test magnetar")
 
 

@@ -248,3 +248,14 @@ def test_shells_complete_the_command(
     with pytest.raises(SystemExit):
         run_command_line(["--show-completion"])
     assert "magnetar" in capsys.readouterr().out
+
+
+def test_a_new_shell_completes_the_command_once_that_is_installed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shellingham.detect_shell", lambda: ("bash", "bash"))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with pytest.raises(SystemExit):
+        run_command_line(["--install-completion"])
+    shown = subprocess.run(["bash", "-c", ". ~/.bashrc; complete -p magnetar"], capture_output=True, text=True)
+    assert "_magnetar_completion" in shown.stdout

@@ -48,6 +48,7 @@ class Nodes:
         """By uid."""
         self._streams = StreamServer(network.outside_address, plane.tls, self._container_of)
         self._closed = threading.Event()
+        self._lost: set[str] = set()
         self._threads = ThreadPoolExecutor(2)
         self.hosts = folder / "hosts"
         self.hosts.touch()
@@ -67,6 +68,10 @@ class Nodes:
         pods = list(self._pods.values())
         return "".join(f"\n--- {pod.name}\n{pod.container.process.tail()[-SHOWN_CHARACTERS:]}" for pod in pods)
 
+    def lose(self, node: str) -> None:
+        """Its pods are killed, and it reports nothing from now on."""
+        self._lost.add(node)
+
     def _container_of(self, name: str) -> Container:
         return [pod.container for pod in list(self._pods.values()) if pod.name == name][-1]
 
@@ -78,8 +83,11 @@ class Nodes:
                 write_hosts(self._plane, self.hosts)
                 secrets = by_name(self._plane.all("v1", "secrets"))
                 for pod in self._plane.all("v1", "pods"):
-                    if "nodeName" in pod["spec"]:
+                    node, known = pod["spec"].get("nodeName"), self._pods.get(pod["metadata"]["uid"])
+                    if node and node not in self._lost:
                         self._sync(pod, secrets)
+                    elif known is not None:
+                        known.container.process.kill()
         finally:
             for known in self._pods.values():
                 known.container.process.kill()

@@ -1,7 +1,7 @@
-"""The port of a node at which the API server asks for `kubectl exec` and `kubectl port-forward`.
+"""The port of a node at which the API server asks for `kubectl logs`, `kubectl exec` and `kubectl port-forward`.
 
-Its protocol is SPDY/3.1. The headers of streams are not read: their order says what each is for, and only the console's
-port is forwarded.
+The protocol of the last two is SPDY/3.1. The headers of streams are not read: their order says what each is for, and
+only the console's port is forwarded.
 """
 
 from __future__ import annotations
@@ -59,7 +59,18 @@ class _Connection(BaseHTTPRequestHandler):
             self._forward(container.within(RELAY))
         self.close_connection = True
 
-    do_GET = do_POST
+    def do_GET(self) -> None:
+        _, verb, _, pod, *_ = urlsplit(self.path).path.split("/")
+        if verb != "containerLogs":
+            self.do_POST()
+            return
+        process = self.server.container_of(pod).process
+        log = process.out.read_bytes() + process.log.read_bytes()
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(log)))
+        self.send_header("Connection", "close")
+        self.end_headers()
+        self.wfile.write(log)
 
     def log_message(self, *_: object) -> None:
         pass
