@@ -692,19 +692,21 @@ async def chain_of(topic: CutTopic, first: int, shards: int) -> list[int]:
     return chain
 
 
+@pytest.mark.parametrize("kind", [STREAM, QUEUE], ids=["stream", "queue"])
 async def test_a_shard_whose_ancestors_are_known_as_drained_does_not_wait_for_reads_of_others(
-    topic: CutTopic, parent: int, client: ConsumeClient, monkeypatch: pytest.MonkeyPatch
+    topic: CutTopic, parent: int, client: ConsumeClient, monkeypatch: pytest.MonkeyPatch, kind: Any
 ) -> None:
-    await topic.subscribe(kind=QUEUE)
+    in_order = {"kind": kind, "key_ordered": kind == QUEUE}
+    await topic.subscribe(kind=kind)
     await topic.subscribe(name="keeps-the-parent")
     low, high = await topic.cut(parent, ranges=HALVES)
     await topic.publish(low)
     await topic.publish(high)
     (behind_low,) = await topic.cut(low, ranges=HALVES[:1])
-    await client.open(parent, parent, kind=QUEUE, key_ordered=True)
-    await client.open(behind_low, behind_low, kind=QUEUE, key_ordered=True)
+    await client.open(parent, parent, **in_order)
+    await client.open(behind_low, behind_low, **in_order)
     await client.offsets(10, handle=parent)
-    await client.ack((0, 10), handle=parent, request_id=1)
+    await (client.ack((0, 10), handle=parent) if kind == QUEUE else client.ack(floor=10, handle=parent))
     waiting = (await topic.broker.shard(TOPIC, behind_low)).subscriptions["audit"]._lineage
     await eventually(lambda: list(waiting.undrained or ()) == [low])
     is_reading = asyncio.Event()
@@ -716,7 +718,7 @@ async def test_a_shard_whose_ancestors_are_known_as_drained_does_not_wait_for_re
     monkeypatch.setattr(DrainedRecords, "read", unanswered)
     waiting.wake()
     await is_reading.wait()
-    await client.open(high, high, kind=QUEUE, key_ordered=True)
+    await client.open(high, high, **in_order)
     assert await client.offsets(10, handle=high) == list(range(10, 20))
 
 
@@ -746,6 +748,28 @@ async def test_shards_that_wait_for_the_same_ancestors_do_not_repeat_each_others
     await eventually(lambda: all(one.describe(some_keys=False) == told for one in lineages))
     assert asked.count(parent) == 1
     assert reads.count(parent) <= 2
+
+
+async def test_a_new_shard_reads_a_record_with_slots_although_another_shard_knows_it(
+    topic: CutTopic, parent: int, client: ConsumeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The parent was sought back, and the watch has not reported that."""
+    await topic.subscribe(kind=QUEUE)
+    await topic.publish(parent, slot=40_000)
+    low, high = await topic.cut(parent, ranges=HALVES)
+    await topic.publish(high, slot=40_000)
+    await client.open(parent, parent, key_ordered=True)
+    await client.open(low, low, key_ordered=True)
+    await client.offsets(20, handle=parent)
+    await client.ack((1, 20), handle=parent, request_id=1)
+    followed = (await topic.broker.shard(TOPIC, low)).subscriptions["audit"]._lineage._followed
+    await eventually(lambda: followed.records.get(parent) == Drained(0, b"\1"))
+    monkeypatch.setattr(DrainedRecords, "_learn", lambda *_: None)
+    await (await topic.broker.shard(TOPIC, parent)).seek("audit", 0)
+    await client.open(high, high, key_ordered=True)
+    opened = (await topic.broker.shard(TOPIC, high)).subscriptions["audit"]._lineage
+    await eventually(lambda: opened._has_read)
+    assert opened.undrained[parent] >> 40_000 & 1
 
 
 async def test_a_plain_queue_keeps_nothing_about_ancestors(topic: CutTopic, parent: int, client: ConsumeClient) -> None:

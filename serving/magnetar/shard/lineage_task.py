@@ -8,7 +8,9 @@ It runs while consumers are attached:
    shards, too. So a change that was missed delays the messages, and never holds them back for good.
 3. It does not repeat a read or a question that another shard of this broker has made in the last half of ASK_S. A
    subscription that is far behind has hundreds of shards that wait for the same ancestors.
-4. What is not known holds back: the order of keys does not depend on the metadata store's answers.
+4. Of a record that leaves only some slots, it trusts its own first read, and not what other shards know: the watch may
+   not have reported a seek yet.
+5. What is not known holds back: the order of keys does not depend on the metadata store's answers.
 """
 
 from __future__ import annotations
@@ -71,12 +73,18 @@ class LineageTask:
         self._barred = lineage.ALL_SLOTS
         self._read_at: dict[int, int] = {}
         self._reads = 0
+        self._has_read = False
         self._woken = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     @property
     def is_barred(self) -> bool:
         return self.undrained != {}
+
+    @property
+    def is_following(self) -> bool:
+        """It was started, and hears of the records."""
+        return self in self._followed.listeners
 
     def start(self) -> None:
         """A consumer has attached."""
@@ -143,6 +151,9 @@ class LineageTask:
         """Decide from what is known."""
         if self._layout is not None:
             seeks, drained = self._cursor.seeks, self._followed.records
+            if not self._has_read:
+                partly = [shard_id for shard_id, one in drained.items() if one.except_slots and one.seeks == seeks]
+                drained = drained | dict.fromkeys(partly, lineage.left_in(lineage.ALL_SLOTS, seeks))
             self._become(lineage.undrained(self._layout, self._shard_id, self.subscription, seeks, drained))
 
     def _become(self, undrained: dict[int, int]) -> None:
@@ -159,7 +170,6 @@ class LineageTask:
     # --- the task ---
 
     async def _run(self) -> None:
-        self.evaluate()  # Other shards may know the records: then this one does not wait behind their reads.
         while True:
             self._woken.clear()
             try:
@@ -194,6 +204,7 @@ class LineageTask:
             without += record is None or record.seeks != self._cursor.seeks
             if without >= ASKED_MAX:
                 break  # They hold back all their slots, and are asked first.
+        self._has_read = True
         self.evaluate()
 
     async def _refresh(self, ancestor: int) -> None:
@@ -201,7 +212,10 @@ class LineageTask:
         followed = self._followed
 
         def is_needed() -> bool:
-            return followed.records.get(ancestor) != Drained(self._cursor.seeks) and not self._is_repeated(ancestor)
+            record = followed.records.get(ancestor)
+            if record == Drained(self._cursor.seeks):
+                return False
+            return (record is not None and not self._has_read) or not self._is_repeated(ancestor)
 
         if not is_needed():
             return
@@ -241,6 +255,6 @@ class LineageTask:
             if refusal_of(error) is None:
                 raise
             log.info("the owner of an older shard does not answer", shard=ancestor, problem=str(error))
-            return ""
+            state = self._followed.answers.get(ancestor, NO_ANSWER)._replace(consumer="")
         self._followed.answers[ancestor] = state
         return state.consumer

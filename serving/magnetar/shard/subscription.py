@@ -533,7 +533,7 @@ class Subscription:
     def _follow_layout(self, layout: TopicRecord) -> None:
         """Not in a queue that has never kept the order of keys. It reads no records, so it would keep the slots of all
         ancestors, as if none were drained."""
-        if self._lineage is not None and (self._keeps_order or self._lineage.undrained is not None):
+        if self._lineage is not None and (self._keeps_order or self._lineage.is_following):
             self._lineage.layout_changed(layout)
 
     def seal(self, on_drained: Callable[[], None]) -> None:
