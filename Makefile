@@ -151,7 +151,7 @@ $(BIN)/helm: | $(VENV)/.dev
 $(VENV)/kubernetes/bin/kubectl: | $(VENV)/bin/python
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/kubernetes --channel conda-forge kubernetes-server=1.34 kubernetes-client=1.34
 
-# Later versions need a newer Docker than Debian 12 has.
+# Pinned: this version works with the Docker of Debian 12.
 $(VENV)/compose/bin/docker-compose: | $(VENV)/bin/python
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/compose --channel conda-forge docker-compose=2.29
 

@@ -204,7 +204,7 @@ class LineageTask:
             without += record is None or record.seeks != self._cursor.seeks
             if without >= ASKED_MAX:
                 break  # They hold back all their slots, and are asked first.
-        self._has_read = True
+        self._has_read = self.undrained is not None
         self.evaluate()
 
     async def _refresh(self, ancestor: int) -> None:
