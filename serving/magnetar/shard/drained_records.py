@@ -78,6 +78,7 @@ class FollowedSubscription:
 
     records   by sealed shard
     answers   the last one of each sealed shard's owner
+    requests  reads and questions that other shards need not repeat
     reading   held while a record is read
     """
 

@@ -8,8 +8,8 @@ It runs while consumers are attached:
    shards, too. So a change that was missed delays the messages, and never holds them back for good.
 3. It does not repeat a read or a question that another shard of this broker has made in the last half of ASK_S. A
    subscription that is far behind has hundreds of shards that wait for the same ancestors.
-4. Of a record that leaves only some slots, it trusts its own first read, and not what other shards know: the watch may
-   not have reported a seek yet.
+4. If a record leaves only some slots, it reads that record itself before it trusts it, although other shards know it:
+   the watch may not have reported a seek yet.
 5. What is not known holds back: the order of keys does not depend on the metadata store's answers.
 """
 

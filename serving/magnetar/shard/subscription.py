@@ -531,8 +531,8 @@ class Subscription:
             self._assignment.changed()
 
     def _follow_layout(self, layout: TopicRecord) -> None:
-        """Not in a queue that has never kept the order of keys. It reads no records, so it would keep the slots of all
-        ancestors, as if none were drained."""
+        """A queue that has never kept the order of keys ignores layouts. It reads no records, so it would keep the
+        slots of all ancestors, as if none were drained."""
         if self._lineage is not None and (self._keeps_order or self._lineage.is_following):
             self._lineage.layout_changed(layout)
 
