@@ -367,16 +367,23 @@ async def test_bytes_that_are_no_request_end_the_stream(watcher: Watcher) -> Non
     assert await watcher.call.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
+@pytest.fixture
+async def narrow_watcher(server: MetadataServer) -> AsyncIterator[Watcher]:
+    """Its window does not grow: it takes in the same number of unread bytes in every run."""
+    async with grpc.aio.insecure_channel(server.address, options=[("grpc.http2.bdp_probe", 0)]) as channel:
+        yield Watcher(channel)
+
+
 async def test_requests_of_a_client_that_reads_no_answers_are_not_read(
-    server: MetadataServer, watcher: Watcher, put: Any
+    server: MetadataServer, narrow_watcher: Watcher, put: Any
 ) -> None:
     for _ in range(12):
         first = await put(b"k", bytes(1_000_000))  # together more than gRPC buffers for a stream that is not read
 
     async def flood() -> None:
-        await watcher.send(create=pb.WatchCreateRequest(key=b"k", start_revision=first - 11))
+        await narrow_watcher.send(create=pb.WatchCreateRequest(key=b"k", start_revision=first - 11))
         while True:
-            await watcher.send(create=pb.WatchCreateRequest(key=b"b", range_end=b"a"))
+            await narrow_watcher.send(create=pb.WatchCreateRequest(key=b"b", range_end=b"a"))
 
     flooding = asyncio.create_task(flood())
     await wait_until(lambda: bool(server._streams))

@@ -1,7 +1,8 @@
 """One stream of the Watch service: it reads requests, and serves its ready watches one page at a time, in turns.
 
-Answers to requests are sent before events. So the answer that confirms the creation of a watch comes before its first
-event, and no event comes after the answer that confirms its end.
+A turn sends the answers that wait at its start, and then a page of a watch that was ready at its start. So the answer
+that confirms the creation of a watch comes before its first event, and no event comes after the answer that confirms
+its end. Later answers wait for the next turn: otherwise a client that keeps sending requests would get no events.
 """
 
 from __future__ import annotations
@@ -161,22 +162,23 @@ class WatchStream:
             await self._wake.wait()
             self._wake.clear()
             while not self._ended and (self._answers or self._ready or self._progress_is_due()):
-                await self._write_next()
+                await self._write_turn()
             if self._ended:
                 raise Refusal(EtcdReason.STOPPED)
             await self._write_progress()
 
-    async def _write_next(self) -> None:
-        if self._answers:
+    async def _write_turn(self) -> None:
+        if self._progress_is_due():
+            self._answers.append(WatchResponse(header=self._header(self._progress_at or 0), watch_id=-1))
+            self._progress_at = None
+        watch = next(iter(self._ready), None)
+        for _ in range(len(self._answers)):
             answer = self._answers.popleft()
             self._answers_space.set()
             await self._send(answer)
-        elif self._progress_is_due():
-            header = self._header(self._progress_at or 0)
-            self._progress_at = None
-            await self._send(WatchResponse(header=header, watch_id=-1))
-        else:
-            watch = next(iter(self._ready))
+            if self._ended:
+                return
+        if watch is not None and watch in self._ready:
             del self._ready[watch]
             await self._serve(watch)
 
