@@ -224,6 +224,19 @@ def test_the_image_is_built_and_pushed_and_serves_without_root(docker: Host, che
     assert "Connection refused" in docker.attempt(f"docker run --rm --entrypoint '' {image} {shlex.join(check)}").stderr
 
 
+@pytest.mark.parametrize("buildkit", [0, 1])
+def test_the_builder_gets_no_data_of_a_standalone_in_the_checkout(docker: Host, checkout: Path, buildkit: int) -> None:
+    (checkout / "magnetar-data").mkdir()
+    (checkout / "magnetar-data/messages").write_text("secret")
+    dockerfile = checkout / "deploy/Dockerfile"
+    base = re.findall(r"^FROM \S+", dockerfile.read_text(), re.MULTILINE)[0]
+    dockerfile.write_text(f"{base}\nCOPY . /context\n")
+    docker.run(f"cd {checkout}\nDOCKER_BUILDKIT={buildkit} docker build --file deploy/Dockerfile --tag context .")
+    sent = docker.run("docker run --rm context ls --almost-all /context").split()
+    assert "pyproject.toml" in sent
+    assert "magnetar-data" not in sent
+
+
 def test_compose_runs_a_cluster_that_survives_a_power_cut(engine: Engine, docker: Host, checkout: Path) -> None:
     up, topics, down, name_brokers = re.findall(r"^#   (.+?)(?: +#.*)?$", COMPOSE_FILE.read_text(), re.MULTILINE)
     up, topics, down = (f"cd {checkout}\n{command}" for command in (up, topics, down))

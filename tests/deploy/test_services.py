@@ -181,7 +181,7 @@ def test_the_image_is_built_from_every_source_root_of_the_wheel() -> None:
     packages = project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
     needed = {*packages, "pyproject.toml", project["project"]["readme"], *project["project"]["license-files"]}
     assert set(copied) == needed
-    let_through = (DEPLOY / "Dockerfile.dockerignore").read_text().splitlines()
+    let_through = (ROOT / ".dockerignore").read_text().splitlines()
     assert {line.removeprefix("!") for line in let_through if line.startswith("!")} == needed
 
 
