@@ -52,12 +52,12 @@ class Started:
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self.process = process
 
-    def end(self, sign: int | None = signal.SIGINT, input: bytes = b"") -> Ran:
+    def end(self, sign: int | None = signal.SIGINT, input: bytes = b"", timeout_s: float = TIMEOUT_S) -> Ran:
         """Sends the signal, if any, then the input, and returns the output that was not read yet."""
         if sign is not None:
             self.process.send_signal(sign)
         try:
-            out, err = self.process.communicate(input, timeout=TIMEOUT_S)
+            out, err = self.process.communicate(input, timeout=timeout_s)
         finally:
             self.kill()
         return Ran(self.process.returncode, (out or b"").decode(), (err or b"").decode())

@@ -440,15 +440,16 @@ def test_brokers_and_bookies_are_listed(cluster: Any) -> None:
     assert cluster.call("bookies", "list").out.startswith("bookie ")
 
 
+@pytest.mark.timeout(240)
 def test_bench_publish_starts_a_cluster_of_processes_and_leaves_nothing(magnetar: Any, tmp_path: Path) -> None:
     left, used = (tmp_path / f"magnetar-bench-{name}" for name in ("killed", "used"))
     for folder in (left, used):
         (folder / "metadata").mkdir(parents=True)
     lock = os.open(used, os.O_RDONLY)
     fcntl.flock(lock, fcntl.LOCK_EX)
-    ran = magnetar.run(
+    ran = magnetar.start(
         "bench", "publish", "--local", "1,1", "--seconds", 0.3, "--data-dir", tmp_path, "--output", "json"
-    )
+    ).end(None, timeout_s=180)  # It starts three interpreters and probes the machine twice.
     assert (ran.code, ran.err) == (0, "")
     result = json.loads(ran.out)
     assert result["messages"] > 0
