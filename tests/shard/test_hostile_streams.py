@@ -27,6 +27,7 @@ from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.entry import EntryBatch
 from testing.broker_world import TOPIC, Calls, Cluster, batch, refusal
 from testing.consume_world import STREAM, ConsumeClient
+from testing.faulty_store import before
 from testing.outbox_frames import RecordedOutbox
 
 VIOLATION = common_pb2.ERROR_REASON_PROTOCOL_VIOLATION
@@ -69,8 +70,10 @@ async def test_openings_in_progress_on_one_stream_are_bounded(
 ) -> None:
     handles_max = 1_000
     monkeypatch.setattr(consume, "HANDLES_MAX", handles_max)
-    cluster.disk.clear()  # The broker cannot claim the shard, so openings wait, also those of handles that are closed.
     shard = (await calls.resolve()).shards[0].shard_id
+    # The broker cannot claim the shard, so openings wait, also those of handles that are closed.
+    store_answers = asyncio.Event()
+    cluster.store.fault_of = lambda operations: before(store_answers.wait)
     async with ConsumeClient(calls) as client:
         handles = range(handles_max // 2)
         for _ in range(3):
@@ -78,8 +81,9 @@ async def test_openings_in_progress_on_one_stream_are_bounded(
                 open=openings(shard, handles), close=[broker_pb2.CloseConsumer(handle=handle) for handle in handles]
             )
         error = await ended(client)
-        assert (error.reason, str(handles_max) in error.message) == (VIOLATION, True)
-        cluster.disk.set()
+    store_answers.set()
+    assert error.reason == VIOLATION
+    assert error.message == f"too many consumers are opening on this stream: wait for responses max=`{handles_max}`"
 
 
 async def test_a_frame_of_too_many_items_is_refused(calls: Calls) -> None:
