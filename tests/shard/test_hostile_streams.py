@@ -16,7 +16,7 @@ import pytest
 from magnetar.managed_log.cache import StoredEntry
 from magnetar.metadata.records import ShardRecord, ShardState
 from magnetar.node import rpc
-from magnetar.shard import consume
+from magnetar.shard import consume, produce
 from magnetar.shard.consume import ITEMS_MAX, WAITING_MAX
 from magnetar.shard.dispatch import Deliver, LoadedBatch
 from magnetar.shard.dispatch_task import DispatchTask
@@ -25,7 +25,7 @@ from magnetar.shard.reader import Unacknowledged
 from magnetar.shard.stream_dispatch import StreamDispatch
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.entry import EntryBatch
-from testing.broker_world import TOPIC, Calls, Cluster, batch, refusal
+from testing.broker_world import TOPIC, Calls, Cluster, ProduceClient, Stream, batch, refusal
 from testing.consume_world import STREAM, ConsumeClient
 from testing.faulty_store import before
 from testing.outbox_frames import RecordedOutbox
@@ -33,7 +33,7 @@ from testing.outbox_frames import RecordedOutbox
 VIOLATION = common_pb2.ERROR_REASON_PROTOCOL_VIOLATION
 
 
-async def ended(client: ConsumeClient) -> common_pb2.Error:
+async def ended(client: Stream) -> common_pb2.Error:
     """The error that a stream ends with; answers before it are dropped."""
     while (frame := await client.receive()) is not None:
         if frame.HasField("error"):
@@ -84,6 +84,24 @@ async def test_openings_in_progress_on_one_stream_are_bounded(
     store_answers.set()
     assert error.reason == VIOLATION
     assert error.message == f"too many consumers are opening on this stream: wait for responses max=`{handles_max}`"
+
+
+async def test_producers_that_are_opening_on_one_stream_are_bounded(
+    calls: Calls, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(produce, "HANDLES_MAX", 3)
+    shard = (await calls.resolve()).shards[0].shard_id
+    store_answers = asyncio.Event()
+    cluster.store.fault_of = lambda operations: before(store_answers.wait)
+    async with ProduceClient(calls) as client:
+        for _ in range(3):
+            await client.send_open(shard)
+            await client.send(close=broker_pb2.CloseProducer(handle=1))
+        await client.send_open(shard)
+        error = await ended(client)
+    store_answers.set()
+    assert error.reason == VIOLATION
+    assert error.message == "too many producers are opening on this stream: wait for responses max=`3`"
 
 
 async def test_a_frame_of_too_many_items_is_refused(calls: Calls) -> None:
