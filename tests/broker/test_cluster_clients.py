@@ -203,7 +203,7 @@ async def test_a_client_that_knows_one_broker_finds_the_others_when_it_dies(
 
 
 async def test_a_client_leaves_an_owner_that_fell_silent_as_soon_as_another_one_took_over(
-    cluster: Cluster, brokers: list[Broker], client: Client
+    cluster: Cluster, brokers: list[Broker], client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The connection stays open, as when a process is stopped or a cable pulled. gRPC notices that only much later."""
     async with (
@@ -216,13 +216,14 @@ async def test_a_client_leaves_an_owner_that_fell_silent_as_soon_as_another_one_
         (shard,) = owner.served
         # From now on the owner answers nothing, and notifies no client that it has stopped serving the shard.
         shard.log.abandon()
+        monkeypatch.setattr(owner.served, "release_fenced", asyncio.Event().wait)
         receipt = producer.send_nowait(b"1")
         await asyncio.sleep(0)
         await owner.ownership.close()
         async with asyncio.timeout(5):
             await receipt
             assert (await consumer.receive()).payload == b"1"
-        assert busiest(cluster) is owner or owner.served.get(shard.shard_id) is shard
+        assert owner.served.get(shard.shard_id) is shard
 
 
 async def test_administration_through_any_server_survives_the_death_of_the_owner(
