@@ -375,20 +375,27 @@ async def test_a_source_that_crashes_before_the_transaction_is_fenced_before_its
     a, b = pair.a, pair.b
     monkeypatch.setattr(expected_shards, "SILENCE_S", 0.05)
     shard = await a.shard(TOPIC, pair.shard)
-    reached = asyncio.Event()
+    ask_source, reached, is_dead = b.expected_shards.ask_source, asyncio.Event(), asyncio.Event()
 
     async def hang(*_: Any) -> None:
         reached.set()
         await asyncio.Event().wait()
+
+    async def ask_when_dead(address: str, shard_id: int) -> SourceAnswer:
+        """Unlike a real kill, that of the test takes time, in which the source denies the hand-off."""
+        await is_dead.wait()
+        return await ask_source(address, shard_id)
 
     async with ProduceClient(pair.connect(a)) as client:
         await client.open(pair.shard)
         await client.publish(pair.batch(0))
         await client.answers(1)
     monkeypatch.setattr(shard.log, "hand_off", hang)
+    monkeypatch.setattr(b.expected_shards, "ask_source", ask_when_dead)
     moving = asyncio.create_task(pair.move(b))
     await reached.wait()
     await pair.cluster.kill(a)
+    is_dead.set()
     async with ProduceClient(pair.connect(b)) as client:
         assert (await client.open(pair.shard)).last_sequence == 0
     assert b.view.living(a.ownership.session) is not None  # type: ignore[arg-type]
