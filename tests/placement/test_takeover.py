@@ -581,9 +581,10 @@ async def test_acknowledgements_at_a_replaced_broker_are_refused_also_if_it_has_
 
 
 async def test_a_newer_connection_of_a_name_is_not_opened_at_a_broker_that_was_replaced(
-    pair: Pair, connect: Connect
+    pair: Pair, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b, shard = pair.a, pair.b, pair.of_a
+    monkeypatch.setattr(a.served, "release_fenced", Gate(a.served.release_fenced))
     slot = await slot_of(a, shard)
     older = await connect(a).register("p")
     producer_id = older.producer_id

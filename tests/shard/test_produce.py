@@ -306,7 +306,12 @@ async def test_a_client_that_disconnects_leaves_nothing_behind(broker: Broker, p
 
 
 async def test_the_next_owner_recognises_duplicates(
-    cluster: Cluster, broker: Broker, connect: Callable[[Broker], Calls], produce: Produce, shard: int
+    cluster: Cluster,
+    broker: Broker,
+    connect: Callable[[Broker], Calls],
+    produce: Produce,
+    shard: int,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with produce() as client:
         await client.open(shard)
@@ -314,6 +319,7 @@ async def test_the_next_owner_recognises_duplicates(
             await client.publish(batch(i, i - 1))
         await client.answers(40)
         # The broker's session ends unnoticed: the other broker takes over the shard and fences its ledger.
+        monkeypatch.setattr(broker.served, "release_fenced", asyncio.Event().wait)
         other = await cluster.start_broker("broker1")
         await broker.ownership.close()
         await eventually(lambda: shard in other.served.idle)
