@@ -35,8 +35,7 @@ class Ledgers:
 
     def __init__(self, bookies: RealBookies) -> None:
         self.bookies = bookies
-        settings = LedgerSettings(hedge_s=0.01, recovery_give_up_s=0.3)
-        self.client = LedgerClient(bookies, now_us=lambda: 17, rng=random.Random(1), settings=settings)
+        self.client = self.new_client()
         self.record = self.client.plan(1, 2, LedgerPurpose.DATA, epoch=3)
         self.confirmed: list[int] = []
         self.lost: list[LedgerLost] = []
@@ -44,6 +43,10 @@ class Ledgers:
         self.commit_gate.set()
         self.answer_gate = asyncio.Event()
         self.answer_gate.set()
+
+    def new_client(self, **settings: float) -> LedgerClient:
+        merged = LedgerSettings(hedge_s=0.01, **settings)
+        return LedgerClient(self.bookies, now_us=lambda: 17, rng=random.Random(1), settings=merged)
 
     async def commit(self, old: LedgerRecord, new: LedgerRecord) -> CommitOutcome:
         await self.commit_gate.wait()
@@ -203,8 +206,7 @@ async def test_an_empty_ledger_is_recovered_empty(ledgers: Ledgers) -> None:
 async def test_simultaneous_recoveries_agree(ledgers: Ledgers) -> None:
     await ledgers.write(*(b"%d" % n for n in range(300)))
     ledgers.claim()
-    patient = LedgerClient(ledgers.bookies, now_us=lambda: 17, rng=random.Random(1))
-    recovered = await asyncio.gather(*(patient.recover(ledgers.record) for _ in range(4)))
+    recovered = await asyncio.gather(*(ledgers.client.recover(ledgers.record) for _ in range(4)))
     assert {(r.record.last_entry, r.record.length, r.last_payload) for r in recovered} == {(299, 790, b"299")}
 
 
@@ -213,7 +215,7 @@ async def test_recovery_without_enough_bookies_is_undecided_with_the_answer_of_e
     ledgers.bookies["b1"].down = ledgers.bookies["b2"].hung = True
     ledgers.claim()
     with pytest.raises(RecoveryUndecided) as undecided:
-        await ledgers.client.recover(ledgers.record)
+        await ledgers.new_client(recovery_give_up_s=0.3).recover(ledgers.record)
     assert undecided.value.answers["b1"] == "lac: UNKNOWN bookie is not registered"
     assert undecided.value.answers["b2"] == "no answer yet"
     ledgers.bookies["b2"].hung = False
@@ -227,7 +229,7 @@ async def test_a_recovery_with_an_old_epoch_is_undecided(ledgers: Ledgers) -> No
     ledgers.claim()
     await ledgers.client.recover(ledgers.record)
     with pytest.raises(RecoveryUndecided):
-        await ledgers.client.recover(old)
+        await ledgers.new_client(recovery_give_up_s=0.3).recover(old)
 
 
 async def test_the_writer_can_ask_whether_the_ledger_is_still_its_own(ledgers: Ledgers) -> None:

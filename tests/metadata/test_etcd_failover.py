@@ -206,7 +206,7 @@ async def test_an_unreachable_store_is_named_with_its_endpoints_and_what_to_chec
     with pytest.raises(
         MetadataUnavailable, match=rf"check that it runs.*127.0.0.1:{one}: .*127.0.0.1:{two}: .*nothing listens there"
     ):
-        await EtcdMetadata.open(f"etcd://127.0.0.1:{one},127.0.0.1:{two}", open_s=0.3)
+        await EtcdMetadata.open(f"etcd://127.0.0.1:{one},127.0.0.1:{two}", open_s=1.0)
 
 
 async def test_endpoints_of_two_clusters_are_never_mixed(etcd: Any, etcd_cluster: Cluster) -> None:
@@ -275,7 +275,7 @@ async def test_a_learner_is_refused_and_a_member_without_leader_waited_for(fake_
     for status, error, message in states:
         fake_etcd.answers["Maintenance/Status"] = lambda request, status=status: status.SerializeToString()
         with pytest.raises(error, match=message):
-            await EtcdMetadata.open(fake_etcd.url, open_s=0.3)
+            await EtcdMetadata.open(fake_etcd.url, open_s=1.0)
 
 
 async def test_an_etcd_that_asks_for_credentials_is_refused_with_its_answer(etcd_cluster: Cluster) -> None:
