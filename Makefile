@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo screenshots test test-fast test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
+.PHONY: help demo screenshots test test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
 .PHONY: check proto proto-check kafka-tables deploy-check clean
 
 help: ## List the recipes
@@ -26,6 +26,9 @@ test: $(VENV)/.dev $(BIN)/helm ## All tests but those of clusters under load
 
 test-fast: $(VENV)/.dev ## The tests of brokers, bookies and the client alone
 	$(BIN)/python -m pytest -n 4 --dist worksteal $(addprefix tests/,wire rpc node ledger bookie repair managed_log shard placement broker client)
+
+test-delayed: $(VENV)/.dev $(BIN)/helm ## The tests with random delays, which find those that rely on an order of events: SEED=x; ONLY= selects tests
+	$(BIN)/python -m pytest -n 10 --dist worksteal -p testing.delays --delays $(or $(SEED),$(shell date +%s)) $(ONLY)
 
 test-other-python: $(VENV)/.dev $(OTHER_VENV)/.ready ## The client's tests on the newest other Python of this machine
 	$(OTHER_VENV)/bin/python -m pytest -n 2 tests/client
