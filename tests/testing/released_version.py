@@ -1,4 +1,4 @@
-"""The sources of the first release, from the repository's history: programs of it run beside those of today."""
+"""The released commits: what was recorded of them, and their sources from the repository's history."""
 
 from __future__ import annotations
 
@@ -12,23 +12,25 @@ import pytest
 
 from testing.archives import unpack
 
-RELEASED = "8398162"
+RELEASES = ("8398162", "9061e203")
+RELEASED = RELEASES[0]
 SOURCES = ("client", "proto", "metadata", "serving", "bookies")
 REPOSITORY = Path(__file__).parents[2]
+COMPAT_DATA = REPOSITORY / "tests/data/compat"
 
 
-def unpack_released(folder: Path, *paths: str) -> None:
+def unpack_released(folder: Path, *paths: str, release: str = RELEASED) -> None:
     """Stores these files and folders of the release in `folder`. Skips the test if this checkout has no history."""
-    command = ["git", "-C", str(REPOSITORY), "archive", RELEASED, *paths]
+    command = ["git", "-C", str(REPOSITORY), "archive", release, *paths]
     archive = subprocess.run(command, capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"this checkout lacks commit {RELEASED}, fetch it whole: {archive.stderr.decode().strip()}")
+        pytest.skip(f"this checkout lacks commit {release}, fetch it whole: {archive.stderr.decode().strip()}")
     with TarFile(fileobj=BytesIO(archive.stdout)) as files:
         unpack(files, folder)
 
 
-def released_environment(folder: Path) -> dict[str, str]:
+def released_environment(folder: Path, release: str = RELEASED) -> dict[str, str]:
     """The variables by which Python imports the released sources, which are stored in `folder`."""
-    unpack_released(folder, *SOURCES)
+    unpack_released(folder, *SOURCES, release=release)
     roots = os.pathsep.join(str(folder / source) for source in SOURCES)
     return {"PYTHONPATH": roots, "PYTHONDONTWRITEBYTECODE": "1"}

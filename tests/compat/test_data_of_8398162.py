@@ -1,4 +1,4 @@
-"""Data that a released version stored opens whole. `tests/data/README.md` says what is in each archive."""
+"""The data that commit 8398162 stored opens whole. `tests/data/README.md` describes the archive."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from magnetar.client import EARLIEST
 from magnetar.client.sync import Client, connect
 from magnetar.client.testing import standalone
 from testing.archives import unpack
+from testing.released_version import COMPAT_DATA
 
-ARCHIVES = sorted((Path(__file__).parents[1] / "data/compat").glob("standalone-*.tar.gz"))
 CUSTOMERS = 20
 SHOP_SEQUENCE = 5000
 """Of the last message that the producer `shop` sent."""
 
 
-@pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.gz"))
-def data_dir(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    with tarfile.open(request.param) as archive:
+@pytest.fixture
+def data_dir(tmp_path: Path) -> Path:
+    with tarfile.open(COMPAT_DATA / "standalone-8398162.tar.gz") as archive:
         unpack(archive, tmp_path)
     return tmp_path / "data"
 
