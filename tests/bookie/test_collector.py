@@ -16,12 +16,19 @@ from magnetar.bookie.disk import DiskUsage
 from magnetar.bookie.entry_store import StoreUsage
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.ledger.bookie_rpc import AddStatus, EntryOutcome
-from magnetar.metadata.backup import IDS_SKIPPED
 from magnetar.metadata.codec import decode_bookie, decode_ledger, encode_counter, encode_ledger, encode_restored
 from magnetar.metadata.instance import join_cluster
 from magnetar.metadata.keyspace import COUNTER_LEDGER, Keyspace
 from magnetar.metadata.listing import PAGE_KEYS
-from magnetar.metadata.records import CopyClaim, Fragment, LedgerPurpose, LedgerRecord, LedgerState, Restored
+from magnetar.metadata.records import (
+    IDS_SKIPPED,
+    CopyClaim,
+    Fragment,
+    LedgerPurpose,
+    LedgerRecord,
+    LedgerState,
+    Restored,
+)
 from magnetar.metadata.store import (
     Delete,
     DeletePrefix,

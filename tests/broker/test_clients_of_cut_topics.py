@@ -15,9 +15,10 @@ from magnetar.client import EARLIEST, LATEST, Client, Message, MessageId, connec
 from magnetar.client.consumer import intake_of
 from magnetar.client.positions import start_position
 from magnetar.client.receipts import EndOf
-from magnetar.metadata.backup import IDS_SKIPPED, restored
+from magnetar.metadata.backup import restored
 from magnetar.metadata.codec import encode_counter
 from magnetar.metadata.keyspace import COUNTER_SHARD
+from magnetar.metadata.records import IDS_SKIPPED
 from magnetar.metadata.store import Put
 from magnetar.v1 import admin_pb2, metadata_pb2
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, Cluster

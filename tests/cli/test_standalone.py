@@ -25,7 +25,8 @@ from magnetar.cli.role_process import announcing
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.roles import standalone
-from magnetar.roles.standalone import Standalone, StandaloneRefused, bookie_count, run_standalone
+from magnetar.roles.errors import StandaloneRefused
+from magnetar.roles.standalone import Standalone, bookie_count, run_standalone
 from magnetar.shard.metrics import BrokerMetrics
 
 Start = Callable[..., tuple[Any, dict[str, Any]]]

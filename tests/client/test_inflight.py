@@ -8,7 +8,8 @@ import pytest
 
 from magnetar.client.batching import Batch
 from magnetar.client.errors import InvalidArgument
-from magnetar.client.inflight import Known, ParentRange, ProducerChain, StoredSequences, covered_by_parents, regroup
+from magnetar.client.inflight import Known, ParentRange, ProducerChain, covered_by_parents, regroup
+from magnetar.client.stored_sequences import StoredSequences
 from magnetar.wire.batch import parse_header
 
 PRODUCER = bytes(16)

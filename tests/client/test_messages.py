@@ -15,11 +15,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from magnetar.client import EARLIEST, LATEST, InvalidArgument, Message, MessageBatch, MessageId
-from magnetar.client.backoff import Delays
-from magnetar.client.copies import Origin
-from magnetar.client.message import from_microseconds, readable_key, to_microseconds
+from magnetar.client.message import Origin, from_microseconds, readable_key, to_microseconds
 from magnetar.client.outgoing import checked_properties
 from magnetar.client.positions import start_position
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.wire.batch import Columns, encode_batch, parse_header, wrap_kafka_records
 from magnetar.wire.kafka_records import seal_records
 from magnetar.wire.selection import from_indices
@@ -194,19 +193,19 @@ def test_positions_that_are_none_are_refused(attempt: Callable[[], object]) -> N
 
 
 def test_waits_double_up_to_a_limit_and_restart_after_a_success() -> None:
-    delays = Delays(lambda: 1.0, first_s=0.02, max_s=2.0)
+    delays = ExponentialBackoff(lambda: 1.0, first_s=0.02, max_s=2.0)
     assert [round(delays.next_s(), 3) for _ in range(9)] == [0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 2.0, 2.0]
     delays.reset()
     assert delays.next_s() == 0.02
 
 
 def test_a_broker_that_names_the_owner_is_followed_at_once_but_not_in_a_circle() -> None:
-    delays = Delays(lambda: 0.0, first_s=0.02, max_s=2.0)
+    delays = ExponentialBackoff(lambda: 0.0, first_s=0.02, max_s=2.0)
     assert delays.next_s(at_once=True) == 0.0
     assert delays.next_s(at_once=True) > 0.0
 
 
 def test_a_broker_may_ask_for_more_time_but_not_for_ever() -> None:
-    delays = Delays(lambda: 0.0)
+    delays = ExponentialBackoff(lambda: 0.0)
     assert delays.next_s(at_least_s=0.5) == 0.5
     assert delays.next_s(at_least_s=3600.0) == 2.0

@@ -12,8 +12,8 @@ from magnetar.client import EARLIEST, Client, any_broker, connect
 from magnetar.client import layouts as client_layouts
 from magnetar.client import links as client_links
 from magnetar.client.any_broker import Brokers
-from magnetar.client.backoff import Delays
 from magnetar.client.rpc import RpcStream
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2
 from testing.scripted_broker import Fate, ScriptedBroker, ScriptedCluster, Shard, Topic, error
 
@@ -59,10 +59,10 @@ async def client(world: World) -> AsyncIterator[Client]:
 @pytest.fixture
 def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """A wait before the next attempt does not end unless something wakes it."""
-    monkeypatch.setattr(Delays, "next_s", lambda *_: WITHOUT_LIMIT_S)
-    original = Delays.next_s
+    monkeypatch.setattr(ExponentialBackoff, "next_s", lambda *_: WITHOUT_LIMIT_S)
+    original = ExponentialBackoff.next_s
     monkeypatch.setattr(
-        Delays, "next_s", lambda self, *, at_least_s=0.0, at_once=False: 0.0 if at_once else original(self)
+        ExponentialBackoff, "next_s", lambda self, *, at_least_s=0.0, at_once=False: 0.0 if at_once else original(self)
     )
 
 

@@ -17,7 +17,7 @@ from magnetar.metadata.records import AutoScaling, Policy, ScalingPolicy
 from magnetar.node.rpc import unavailable
 from magnetar.shard.partitions import Partitions
 from magnetar.shard.refusals import not_owner
-from magnetar.wire.kafka_messages import SLICE
+from magnetar.wire.kafka_encoding import SLICE
 from testing.broker_world import PATIENCE_S, TOPIC, batch, eventually
 from testing.kafka_log import lose_entries, partition_at
 from testing.kafka_reader import KafkaReader

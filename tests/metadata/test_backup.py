@@ -13,15 +13,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.cookies import BookieRefusal, establish_identity
-from magnetar.metadata.backup import (
-    EPOCHS_SKIPPED,
-    IDS_SKIPPED,
-    SESSIONS_FROM,
-    SKIP_AGAIN_US,
-    SMALL_IDS_SKIPPED,
-    BackupUnusable,
-    restored,
-)
+from magnetar.metadata.backup import SESSIONS_FROM, SKIP_AGAIN_US, SMALL_IDS_SKIPPED, BackupUnusable, restored
 from magnetar.metadata.backup_task import BackupRefused, back_up, check_backup, only_cluster, restore
 from magnetar.metadata.cluster_level import raise_level, read_level
 from magnetar.metadata.codec import (
@@ -42,6 +34,8 @@ from magnetar.metadata.instance import cluster_instance
 from magnetar.metadata.keyspace import COUNTER_LEDGER, COUNTER_SHARD, Keyspace
 from magnetar.metadata.levels import NEWEST_LEVEL
 from magnetar.metadata.records import (
+    EPOCHS_SKIPPED,
+    IDS_SKIPPED,
     Fragment,
     LedgerPurpose,
     LedgerRecord,

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from magnetar.metadata.backoff import MAX_S
 from magnetar.metadata.etcd_endpoints import STEADY_S, EndpointChoice, parse_endpoints
 from magnetar.metadata.store import MetadataError
+from magnetar.runtime.backoff import DELAY_S_MAX
 
 ABC = ("a:1", "b:1", "c:1")
 
@@ -97,7 +97,7 @@ def pause_after_failures(choice: EndpointChoice, failures: int, served_s: float)
 
 
 def test_pauses_grow_for_one_that_fails_soon_after_it_began_to_serve() -> None:
-    assert MAX_S / 2 <= pause_after_failures(EndpointChoice(["a:1"], random.Random(1)), 20, 0.1) <= MAX_S
+    assert DELAY_S_MAX / 2 <= pause_after_failures(EndpointChoice(["a:1"], random.Random(1)), 20, 0.1) <= DELAY_S_MAX
 
 
 def test_one_that_served_for_long_is_tried_again_soon() -> None:
@@ -111,7 +111,7 @@ def test_there_is_always_an_endpoint_within_the_longest_pause(steps: list[tuple[
     for step, passed_s in steps:
         index, wait_s = choice.next(now)
         assert 0 <= index < count
-        assert 0 <= wait_s <= MAX_S
+        assert 0 <= wait_s <= DELAY_S_MAX
         now += wait_s + passed_s
         if step == "fail":
             choice.failed(index, now)

@@ -308,7 +308,7 @@ async def test_no_more_rows_are_taken_while_much_waits_and_a_stop_leaves_it_to_t
         instance.stop()
         await running
     assert await lines.get() == f"{taken} results wait for the next start: duckdb:{tmp_path}/x.duckdb/x"
-    assert instance.pending_results == taken
+    assert instance.statistics.pending_results == taken
     sink.is_back = True
     await finish(client, copying("much", sink))
     assert read(tmp_path / "x.duckdb", "SELECT count(*), sum(n) FROM x") == [(100, 4950)]

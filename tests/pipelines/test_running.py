@@ -836,7 +836,7 @@ async def test_metrics_count_rows_results_and_commits(client):
     assert (values["rows_total"], values["results_total"], values["starts_total"]) == (10, 10, 1)
     assert values["commit_seconds_count"] >= 2
     assert values["state_bytes"] > 0
-    assert not measured.has_open_windows
+    assert not measured.statistics.has_open_windows
 
 
 async def test_dead_letters_do_not_count_as_results(client):
@@ -846,7 +846,7 @@ async def test_dead_letters_do_not_count_as_results(client):
     await publish(client, "letters-in", 5)
     running = PipelineRun(client, pipeline, wait=False)
     await running.run()
-    assert (running.rows, running.results, running.counts[steps.DEAD_LETTERS]) == (5, 3, 2)
+    assert (running.rows, running.results, running.statistics.counts[steps.DEAD_LETTERS]) == (5, 3, 2)
     letters = await read(client, "letters-in.letters.dead")
     assert sorted(json.loads(letter.payload)["n"] for letter in letters) == [3, 4]
 
@@ -861,8 +861,8 @@ async def test_the_time_up_to_which_windows_have_closed_is_shown(client):
     running = PipelineRun(client, pipeline, wait=False)
     await running.run()
     closed = datetime(2026, 1, 1, 5, tzinfo=UTC)
-    assert running.event_time == (await describe_pipeline(client, "hours")).event_time == closed
-    assert running.has_open_windows  # That of the second row.
+    assert running.statistics.event_time == (await describe_pipeline(client, "hours")).event_time == closed
+    assert running.statistics.has_open_windows  # That of the second row.
     registry = CollectorRegistry()
     registry.register(RunCollector(running))
     found = registry.get_sample_value("magnetar_pipeline_event_time_seconds", {"pipeline": "hours"})

@@ -191,7 +191,7 @@ async def test_a_query_runs_before_the_first_message_and_gives_up_rows_that_do_n
             }
             run = PipelineRun(client, sales(), wait=False)
             await run.run()
-            assert run.starts == 1
+            assert run.statistics.starts == 1
             sale = {
                 "id": 1,
                 "total": Decimal("1.25"),

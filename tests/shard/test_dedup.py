@@ -21,8 +21,8 @@ from magnetar.shard.dedup import (
     StaleOpening,
     StoredBatch,
     Verdict,
-    named_producer_id,
 )
+from magnetar.shard.producer_names import named_producer_id
 from magnetar.shard.producer_table import CHUNK_BYTES_MAX, DamagedProducerTable, decode_states, encode_states
 
 A, B = b"a" * 16, b"b" * 16

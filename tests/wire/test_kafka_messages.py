@@ -15,7 +15,7 @@ from magnetar.wire import selection
 from magnetar.wire.batch import BatchBody, Columns, MalformedBatch, encode_batch, parse_header, wrap_kafka_records
 from magnetar.wire.columns import property_bytes
 from magnetar.wire.kafka_compression import CodecMissing, RecordsCodec
-from magnetar.wire.kafka_messages import SLICE, records_of_body
+from magnetar.wire.kafka_encoding import SLICE, records_of_body
 from magnetar.wire.kafka_records import parse_records_header, seal_records, with_append_time
 from testing.record_batches import KafkaRecord, read_records, record_batch
 

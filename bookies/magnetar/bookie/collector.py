@@ -52,11 +52,11 @@ from magnetar.bookie.judge import Done, Forget, Remove
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.unknown_ledgers import UnknownLedgers
 from magnetar.metadata import listing
-from magnetar.metadata.backup import IDS_SKIPPED
 from magnetar.metadata.codec import DamagedRecord, decode_counter, decode_ledger, decode_restored, decode_text
 from magnetar.metadata.instance import ForeignStore
 from magnetar.metadata.keyspace import COUNTER_LEDGER, KeyKind, Keyspace, UnknownKey
 from magnetar.metadata.present import compare_with_present
+from magnetar.metadata.records import IDS_SKIPPED
 from magnetar.metadata.store import (
     Compare,
     KeyValue,

@@ -27,12 +27,12 @@ from magnetar.ledger.bookie_rpc import (
     ReadGroup,
     ReadResult,
 )
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.metadata.codec import DamagedRecord, decode_bookie
 from magnetar.metadata.follow import LISTED_AGAIN_S
 from magnetar.metadata.keyspace import Keyspace
 from magnetar.metadata.records import BookieRegistration
 from magnetar.metadata.store import Changes, KeyValue, MetadataError, MetadataStore, MetadataUnavailable
+from magnetar.runtime.backoff import ExponentialBackoff
 
 LOST_CONNECTIONS_MAX = 64
 """Connections kept to bookies without a session: such a bookie may still answer."""
@@ -134,14 +134,14 @@ class BookieDirectory:
 
     async def _follow(self) -> None:
         """Lists and watches, and starts again at each gap. Only a defect ends it, or a refusal of the first listing."""
-        backoff = RetryPauses(self._rng)
+        backoff = ExponentialBackoff(self._rng.random)
         prefix = self._keyspace.bookies_prefix()
         while True:
             try:
                 found = await self._store.range(prefix)
                 await self._replace_all(found.items)
                 self._listed.set()
-                backoff = RetryPauses(self._rng)
+                backoff = ExponentialBackoff(self._rng.random)
                 await self._watch(prefix, found.revision + 1)
             except MetadataError as error:
                 # A refusal is only lasting at the start: later, an operator is changing the users of etcd.

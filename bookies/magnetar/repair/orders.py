@@ -11,7 +11,6 @@ import random
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.metadata.copy_txns import CopyTxn
 from magnetar.metadata.keyspace import Keyspace
 from magnetar.metadata.records import (
@@ -30,6 +29,7 @@ from magnetar.repair.operation_records import OperationRecords, of_kind
 from magnetar.repair.operation_txns import StoredOperation, change_operation, create_operation, next_id
 from magnetar.repair.planner import MOVES_MAX, LedgerSnapshot, Plan, objection, objections, plan
 from magnetar.repair.progress import MoveT, neglected, reverse
+from magnetar.runtime.backoff import ExponentialBackoff
 
 ATTEMPTS = 20
 """Attempts of one request, while others change the same records."""
@@ -133,7 +133,7 @@ class Orders:
         """Pauses, resumes, cancels or throttles; durable on return. Raises InvalidOrder if the operation has ended."""
         if state is None:
             _check_rate(bytes_per_s)
-        backoff = RetryPauses(self._rng)
+        backoff = ExponentialBackoff(self._rng.random)
         for _ in range(ATTEMPTS):
             stored = await self._existing(operation_id)
             changed = _changed(stored.operation, state, bytes_per_s)

@@ -108,7 +108,7 @@ def run(
     if output is Output.json:
         emit_json({"pipeline": pipeline.name, "rows": ended.rows, "results": ended.results})
     else:
-        later = "; windows are open, and a later run closes them" if ended.has_open_windows else ""
+        later = "; windows are open, and a later run closes them" if ended.statistics.has_open_windows else ""
         note(f"{pipeline.name}: {number_of(ended.rows, 'row')}, {number_of(ended.results, 'result')}{later}")
 
 
@@ -127,7 +127,7 @@ def _end_on_signals(running: PipelineRun) -> None:
     """Ends the run at the first one. The second does not wait for the row that is under way: its function may hang."""
 
     def signalled(number: signal.Signals) -> None:
-        if running.stopping:
+        if running.options.stopping:
             os._exit(SIGNALLED + number)  # As after `kill -9`, the next start goes on from what is stored.
         running.stop()
 

@@ -64,6 +64,10 @@ class RunProgress:
         now, rows = time.monotonic(), running.rows
         rate = (rows - self._rows) / (now - self._at)
         self._rows, self._at = rows, now
-        lag = "" if running.behind is None else f", {running.behind:,} behind"
-        closed = "" if running.event_time is None else f", windows closed up to {running.event_time:%Y-%m-%d %H:%M} UTC"
+        lag = "" if running.statistics.behind is None else f", {running.statistics.behind:,} behind"
+        closed = (
+            ""
+            if running.statistics.event_time is None
+            else f", windows closed up to {running.statistics.event_time:%Y-%m-%d %H:%M} UTC"
+        )
         return f"{number_of(rows, 'row')}{lag}, {rate:,.0f} rows/s, {number_of(running.results, 'result')}{closed}"

@@ -87,6 +87,7 @@ def standalone(
     with needs_server():
         import_log()
         from magnetar.roles import standalone as roles
+        from magnetar.roles.errors import StandaloneRefused
 
     beside = ConsoleBeside()
 
@@ -105,5 +106,5 @@ def standalone(
     )
     try:
         roles.run_standalone(settings, ready, beside.stop)
-    except roles.StandaloneRefused as refused:
+    except StandaloneRefused as refused:
         fail(str(refused), EXIT_ERROR)

@@ -9,7 +9,10 @@ async with connect("localhost:7650") as client:
             consumer.ack(message)
 """
 
-from magnetar.wire import grpc_environment as _grpc_environment  # noqa: F401, I001  first: see there
+import sys as _sys  # noqa: I001
+
+from magnetar.wire import grpc_environment as _grpc_environment  # noqa: F401  first: see there
+from magnetar.client import _compat
 from magnetar.client.access import AccessDecision, AccessGrant, AccessIdentity, AccessStatus, AccessToken, NewToken
 from magnetar.client.admin import Admin
 from magnetar.client.admin_results import (
@@ -191,3 +194,5 @@ __all__ = [
     "__version__",
     "connect",
 ]
+
+_compat.register_old_paths(_sys.modules[__name__])

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Unpack
+from typing import Unpack
 
 from magnetar.client.access import AccessControl
 from magnetar.client.admin_calls import AdminCalls
@@ -63,14 +63,12 @@ from magnetar.client.peeked import MessageState, PeekedMessage, peeked_messages,
 from magnetar.client.policies import PolicyCalls, PolicyDescription, PolicyValues
 from magnetar.client.positions import LATEST, Position, SubscriptionType, shard_of, start_position
 from magnetar.client.rebalancing import Rebalance
+from magnetar.client.redriving import RedriveClient, Redriving
 from magnetar.client.rollout import obstacles
 from magnetar.client.schema_registry import Schemas
 from magnetar.client.traffic import ClusterTraffic, cluster_traffic
 from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2
 from magnetar.wire.slots import SLOTS, slot_of
-
-if TYPE_CHECKING:
-    from magnetar.client.client import Client
 
 SHARDS_MAX = 64
 PAGE_SIZE = 1000
@@ -81,7 +79,7 @@ MARK_BYTES = 16
 class Topics(PolicyCalls):
     """Topics, by name or as `tenant/namespace/topic`."""
 
-    def __init__(self, brokers: Callable[[], Brokers], lifetime: Lifetime, client: Client) -> None:
+    def __init__(self, brokers: Callable[[], Brokers], lifetime: Lifetime, client: RedriveClient) -> None:
         super().__init__(brokers, lifetime)
         self._client = client
 
@@ -215,8 +213,6 @@ class Topics(PolicyCalls):
         Each goes to a target once, also if the call is interrupted and repeated. One that cannot be published stops it.
         Raises TopicNotFound, SubscriptionNotFound if the one that failed is gone, MessageTooLarge.
         """
-        from magnetar.client.redriving import Redriving
-
         return await Redriving(self._client, dead_topic, to, count, dry_run=dry_run).run()
 
     async def _open_shard(self, topic: str, slot: int) -> int:
@@ -648,7 +644,7 @@ def _level(response: admin_pb2.ClusterLevelResponse) -> ClusterLevel:
 class Admin:
     """Administration, as `client.admin`."""
 
-    def __init__(self, brokers: Callable[[], Brokers], lifetime: Lifetime, client: Client) -> None:
+    def __init__(self, brokers: Callable[[], Brokers], lifetime: Lifetime, client: RedriveClient) -> None:
         self.topics = Topics(brokers, lifetime, client)
         self.namespaces = Namespaces(brokers, lifetime)
         self.subscriptions = Subscriptions(brokers, lifetime)

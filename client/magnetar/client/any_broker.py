@@ -7,10 +7,10 @@ import math
 import random
 from collections.abc import Iterable, Sequence
 
-from magnetar.client.backoff import Delays
 from magnetar.client.errors import InvalidArgument
 from magnetar.client.refusal import BrokerRefusal, unavailable
 from magnetar.client.rpc import BrokerRpc, RpcStream
+from magnetar.runtime.backoff import ExponentialBackoff
 
 ATTEMPT_S_MAX = 5.0
 """For one broker to answer a call that other brokers can answer."""
@@ -140,7 +140,7 @@ class Brokers:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + (self._timeout_s if timeout_s is None else timeout_s)
-        delays = Delays(random.random)
+        delays = ExponentialBackoff(random.random)
         failure: BrokerRefusal | None = None
         while True:
             try:

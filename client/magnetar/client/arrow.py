@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from array import array
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import pyarrow as pa
 
 from magnetar.wire import arrow as wire
-
-if TYPE_CHECKING:
-    from magnetar.client.message import MessageBatch
+from magnetar.wire.batch import BatchBody
 
 TIME = pa.timestamp("us", tz="UTC")
 SCHEMA = pa.schema(
@@ -23,9 +21,9 @@ SCHEMA = pa.schema(
 )
 
 
-def record_batch(batch: MessageBatch) -> pa.RecordBatch:
-    """The columns of the schema, for all messages of the batch."""
-    count = len(batch)
-    offsets = pa.Array.from_buffers(pa.int64(), count, [None, pa.py_buffer(array("q", batch.offsets))])
-    places = pa.repeat(pa.scalar(batch.publish_time_us, TIME), count), pa.repeat(pa.scalar(batch.shard), count), offsets
-    return pa.RecordBatch.from_arrays([*batch.body.to_arrow().columns, *places], schema=SCHEMA)
+def record_batch(body: BatchBody, shard: int, offsets: Sequence[int], publish_time_us: int) -> pa.RecordBatch:
+    """Returns the messages of a batch with the columns of `SCHEMA`."""
+    count = len(offsets)
+    offset_column = pa.Array.from_buffers(pa.int64(), count, [None, pa.py_buffer(array("q", offsets))])
+    places = pa.repeat(pa.scalar(publish_time_us, TIME), count), pa.repeat(pa.scalar(shard), count), offset_column
+    return pa.RecordBatch.from_arrays([*body.to_arrow().columns, *places], schema=SCHEMA)

@@ -12,6 +12,7 @@ from typing import Self
 
 from magnetar.client import consumer as consumers
 from magnetar.client.admin import Admin
+from magnetar.client.admin_results import SubscriptionDescription
 from magnetar.client.any_broker import Brokers
 from magnetar.client.batching import Batching
 from magnetar.client.connection import ConsumeStream, ProduceStream, Streams
@@ -290,6 +291,9 @@ class Client(OnlyAsync):
             reader._decode_with(schema, self.admin.schemas)
         lifetime.closer = reader.close
         return reader
+
+    async def _describe_subscription(self, topic: str, subscription: str) -> SubscriptionDescription:
+        return await self.admin.subscriptions.describe(topic, subscription)
 
     def _redriver(self, topic: str, name: str, subscription: str | None) -> Producer:
         """A producer of dead letters that are published again, for this subscription only; None: for all."""

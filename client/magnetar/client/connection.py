@@ -24,9 +24,9 @@ from typing import Generic, Protocol, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from magnetar.client.inflight import StoredSequences
 from magnetar.client.refusal import PROTOCOL_VIOLATION, UNAUTHENTICATED, BrokerRefusal, ClientEnded, unavailable
 from magnetar.client.rpc import BROKER_SERVICE, BrokerRpc, RpcStream
+from magnetar.client.stored_sequences import StoredSequences
 from magnetar.rpc.wakeup import Wakeup
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.framing import bytes_fields, message_field

@@ -20,17 +20,10 @@ from typing import NamedTuple
 
 from magnetar.client.batching import NO_SEQUENCE, Batch
 from magnetar.client.errors import MagnetarError
+from magnetar.client.stored_sequences import StoredSequences
 
 REMEMBERED_BATCHES = 16
 """Stored batches whose offsets are remembered, for duplicates."""
-
-
-class StoredSequences(NamedTuple):
-    """Sequences first..last are stored from `offset` on; -1: the offset is not known."""
-
-    first: int
-    last: int
-    offset: int
 
 
 class ParentRange(NamedTuple):

@@ -21,7 +21,6 @@ from contextlib import contextmanager, suppress
 from typing import Any, Protocol
 
 from magnetar.client.ancestors import Ancestors, TakenEnd
-from magnetar.client.backoff import Delays
 from magnetar.client.buffer_watch import BufferWatch
 from magnetar.client.completion import Completion
 from magnetar.client.connection import ConsumeStream
@@ -40,6 +39,7 @@ from magnetar.client.refusal import BrokerRefusal
 from magnetar.client.shares_task import OnShards, SharesTask
 from magnetar.client.subscription_feed import SubscriptionFeed
 from magnetar.client.worker import TopicSlot
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import metadata_pb2
 
 BUFFER_BYTES = 32 << 20
@@ -213,7 +213,7 @@ class Intake:
 
     async def learn_layout(self, epoch: int) -> None:
         """Returns when the layout is not older than this epoch. Raises ClusterUnavailable."""
-        delays = Delays(random.random)
+        delays = ExponentialBackoff(random.random)
         try:
             async with asyncio.timeout(self._cluster.timeout_s):
                 while self._layout.epoch < epoch:
@@ -413,7 +413,7 @@ class Intake:
     async def _look_for_shards(self, ended: int) -> None:
         """Ask until the layout has those that continue this one: a broker may answer with an old layout, and brokers
         push none to a client of very many topics."""
-        delays = Delays(random.random)
+        delays = ExponentialBackoff(random.random)
         with suppress(TimeoutError):
             async with asyncio.timeout(self._cluster.timeout_s):
                 while ended in self._open:

@@ -13,10 +13,11 @@ from typing import Protocol
 from magnetar.client.batching import Batch, Batching, PendingBatches
 from magnetar.client.connection import ProduceStream
 from magnetar.client.errors import ClusterUnavailable, MagnetarError, MessageTooLarge, QuotaExceeded
-from magnetar.client.inflight import Known, ParentRange, ProducerChain, StoredSequences, covered_by_parents
+from magnetar.client.inflight import Known, ParentRange, ProducerChain, covered_by_parents
 from magnetar.client.layouts import ShardLocation
 from magnetar.client.links import LinkContext, ShardLink
 from magnetar.client.refusal import OF_ONE_BATCH, QUOTA_EXCEEDED, BrokerRefusal, unavailable
+from magnetar.client.stored_sequences import StoredSequences
 from magnetar.v1 import broker_pb2
 
 BATCHES_IN_FLIGHT = 4

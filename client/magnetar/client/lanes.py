@@ -21,7 +21,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 
-from magnetar.client.backoff import Delays
 from magnetar.client.batching import Batch, Batching, PendingBatches
 from magnetar.client.connection import ProduceStream
 from magnetar.client.errors import ClientClosed, ClusterUnavailable, MagnetarError, QueueFull, RetriableError
@@ -33,6 +32,7 @@ from magnetar.client.links import LinkContext
 from magnetar.client.receipts import BatchEnded
 from magnetar.client.refusal import BrokerRefusal
 from magnetar.client.rpc import BROKER_SERVICE
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire.slots import SLOTS, slot_of
 
@@ -136,7 +136,7 @@ class Lanes:
             self._adopt(self._known)
             if self._row:
                 return
-        delays = Delays(random.random)
+        delays = ExponentialBackoff(random.random)
         self._adopt(await self._get_layout())
         while not self._row:
             if loop.time() >= deadline:

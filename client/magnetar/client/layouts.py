@@ -19,10 +19,10 @@ from functools import cached_property
 from typing import NamedTuple
 
 from magnetar.client.any_broker import ATTEMPT_S_MAX, Brokers
-from magnetar.client.backoff import Delays
 from magnetar.client.errors import TopicNotFound
 from magnetar.client.refusal import UNSUPPORTED, BrokerRefusal, unavailable
 from magnetar.client.rpc import BROKER_SERVICE, RpcStream
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2, metadata_pb2
 
 WATCHES_MAX = 100
@@ -238,7 +238,7 @@ class Layouts:
     async def _watch(self, topic: str, watch: _Watch) -> None:
         """Watch at one broker after the other until the last listener has gone."""
         loop = asyncio.get_running_loop()
-        delays = Delays(random.random, max_s=WATCH_RETRY_S_MAX)
+        delays = ExponentialBackoff(random.random, max_s=WATCH_RETRY_S_MAX)
         try:
             while self._can_watch:
                 began = loop.time()

@@ -26,11 +26,11 @@ from dataclasses import dataclass, replace
 from typing import Any, Generic
 
 from magnetar.client.any_broker import Brokers
-from magnetar.client.backoff import Delays
 from magnetar.client.connection import Streams, StreamT
 from magnetar.client.layouts import Layout, Layouts
 from magnetar.client.lifetime import checked_timeout
 from magnetar.client.refusal import NOT_OWNER, OUT_OF_ORDER, WRONG_SHARD, BrokerRefusal, unavailable
+from magnetar.runtime.backoff import ExponentialBackoff
 
 HINT_GRACE_S = 0.3
 """After a layout names another owner, an open link waits this long before it asks its broker."""
@@ -73,7 +73,7 @@ class ShardLink(ABC, Generic[StreamT]):
         self._cluster: LinkContext[StreamT] = cluster
         self._loop = asyncio.get_running_loop()
         self._owner = owner
-        self._delays = Delays(random.random)
+        self._delays = ExponentialBackoff(random.random)
         self._stream: StreamT | None = None
         self._number = 0
         self._connecting_to = ""

@@ -7,9 +7,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal, TypeAlias
 
-from magnetar.client.copies import unpickled
 from magnetar.client.errors import InvalidArgument
-from magnetar.client.message import Message, from_microseconds
+from magnetar.client.message import Message, from_microseconds, unpickled
 from magnetar.v1 import admin_pb2
 from magnetar.wire import selection
 from magnetar.wire.batch import parse_header

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from hashlib import blake2b
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 from magnetar.client.admin_results import Redriven, RedriveTarget, SubscriptionDescription
 from magnetar.client.consumer import StreamConsumer, intake_of
@@ -34,15 +34,22 @@ from magnetar.client.producer import Producer
 from magnetar.client.receipts import Receipt
 from magnetar.wire.names import REDRIVE
 
-if TYPE_CHECKING:
-    from magnetar.client.client import Client
-
 MESSAGES_AT_ONCE = 1000
 WAIT_S = 0.5
 """How long no dead letter has to come before the subscription is asked whether any is left."""
 
 STANDBY_S_MAX = 30.0
 """How long another consumer may keep the dead letters."""
+
+
+class RedriveClient(Protocol):
+    """The parts of `Client` that a redrive uses."""
+
+    _timeout_s: float
+
+    def stream_consumer(self, topic: str, *, subscription: str, create: bool) -> StreamConsumer: ...
+    def _redriver(self, topic: str, name: str, subscription: str | None) -> Producer: ...
+    async def _describe_subscription(self, topic: str, subscription: str) -> SubscriptionDescription: ...
 
 
 class _Target(NamedTuple):
@@ -55,7 +62,9 @@ class _Target(NamedTuple):
 class Redriving:
     """One call of `client.admin.topics.redrive`."""
 
-    def __init__(self, client: Client, dead_topic: str, to: str | None, count: int | None, *, dry_run: bool) -> None:
+    def __init__(
+        self, client: RedriveClient, dead_topic: str, to: str | None, count: int | None, *, dry_run: bool
+    ) -> None:
         """Raises InvalidArgument."""
         if count is not None and (not isinstance(count, int) or count < 1):
             raise InvalidArgument(f"count must be a number of messages, at least 1: count=`{count}`")
@@ -111,7 +120,7 @@ class Redriving:
         deadline = time.monotonic() + self._client._timeout_s
         while True:
             try:
-                described = await self._client.admin.subscriptions.describe(self._topic, REDRIVE)
+                described = await self._client._describe_subscription(self._topic, REDRIVE)
             except SubscriptionNotFound:
                 raise SubscriptionNotFound(
                     f"the topic has no subscription `{REDRIVE}`, so it is not for dead letters, or the subscription "
@@ -180,7 +189,7 @@ class Redriving:
         if producer is None:
             try:
                 if target.subscription is not None:
-                    await self._client.admin.subscriptions.describe(target.topic, target.subscription)
+                    await self._client._describe_subscription(target.topic, target.subscription)
             except (TopicNotFound, SubscriptionNotFound) as error:
                 raise type(error)(f"{error}; name another topic with to=, or --to") from None
             digest = blake2b((target.subscription or "").encode(), digest_size=8).hexdigest()

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
+from typing import Any, Protocol, Self
 
 from magnetar.client.any_broker import Brokers
 from magnetar.client.enabled import check_delivery
@@ -23,16 +23,35 @@ from magnetar.client.errors import (
     MessageTooLarge,
     TopicNotFound,
 )
+from magnetar.client.lanes import Lanes
 from magnetar.client.message import to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.client.numbering import Numbering
 from magnetar.wire.names import DUE_PROPERTY, NAME_LENGTH_MAX, SCHEDULE_SUFFIX, schedule_of
 
-if TYPE_CHECKING:
-    from magnetar.client.producer import Producer
-
 AHEAD_MAX = timedelta(days=366)
 SCHEDULED_BYTES_MAX = 4 << 20
+
+
+class ScheduleProducer(Protocol):
+    """The parts of `Producer` that are used to write to a topic's schedule."""
+
+    _lanes: Lanes
+
+    async def __aenter__(self) -> Self: ...
+    async def send(
+        self,
+        payload: Any,
+        *,
+        key: str | bytes | None,
+        properties: Mapping[str, str] | None,
+        event_time: datetime | None,
+        sequence: int | None,
+    ) -> MessageId: ...
+    async def close(self) -> None: ...
+    async def _drain(self) -> None: ...
+    async def _stop(self) -> None: ...
+    def _unseen(self) -> MagnetarError | None: ...
 
 
 def due_time_us(deliver_at: datetime | None, deliver_after: timedelta | None) -> int:
@@ -57,11 +76,11 @@ class ScheduledSends:
     new_producer   returns a producer for the schedule, with the settings of the producer
     """
 
-    def __init__(self, topic: str, brokers: Brokers, new_producer: Callable[[], Producer]) -> None:
+    def __init__(self, topic: str, brokers: Brokers, new_producer: Callable[[], ScheduleProducer]) -> None:
         self._topic = topic
         self._brokers = brokers
         self._new_producer = new_producer
-        self._opening: asyncio.Task[Producer] | None = None
+        self._opening: asyncio.Task[ScheduleProducer] | None = None
         self._waiting = 0
         """Calls that wait for the schedule, or have not run since it is open: no other one overtakes them."""
         self._numbering = Numbering()
@@ -100,7 +119,7 @@ class ScheduledSends:
             with suppress(MagnetarError):
                 await producer.close()
 
-    async def _ready(self, sequence: int | None) -> Producer:
+    async def _ready(self, sequence: int | None) -> ScheduleProducer:
         """The producer of the schedule. The caller sends the message with this sequence next."""
         try:
             producer = (None if self._waiting else self._producer) or await self._opened()
@@ -141,10 +160,10 @@ class ScheduledSends:
             await producer._stop()
 
     @property
-    def _producer(self) -> Producer | None:
+    def _producer(self) -> ScheduleProducer | None:
         return None if self._opening is None else _opened_by(self._opening)
 
-    async def _opened(self) -> Producer:
+    async def _opened(self) -> ScheduleProducer:
         """The first caller opens it, and the others wait; they go on in their order. After a failure the next one tries
         again."""
         opening = self._opening
@@ -165,7 +184,7 @@ class ScheduledSends:
         except MagnetarError as error:
             raise error.again() from None
 
-    async def _open(self) -> Producer:
+    async def _open(self) -> ScheduleProducer:
         if len(schedule_of(self._topic).rsplit("/", 1)[-1]) > NAME_LENGTH_MAX:
             raise InvalidArgument(
                 f"the topic's name leaves no room for that of its schedule, which ends in {SCHEDULE_SUFFIX}: use a "
@@ -175,7 +194,7 @@ class ScheduledSends:
         return await self._new_producer().__aenter__()
 
 
-def _opened_by(opening: asyncio.Task[Producer]) -> Producer | None:
+def _opened_by(opening: asyncio.Task[ScheduleProducer]) -> ScheduleProducer | None:
     """None if it is not done, or has failed."""
     if not opening.done() or opening.cancelled() or opening.exception() is not None:
         return None

@@ -7,9 +7,9 @@ import random
 from collections.abc import Callable, Sequence
 
 from magnetar.client.any_broker import ATTEMPT_S_MAX, Brokers
-from magnetar.client.backoff import Delays
 from magnetar.client.refusal import UNSUPPORTED, BrokerRefusal, unavailable
 from magnetar.client.rpc import BROKER_SERVICE
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2
 
 Learned = Callable[[broker_pb2.WatchTopicsResponse, bool], None]
@@ -28,7 +28,7 @@ class TopicWatch:
 
     async def run(self) -> None:
         """Returns only by raising: BrokerRefusal if no broker can ever answer."""
-        delays = Delays(random.random)
+        delays = ExponentialBackoff(random.random)
         while True:
             # In the midst of an upgrade some brokers may not know the call.
             are_too_old = True

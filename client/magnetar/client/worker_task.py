@@ -21,19 +21,17 @@ from inspect import (
     iscoroutinefunction,
     isgeneratorfunction,
 )
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol, TypeVar
 
 from magnetar.client.errors import ClientClosed, InvalidArgument
 from magnetar.client.inbox import is_fresh
+from magnetar.client.intake import Intake
+from magnetar.client.lifetime import Lifetime
 from magnetar.client.message import Message
 from magnetar.client.message_id import MessageId
 from magnetar.client.subscription_feed import SubscriptionFeed
 from magnetar.client.timed_feed import TimedFeed
 from magnetar.client.worker import LEFT_RUNNING, LEFT_RUNNING_MAX, TopicSlot, Workload
-
-if TYPE_CHECKING:
-    from magnetar.client.consumer import QueueConsumer
-    from magnetar.client.intake import Intake
 
 CONCURRENCY_MAX = 10_000
 GRACE_S_MAX = 86_400.0
@@ -48,11 +46,24 @@ Handler = Callable[[Message], object]
 
 log = logging.getLogger("magnetar.client")
 
+T = TypeVar("T")
+
+
+class WorkerQueue(Protocol):
+    """The parts of `QueueConsumer` that a worker uses."""
+
+    subscription: str
+    _lifetime: Lifetime
+
+    def stop(self) -> None: ...
+    async def _next_message(self) -> Message | None: ...
+    async def _through_outages(self, receive: Callable[[], Coroutine[Any, Any, T]]) -> T: ...
+
 
 class WorkerTask:
     """One call of `QueueConsumer.run`."""
 
-    def __init__(self, queue: QueueConsumer, intake: Intake, handle: Handler, concurrency: int, grace_s: float) -> None:
+    def __init__(self, queue: WorkerQueue, intake: Intake, handle: Handler, concurrency: int, grace_s: float) -> None:
         """Raises InvalidArgument."""
         if not callable(handle):
             raise InvalidArgument(f"run() takes a function that handles a message: type=`{type(handle).__name__}`")

@@ -10,8 +10,8 @@ from typing import Any
 
 import pyarrow as pa
 
+from magnetar.pipelines.declarations import SqlStep
 from magnetar.pipelines.functions import StepResult, key_text, step_result, to_json
-from magnetar.pipelines.pipeline import SqlStep
 from magnetar.pipelines.result_columns import ResultColumns
 
 _CONVERTED = ("DECIMAL", "HUGEINT", "DATE", "TIME", "INTERVAL", "STRUCT", "[", "MAP", "UNION")

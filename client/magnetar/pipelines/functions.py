@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.client.outgoing import MESSAGE_BYTES_MAX
 from magnetar.client.schema import schema_id_of
-from magnetar.pipelines.pipeline import EachStep
+from magnetar.pipelines.declarations import EachStep
 
 StateKey: TypeAlias = str | int
 Changes: TypeAlias = dict[str, bytes | None]

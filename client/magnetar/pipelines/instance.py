@@ -13,9 +13,9 @@ import socket
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
-from magnetar.client import EARLIEST, Message
+from magnetar.client import EARLIEST, Client, Message
 from magnetar.pipelines.commit import StateRow
 from magnetar.pipelines.former_steps import (
     drop_steps,
@@ -25,14 +25,14 @@ from magnetar.pipelines.former_steps import (
     report_needless_drops,
 )
 from magnetar.pipelines.functions import StepFailed
+from magnetar.pipelines.pipeline import Pipeline
 from magnetar.pipelines.publishing import Publishing
+from magnetar.pipelines.run_state import RunOptions, RunStatistics
 from magnetar.pipelines.sources import PipelineSources
 from magnetar.pipelines.state import PIPELINE, POSITIONS, TABLES, PipelineState, names_in
 from magnetar.pipelines.state_log import RUN, PipelineLog
 from magnetar.pipelines.steps import DEAD_LETTERS, MISSING_ROWS, StepsOfRun
-
-if TYPE_CHECKING:
-    from magnetar.pipelines.runner import PipelineRun
+from magnetar.pipelines.waiting import AnswerWatch
 
 IDLE_S = 1.0
 """How long positions alone wait for their commit."""
@@ -54,13 +54,22 @@ T = TypeVar("T")
 class PipelineInstance:
     """After each failure a new one takes its place: only the log is trusted."""
 
-    def __init__(self, of: PipelineRun, stack: AsyncExitStack) -> None:
-        self._of = of
-        self._client = of.client
-        self._waiting = of.waiting
-        self._pipeline = of.pipeline
+    def __init__(
+        self,
+        client: Client,
+        pipeline: Pipeline,
+        options: RunOptions,
+        statistics: RunStatistics,
+        waiting: AnswerWatch,
+        stack: AsyncExitStack,
+    ) -> None:
+        self._options = options
+        self._statistics = statistics
+        self._client = client
+        self._waiting = waiting
+        self._pipeline = pipeline
         self._stack = stack
-        self._log = PipelineLog(of.client, of.pipeline.name, of.waiting.progressed)
+        self._log = PipelineLog(client, pipeline.name, waiting.progressed)
         self._publishing: Publishing
         self._has_failed = self._rows_are_ahead = False
         self._steps: StepsOfRun
@@ -77,24 +86,24 @@ class PipelineInstance:
         with self._waiting.on("its state was read"):
             await self._stack.enter_async_context(presence)
             await self._stack.enter_async_context(self._log)
-        await self._begin(self._of.drop)
+        await self._begin(self._options.drop)
         tables = self._pipeline.tables
         streams = [topic for topic in self._pipeline.topics if topic not in tables]
         await self._sources.open(tables, EARLIEST)
-        await self._sources.open(streams, EARLIEST if self._of.start is None else self._of.start)
+        await self._sources.open(streams, EARLIEST if self._options.start is None else self._options.start)
         # After the subscriptions: while a target is away, they keep the rows and show the lag.
         await self._publishing.open(self._commit)
-        self._of.starts += 1
+        self._statistics.starts += 1
         await self._publishing.publish()
         await self._publishing.arrived()
         if self._pipeline.queries and not await self._learn_columns():
             return
         self._sources.look()
         await self._read_tables(tables)
-        ends = None if self._of.wait else await self._sources.ends(self._pipeline.topics)
-        if not self._of.stopping:
-            self._of.report(f"{self._pipeline.name} runs: it reads {', '.join(self._pipeline.topics)}")
-        while not self._of.stopping:
+        ends = None if self._options.wait else await self._sources.ends(self._pipeline.topics)
+        if not self._options.stopping:
+            self._options.report(f"{self._pipeline.name} runs: it reads {', '.join(self._pipeline.topics)}")
+        while not self._options.stopping:
             messages = await self._receive(*tables[:1], timeout_s=0.0)
             messages += await self._receive(*streams[:1], timeout_s=0.0 if messages else IDLE_S)
             await self._work_on(messages)
@@ -118,7 +127,7 @@ class PipelineInstance:
         await self._commit()
         self._acknowledge()
         self._report_dead_letters(0.0)
-        self._of.has_open_windows = self._steps.has_open_windows
+        self._statistics.has_open_windows = self._steps.has_open_windows
 
     async def _learn_columns(self) -> bool:
         """Wait until each topic of a query has shown its columns. False: the run ends before."""
@@ -126,7 +135,7 @@ class PipelineInstance:
         from magnetar.pipelines.samples import registered_columns, sample_of
 
         queries = await asyncio.to_thread(
-            Queries, self._pipeline, self._state, self._publishing.columns, self._of.memory
+            Queries, self._pipeline, self._state, self._publishing.columns, self._options.memory
         )
         for topic in set(queries.topics) - set(queries.without_columns):
             with self._waiting.on(f"{topic} has shown its schema"):
@@ -139,10 +148,12 @@ class PipelineInstance:
                     sample = await sample_of(self._client, topic)
                 await asyncio.to_thread(queries.learn, topic, *sample)
             if (missing := queries.without_columns) and missing != waiting:
-                self._of.report(f"no rows yet in {', '.join(missing)}: queries need one, or columns= in a declaration")
+                self._options.report(
+                    f"no rows yet in {', '.join(missing)}: queries need one, or columns= in a declaration"
+                )
                 waiting = missing
             if missing:
-                if self._of.stopping or not self._of.wait:
+                if self._options.stopping or not self._options.wait:
                     return False
                 await asyncio.sleep(IDLE_S)
         self._steps.queries = queries
@@ -152,29 +163,29 @@ class PipelineInstance:
         """Up to their present ends, before any stream: else the first rows would find nothing to join."""
         new = [one for one in topics if not self._state.rows(POSITIONS + one) and not self._state.rows(TABLES + one)]
         for topic in await self._sources.trimmed(new):
-            self._of.report(
+            self._options.report(
                 f"the first messages of {topic} were deleted, or skipped by a seek, so queries do not see their rows: "
                 "publish them again, and set the topic's --retention for the next pipeline"
             )
         ends = await self._sources.ends(topics)
-        while not self._of.stopping and not self._steps.has_reached(ends):
+        while not self._options.stopping and not self._steps.has_reached(ends):
             await self._work_on(await self._receive(topics[0], timeout_s=IDLE_S))
 
     async def _receive(self, *topic: str, timeout_s: float) -> list[Message]:
         messages = await self._sources.receive(*topic, timeout_s=timeout_s)
-        self._of.behind = self._sources.behind
+        self._statistics.behind = self._sources.behind
         return messages
 
     async def _begin(self, drop: Collection[str]) -> None:
         """Names of producers and subscriptions are stored before they are used."""
         if not self._state.rows(PIPELINE):
             with self._waiting.on("it is known whether its state was deleted"):
-                await report_lost_state(self._client, self._pipeline, self._of.report)
+                await report_lost_state(self._client, self._pipeline, self._options.report)
             self._state.put(PIPELINE, "life", StateRow(secrets.token_hex(4).encode()))
             self._state.put(PIPELINE, "generation", StateRow(b"1"))
-        elif self._of.start is not None and not self._of.starts:
+        elif self._options.start is not None and not self._statistics.starts:
             # No error: a program that is started again, or stands by, has the arguments of the first start.
-            self._of.report(
+            self._options.report(
                 f"{self._pipeline.name} goes on where it stopped: --from counts for new topics alone, and "
                 f"`magnetar pipelines reset {self._pipeline.name} --from ...` for all"
             )
@@ -182,13 +193,13 @@ class PipelineInstance:
             self._state.put(PIPELINE, "host", host)
         life, subscription = names_in(self._state, self._pipeline.name)
         self._publishing = Publishing(
-            self._client, self._pipeline, f"{self._pipeline.name}.{life}", self._state, self._stack, self._of.report,
-            lambda: self._of.stopping or self._has_failed, self._waiting,
+            self._client, self._pipeline, f"{self._pipeline.name}.{life}", self._state, self._stack,
+            self._options.report, lambda: self._options.stopping or self._has_failed, self._waiting,
         )  # fmt: skip
-        report_needless_drops(self._pipeline, self._state, drop, self._of.report)
+        report_needless_drops(self._pipeline, self._state, drop, self._options.report)
         with self._waiting.on("it is known which topics the pipeline holds"):
             await drop_topics(self._client, self._pipeline, self._state, drop)
-            await note_topics(self._client, self._pipeline, self._state, self._of.report)
+            await note_topics(self._client, self._pipeline, self._state, self._options.report)
         if self._state.has_changed:
             await self._store()
         drop_steps(self._pipeline, self._state, drop)
@@ -196,8 +207,10 @@ class PipelineInstance:
         if drop:  # Once: after an outage this run starts again, and what waits then are new results.
             if self._state.has_changed:
                 await self._store()
-            self._of.drop = ()
-        self._steps = StepsOfRun(self._pipeline, self._state, self._publishing.columns, subscription, self._of.counts)
+            self._options.drop = ()
+        self._steps = StepsOfRun(
+            self._pipeline, self._state, self._publishing.columns, subscription, self._statistics.counts
+        )
         self._sources = PipelineSources(self._client, subscription, self._steps, self._waiting, self._stack)
 
     # --- rows ---
@@ -208,11 +221,13 @@ class PipelineInstance:
         What came before a row for which a function fails is done.
         """
         at = 0
-        while at < len(messages) and not self._of.stopping:
-            missing = self._of.counts[MISSING_ROWS]
+        while at < len(messages) and not self._options.stopping:
+            missing = self._statistics.counts[MISSING_ROWS]
             at, failure = await self._in_thread(self._steps.handle, messages, at)
-            if missing := self._of.counts[MISSING_ROWS] - missing:
-                self._of.report(f"{missing:,} rows were deleted, or skipped by a seek, before this pipeline read them")
+            if missing := self._statistics.counts[MISSING_ROWS] - missing:
+                self._options.report(
+                    f"{missing:,} rows were deleted, or skipped by a seek, before this pipeline read them"
+                )
             if self._state.has_changed or failure is not None or time.monotonic() - self._committed_at >= IDLE_S:
                 await self._commit()
                 await self._publishing.publish()
@@ -235,12 +250,14 @@ class PipelineInstance:
 
     async def _close_windows(self) -> None:
         """All messages that were received have been handled."""
-        if self._of.stopping or not self._steps.has_windows:
+        if self._options.stopping or not self._steps.has_windows:
             return
         # Not the present time: while slow steps worked, a shard that was at its end may have got rows.
         self._steps.received(self._sources.looked_at)
         self._report_clock()
-        while not self._of.stopping and await self._in_thread(self._steps.close_windows, self._sources.ends_known_at):
+        while not self._options.stopping and await self._in_thread(
+            self._steps.close_windows, self._sources.ends_known_at
+        ):
             await self._commit()
             await self._publishing.publish()
 
@@ -250,11 +267,11 @@ class PipelineInstance:
         if self._state.has_changed:
             began = time.monotonic()
             await self._store()
-            self._of.commits += 1
-            self._of.commits_s += time.monotonic() - began
-            self._of.state_bytes = self._state.living_bytes
-        self._of.pending_results = self._publishing.pending
-        self._of.event_time = self._steps.event_time
+            self._statistics.commits += 1
+            self._statistics.commits_s += time.monotonic() - began
+            self._statistics.state_bytes = self._state.living_bytes
+        self._statistics.pending_results = self._publishing.pending
+        self._statistics.event_time = self._steps.event_time
         self._committed_at = time.monotonic()
         if self._committed_at - self._acked_at >= ACK_S:
             self._acknowledge()
@@ -275,7 +292,7 @@ class PipelineInstance:
         ahead_s = self._steps.ahead_s
         if ahead_s >= AHEAD_S and not self._rows_are_ahead:
             self._rows_are_ahead = True
-            self._of.report(
+            self._options.report(
                 f"rows were published {ahead_s:,.0f} s ahead of this machine's clock, and their windows wait for it: "
                 "check this clock and those of the brokers"
             )
@@ -283,7 +300,9 @@ class PipelineInstance:
             self._rows_are_ahead = False
 
     def _report_dead_letters(self, pause_s: float) -> None:
-        of, now = self._of, time.monotonic()
-        if (new := of.counts[DEAD_LETTERS] - of.dead_reported) and now - of.dead_reported_at >= pause_s:
-            of.dead_reported, of.dead_reported_at = of.counts[DEAD_LETTERS], now
-            of.report(f"new dead letters: {new:,}; the last one is in {self._steps.last_dead}")
+        statistics, now = self._statistics, time.monotonic()
+        if (
+            new := statistics.counts[DEAD_LETTERS] - statistics.dead_reported
+        ) and now - statistics.dead_reported_at >= pause_s:
+            statistics.dead_reported, statistics.dead_reported_at = statistics.counts[DEAD_LETTERS], now
+            self._options.report(f"new dead letters: {new:,}; the last one is in {self._steps.last_dead}")

@@ -38,17 +38,17 @@ class RunCollector(Collector):
         of_run = [run.pipeline.name]
         rows.add_metric(of_run, run.rows)
         results.add_metric(of_run, run.results)
-        starts.add_metric(of_run, run.starts)
-        pending.add_metric(of_run, run.pending_results)
-        dead.add_metric(of_run, run.counts[DEAD_LETTERS])
-        late.add_metric(of_run, run.counts[LATE_ROWS])
-        missing.add_metric(of_run, run.counts[MISSING_ROWS])
-        size.add_metric(of_run, run.state_bytes)
-        if run.behind is not None:
-            behind.add_metric(of_run, run.behind)
-        if run.event_time is not None:
-            closed.add_metric(of_run, run.event_time.timestamp())
-        commits.add_metric(of_run, count_value=run.commits, sum_value=run.commits_s)
+        starts.add_metric(of_run, run.statistics.starts)
+        pending.add_metric(of_run, run.statistics.pending_results)
+        dead.add_metric(of_run, run.statistics.counts[DEAD_LETTERS])
+        late.add_metric(of_run, run.statistics.counts[LATE_ROWS])
+        missing.add_metric(of_run, run.statistics.counts[MISSING_ROWS])
+        size.add_metric(of_run, run.statistics.state_bytes)
+        if run.statistics.behind is not None:
+            behind.add_metric(of_run, run.statistics.behind)
+        if run.statistics.event_time is not None:
+            closed.add_metric(of_run, run.statistics.event_time.timestamp())
+        commits.add_metric(of_run, count_value=run.statistics.commits, sum_value=run.statistics.commits_s)
         yield from (rows, results, starts, dead, late, missing, pending, size, behind, closed, commits)
 
 

@@ -22,8 +22,9 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.answers import results_of, target_type
 from magnetar.pipelines.columns import INDEX, OWN, TIME, UNDECIDED, TopicColumns, check_sample, find_columns, to_rows
 from magnetar.pipelines.commit import StateRow
+from magnetar.pipelines.declarations import SqlStep, TableInput
 from magnetar.pipelines.functions import InputRow, StepFailed, StepResult
-from magnetar.pipelines.pipeline import SAMPLE_ROWS, Pipeline, SqlStep, TableInput
+from magnetar.pipelines.pipeline import SAMPLE_ROWS, Pipeline
 from magnetar.pipelines.plan import row_by_row
 from magnetar.pipelines.result_columns import ResultColumns
 from magnetar.pipelines.row_group import RowGroup

@@ -7,8 +7,9 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from magnetar.client.errors import InvalidArgument
+from magnetar.pipelines.declarations import EachStep
 from magnetar.pipelines.functions import FunctionState, InputRow, StepFailed, StepResult, call
-from magnetar.pipelines.pipeline import EachStep, Pipeline
+from magnetar.pipelines.pipeline import Pipeline
 from magnetar.pipelines.result_columns import ResultColumns
 from magnetar.pipelines.state import PipelineState
 

@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import AsyncExitStack
-from datetime import datetime
 
 from magnetar.client import (
     Client,
@@ -18,8 +16,9 @@ from magnetar.client import (
     ProducerFenced,
     RetriableError,
 )
-from magnetar.pipelines.instance import DEAD_LETTERS_S, PipelineInstance
+from magnetar.pipelines.instance import PipelineInstance
 from magnetar.pipelines.pipeline import Pipeline
+from magnetar.pipelines.run_state import RunOptions, RunStatistics
 from magnetar.pipelines.state_log import create_state_topic, is_running
 from magnetar.pipelines.steps import RESULTS, ROWS
 from magnetar.pipelines.waiting import CLOSE_S, AnswerWatch
@@ -59,37 +58,21 @@ class PipelineRun:
             raise InvalidArgument(f"a pipeline needs steps: add one with each() or sql(): pipeline=`{pipeline.name}`")
         self.client = client
         self.pipeline = pipeline
-        self.start = start
-        self.drop = drop
-        self.memory = memory
-        self.wait = wait
-        self.report = report
-        self.stopping = False
-        self.counts: Counter[str] = Counter()
-        """What this process has counted: see `StepsOfRun`. Rows whose commit failed are counted again."""
-        self.starts = self.commits = self.state_bytes = self.pending_results = 0
-        self.commits_s = 0.0
-        self.behind: int | None = None
-        """Messages that its topics have and it has not handled, as counted last. None: it does not run."""
-        self.event_time: datetime | None = None
-        """The windows of its queries up to here have closed."""
-        self.has_open_windows = False
-        """It has ended, and the next run closes the windows of some rows."""
-        self.dead_reported = 0
-        self.dead_reported_at = -DEAD_LETTERS_S
+        self.options = RunOptions(start=start, drop=drop, memory=memory, wait=wait, report=report)
+        self.statistics = RunStatistics()
         self.waiting = AnswerWatch(report)
 
     @property
     def rows(self) -> int:
-        return self.counts[ROWS]
+        return self.statistics.counts[ROWS]
 
     @property
     def results(self) -> int:
-        return self.counts[RESULTS]
+        return self.statistics.counts[RESULTS]
 
     def stop(self) -> None:
         """End after the rows that are under way. It can be called in a signal handler."""
-        self.stopping = True
+        self.options.stopping = True
 
     async def run(self) -> None:
         """Returns after `stop`, or at the end with `wait=False`. Outages are waited for.
@@ -97,18 +80,18 @@ class PipelineRun:
         Raises StepFailed, InvalidArgument, OrderRefused if `wait=False` and another instance goes on, and MagnetarError
         for what waiting does not change.
         """
-        if not await self.waiting.run(self._run(), lambda: self.stopping):
-            self.report("ended while the cluster is away: the next start goes on from what is stored")
+        if not await self.waiting.run(self._run(), lambda: self.options.stopping):
+            self.options.report("ended while the cluster is away: the next start goes on from what is stored")
 
     async def _run(self) -> None:
-        while not self.stopping:
+        while not self.options.stopping:
             try:
                 if await self._is_free():
                     await self._run_instance()
                     return
             except ProducerFenced:
                 self.waiting.answered()
-                self.report("another instance has taken over; this one stands by")
+                self.options.report("another instance has taken over; this one stands by")
             except RetriableError as error:
                 self.waiting.failed(error)
                 await asyncio.sleep(RETRY_S)
@@ -116,9 +99,11 @@ class PipelineRun:
     async def _run_instance(self) -> None:
         async with AsyncExitStack() as stack:
             try:
-                await PipelineInstance(self, stack).run()
+                await PipelineInstance(
+                    self.client, self.pipeline, self.options, self.statistics, self.waiting, stack
+                ).run()
             finally:
-                self.behind = None
+                self.statistics.behind = None
                 self.waiting.begin("consumers and producers have closed", CLOSE_S)
         self.waiting.answered()
 
@@ -128,10 +113,10 @@ class PipelineRun:
             await create_state_topic(self.client, self.pipeline.name)
             if not await is_running(self.client, self.pipeline.name):
                 return True
-        self.report("another instance runs; this one stands by")
+        self.options.report("another instance runs; this one stands by")
         looks, began = 0, time.monotonic()
-        while looks < STANDBY_LOOKS and not self.stopping:
-            if not self.wait and not looks and time.monotonic() - began >= OTHER_ENDS_S:
+        while looks < STANDBY_LOOKS and not self.options.stopping:
+            if not self.options.wait and not looks and time.monotonic() - began >= OTHER_ENDS_S:
                 raise OrderRefused(
                     "another instance runs, and handles the stored rows: stop it first to handle them here "
                     f"pipeline=`{self.pipeline.name}`"
@@ -139,4 +124,4 @@ class PipelineRun:
             await asyncio.sleep(STANDBY_S)
             with self.waiting.on("it is known who runs the pipeline"):
                 looks = 0 if await is_running(self.client, self.pipeline.name) else looks + 1
-        return not self.stopping
+        return not self.options.stopping

@@ -14,9 +14,10 @@ from magnetar.client import Message, MessageId
 from magnetar.client.ancestors import ancestors_of
 from magnetar.client.positions import ReceivedShard
 from magnetar.pipelines.commit import StateRow
+from magnetar.pipelines.declarations import EachStep
 from magnetar.pipelines.event_time import SECOND_US, closed_at
 from magnetar.pipelines.functions import FunctionState, InputRow, StepFailed, StepResult, call
-from magnetar.pipelines.pipeline import EachStep, Pipeline
+from magnetar.pipelines.pipeline import Pipeline
 from magnetar.pipelines.result_columns import ResultColumns
 from magnetar.pipelines.results import add_results, dead_letter
 from magnetar.pipelines.rows import ReceivedRows, row_of

@@ -14,8 +14,8 @@ import pyarrow as pa
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines.columns import INDEX, OWN, TIME, TopicColumns, to_rows
 from magnetar.pipelines.commit import StateRow
+from magnetar.pipelines.declarations import TableInput
 from magnetar.pipelines.functions import InputRow, StepFailed, key_text
-from magnetar.pipelines.pipeline import TableInput
 from magnetar.pipelines.state import PipelineState
 from magnetar.pipelines.value_types import quoted
 

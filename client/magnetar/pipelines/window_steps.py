@@ -20,10 +20,10 @@ from magnetar.pipelines.answers import results_of
 from magnetar.pipelines.beginnings import Beginnings
 from magnetar.pipelines.columns import INDEX, TIME, TopicColumns, to_rows
 from magnetar.pipelines.commit import StateRow
+from magnetar.pipelines.declarations import SqlStep
 from magnetar.pipelines.event_time import FIRST_US, StreamTime, WindowSize
 from magnetar.pipelines.functions import InputRow, StepFailed, StepResult
 from magnetar.pipelines.open_rows import AFTER, KEY
-from magnetar.pipelines.pipeline import SqlStep
 from magnetar.pipelines.result_columns import ResultColumns
 from magnetar.pipelines.row_group import RowGroup
 from magnetar.pipelines.state import BEGINS, CLOSED, POSITIONS, VERSIONS, WINDOWS, PipelineState

@@ -54,12 +54,11 @@ from magnetar.metadata.keyspace import (
     Keyspace,
 )
 from magnetar.metadata.levels import NEWEST_LEVEL
+from magnetar.metadata.records import EPOCHS_SKIPPED, IDS_SKIPPED
 
 FORMAT = 1
 LINE_BYTES_MAX = 4 << 20
 """Bytes of a line for a record with the largest value that a metadata store takes."""
-IDS_SKIPPED = 1 << 32
-EPOCHS_SKIPPED = 1 << 20
 SMALL_IDS_SKIPPED = 1 << 20
 """Skipped ids of schemas and Kafka nodes: clients have 31 bits for them."""
 SMALL_IDS_SKIPPED_AGAIN = 16

@@ -10,7 +10,6 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.metadata.codec import encode_text
 from magnetar.metadata.follow import LISTED_AGAIN_S
 from magnetar.metadata.keyspace import Keyspace
@@ -26,6 +25,7 @@ from magnetar.metadata.store import (
     absent,
     created_at,
 )
+from magnetar.runtime.backoff import ExponentialBackoff
 
 LEASE_S = 5.0
 
@@ -66,7 +66,7 @@ class Election:
     async def campaign(self) -> None:
         """Returns when this candidate is the leader. Waits while another one leads, or the store does not answer or
         refuses."""
-        backoff = RetryPauses(self._rng)
+        backoff = ExponentialBackoff(self._rng.random)
         while True:
             try:
                 lease = await self._living_lease()
@@ -82,7 +82,7 @@ class Election:
                     return
                 if found is not None:
                     await self._wait_changed(found)
-                    backoff = RetryPauses(self._rng)
+                    backoff = ExponentialBackoff(self._rng.random)
             except LeaseExpired:
                 self._lease = None
             except MetadataError:
@@ -132,7 +132,7 @@ class Election:
             await watch.close()
 
     async def _wait_key_lost(self) -> None:
-        backoff = RetryPauses(self._rng)
+        backoff = ExponentialBackoff(self._rng.random)
         while True:
             try:
                 found = await self._store.get(self._key)

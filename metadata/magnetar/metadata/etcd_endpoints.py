@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.metadata.store import MetadataError
+from magnetar.runtime.backoff import ExponentialBackoff
 
 SCHEME = "etcd://"
 ENCRYPTED_SCHEME = "etcds://"
@@ -59,7 +59,7 @@ class EndpointChoice:
         self.endpoints = tuple(endpoints)
         self._rng = rng
         self._first = 0
-        self._backoffs = [RetryPauses(rng) for _ in endpoints]
+        self._backoffs = [ExponentialBackoff(rng.random) for _ in endpoints]
         self._not_before = [float("-inf")] * len(endpoints)
         self._serves_since = [float("inf")] * len(endpoints)
 
@@ -79,7 +79,7 @@ class EndpointChoice:
 
     def failed(self, index: int, now: float) -> None:
         if now - self._serves_since[index] >= STEADY_S:
-            self._backoffs[index] = RetryPauses(self._rng)
+            self._backoffs[index] = ExponentialBackoff(self._rng.random)
         self._serves_since[index] = float("inf")
         self._not_before[index] = now + self._backoffs[index].next_s()
         self._first = (index + 1) % len(self.endpoints)

@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Callable
 import structlog
 
 from magnetar.etcd import etcd_pb2 as pb
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.metadata.etcd_channel import WATCH, Connection, EtcdChannel, EtcdStream, Unanswered
 from magnetar.metadata.etcd_codec import BadAnswer, change, prefix_range
 from magnetar.metadata.store import Change, Changes, MetadataError, Reset, WatchEvent
+from magnetar.runtime.backoff import ExponentialBackoff
 
 EVENTS_WAITING_MAX = 16
 """Events in the queue of a slow reader. Then the stream is not read, and the rest waits at the server."""
@@ -120,7 +120,7 @@ class EtcdWatch:
         self._prefix = prefix
         self._position = WatchPosition(prefix, from_revision)
         self._on_close = on_close
-        self._backoff = RetryPauses(channel.rng)
+        self._backoff = ExponentialBackoff(channel.rng.random)
         # None is the end.
         self._events: asyncio.Queue[WatchEvent | Exception | None] = asyncio.Queue(EVENTS_WAITING_MAX)
         self._ended = channel.closed
@@ -194,7 +194,7 @@ class EtcdWatch:
             if event is not None:
                 await self._events.put(event)
             if self._position.created:
-                self._backoff = RetryPauses(self._channel.rng)
+                self._backoff = ExponentialBackoff(self._channel.rng.random)
             event = self._position.on_answer(await stream.receive())
         await self._events.put(event)
         return True

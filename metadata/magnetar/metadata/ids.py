@@ -6,10 +6,10 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.metadata.codec import decode_counter, encode_counter
 from magnetar.metadata.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable, Put, unchanged
+from magnetar.runtime.backoff import ExponentialBackoff
 
 BLOCK_SIZE = 100
 FIRST_ID = 1
@@ -49,7 +49,7 @@ class IdBlocks:
 
     async def _take_block(self, counter: str, at_least: int) -> range:
         key = self._keyspace.counter(counter)
-        backoff = RetryPauses(self._rng)
+        backoff = ExponentialBackoff(self._rng.random)
         while True:
             try:
                 found = await self._store.get(key)

@@ -15,6 +15,12 @@ NO_ENTRY = -1
 VACANT = ""
 """A replica slot that no bookie fills. It never acknowledges and counts as UNKNOWN."""
 
+IDS_SKIPPED = 1 << 32
+"""A restore from a backup adds this to the counters of ids."""
+
+EPOCHS_SKIPPED = 1 << 20
+"""A restore from a backup adds this to all epochs."""
+
 
 class ShardState(Enum):
     OPEN = 1

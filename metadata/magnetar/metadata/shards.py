@@ -25,7 +25,6 @@ from enum import Enum
 from types import MappingProxyType
 from typing import Self, TypeVar
 
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.metadata.codec import decode_ledger, decode_page
 from magnetar.metadata.keyspace import Keyspace
 from magnetar.metadata.records import LedgerRecord, LedgerState, Owner, Segment, ShardRecord
@@ -44,6 +43,7 @@ from magnetar.metadata.shard_txns import (
     wanted_values,
 )
 from magnetar.metadata.store import KeyValue, MetadataError, MetadataStore, MetadataUnavailable, Put, TxnResult
+from magnetar.runtime.backoff import ExponentialBackoff
 
 __all__ = [
     "ClaimLost",
@@ -568,7 +568,7 @@ class _Silence:
     def __init__(
         self, rng: random.Random, sleep: Callable[[float], Awaitable[None]], on_unknown: Callable[[], None] | None
     ) -> None:
-        self._backoff = RetryPauses(rng)
+        self._backoff = ExponentialBackoff(rng.random)
         self._sleep = sleep
         self._on_unknown = on_unknown
 

@@ -12,10 +12,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from magnetar.metadata.backup import EPOCHS_SKIPPED, IDS_SKIPPED
 from magnetar.metadata.codec import encode_drained, encode_subscription
 from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.records import Drained, StartPosition, SubscriptionRecord, TopicRecord
+from magnetar.metadata.records import (
+    EPOCHS_SKIPPED,
+    IDS_SKIPPED,
+    Drained,
+    StartPosition,
+    SubscriptionRecord,
+    TopicRecord,
+)
 from magnetar.metadata.store import Compare, Operation, Put, unchanged
 
 MARKS_KEPT = 32

@@ -1,4 +1,4 @@
-"""Messages in Kafka's records, and back. Pure.
+"""Decodes Kafka's records as messages. `kafka_encoding.py` does the reverse. Pure.
 
 A record is: length | attributes i8 = 0 | timestamp delta | offset delta | key length, key | value length, value |
 header count, and for each header name length, name, value length, value. Numbers are zigzag varints, and a length of -1
@@ -17,25 +17,14 @@ from __future__ import annotations
 
 import struct
 from array import array
-from collections.abc import Iterator, Sequence
-from itertools import repeat
-from typing import TYPE_CHECKING
 
 from magnetar.wire.columns import Block, MalformedBatch
 from magnetar.wire.kafka_compression import decompress_records
 from magnetar.wire.kafka_records import (
-    APPEND_TIME,
     NO_TIMESTAMP,
     RECORDS_HEADER_SIZE,
     parse_records_header,
-    seal_records,
 )
-
-if TYPE_CHECKING:
-    from magnetar.wire.batch import BatchBody
-
-SLICE = 1000
-"""Messages that become one record batch. Converting them takes some 2 ms."""
 
 _NULL = 1
 """This bit of a length says that it is negative: there is no value."""
@@ -44,9 +33,6 @@ _TIMESTAMP_MS_MAX = ((1 << 63) - 1) // 1000
 _U16 = struct.Struct("<H")
 _U32 = struct.Struct("<I")
 _NAME_BYTES_MAX = 0xFFFF
-
-
-# --- from Kafka ---
 
 
 def block_of_records(batch: memoryview, count: int, size_bytes_max: int) -> Block:
@@ -188,116 +174,3 @@ def _event_times(first_ms: int, deltas: list[int]) -> array[int] | None:
     if -last_ms <= first_ms + min(deltas) and first_ms + max(deltas) <= last_ms:
         return array("q", [(first_ms + delta) * 1000 for delta in deltas])
     return array("q", [min(max(first_ms + delta, -last_ms), last_ms) * 1000 for delta in deltas])
-
-
-# --- to Kafka ---
-
-
-class _Varints(dict[int, bytes]):
-    """The zigzag varint of a number. Those of small ones are kept: most lengths and deltas."""
-
-    def __missing__(self, number: int) -> bytes:
-        rest = number << 1 if number >= 0 else (-number << 1) - 1
-        encoded = bytearray()
-        while rest > 127:
-            encoded.append(rest & 127 | 128)
-            rest >>= 7
-        encoded.append(rest)
-        if 0 <= number < _KEPT_MAX:
-            self[number] = bytes(encoded)
-        return bytes(encoded)
-
-
-_KEPT_MAX = 1 << 14
-_varint = _Varints()
-_UNTIMED = [b"\0\0" + _varint[index] for index in range(SLICE)]
-"""How each record of a slice begins if all have the time of the batch."""
-
-
-def records_of_body(body: BatchBody, first_offset: int, publish_time_ms: int) -> Iterator[bytes]:
-    """The selected messages as record batches with consecutive offsets, SLICE messages at most in each.
-
-    Between two of them the caller can let others run. Raises MalformedBatch at the first one.
-
-    If no message has an event time, the batch has append time: all have the publish time.
-    """
-    values, keys, properties = body.payloads, body.keys, body.encoded_properties
-    event_times, deleted = body.event_times, body.deleted
-    for start in range(0, len(values), SLICE):
-        part = slice(start, start + SLICE)
-        payloads: Sequence[bytes | None] = values[part]
-        if deleted is not None:
-            payloads = [None if gone else value for value, gone in zip(payloads, deleted[part], strict=True)]
-        times = [publish_time_ms]
-        if event_times is not None:
-            times = [publish_time_ms if time is None else time // 1000 for time in event_times[part]]
-        records = _encode(
-            payloads,
-            None if keys is None else keys[part],
-            None if properties is None else _all_headers(properties[part]),
-            None if event_times is None else [time - times[0] for time in times],
-        )
-        yield seal_records(
-            records,
-            count=len(payloads),
-            first_offset=first_offset + start,
-            attributes=APPEND_TIME if event_times is None else 0,
-            first_timestamp=times[0],
-            max_timestamp=max(times),
-        )
-
-
-def _encode(
-    values: Sequence[bytes | None],
-    keys: Sequence[bytes | None] | None,
-    headers: Sequence[bytes] | None,
-    deltas: Sequence[int] | None,
-) -> list[bytes]:
-    """The pieces of the records. A column is None if no message has such a value."""
-    varint, null = _varint, _varint[-1]
-    count = len(values)
-    heads = _UNTIMED[:count]
-    if deltas is not None:
-        heads = [b"\0" + varint[delta] + varint[index] for index, delta in enumerate(deltas)]
-    if keys is not None:
-        heads = [
-            head + (null if key is None else varint[len(key)] + key) for head, key in zip(heads, keys, strict=True)
-        ]
-    else:
-        heads = [head + null for head in heads]
-    pieces: list[bytes] = []
-    for head, value, tail in zip(heads, values, headers or repeat(b"\0", count), strict=True):
-        if value is None:
-            pieces += varint[len(head) + 1 + len(tail)], head, null, tail
-        else:
-            head += varint[len(value)]
-            pieces += varint[len(head) + len(value) + len(tail)], head, value, tail
-    return pieces
-
-
-def _all_headers(properties: list[bytes]) -> list[bytes]:
-    """The headers of many messages, which often are the same. Raises MalformedBatch."""
-    found = {pairs: _headers(pairs) for pairs in set(properties)}
-    return [found[pairs] for pairs in properties]
-
-
-def _headers(pairs: bytes) -> bytes:
-    """Properties, as they are stored, as Kafka's headers. Raises MalformedBatch."""
-    if not pairs:
-        return b"\0"
-    try:
-        (count,) = _U16.unpack_from(pairs)
-        position = _U16.size
-        parts = [_varint[count]]
-        for _ in range(count):
-            (size,) = _U16.unpack_from(pairs, position)
-            value_at = position + _U16.size + size
-            parts += _varint[size], pairs[position + _U16.size : value_at]
-            (size,) = _U32.unpack_from(pairs, value_at)
-            position = value_at + _U32.size + size
-            parts += _varint[size], pairs[value_at + _U32.size : position]
-    except struct.error as error:
-        raise MalformedBatch(f"properties are damaged: bytes=`{len(pairs)}`") from error
-    if position != len(pairs):
-        raise MalformedBatch(f"properties are not what they count: count=`{count}` bytes=`{len(pairs)}`")
-    return b"".join(parts)

@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from copy import deepcopy
 
 from magnetar.broker.shard_owners import CHANGES_OWNER, ShardOwners
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.metadata.records import CutKind, CutShard, ShardState, TopicRecord
 from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse
 from magnetar.placement.autoscale_task import CutRequest
@@ -20,6 +19,7 @@ from magnetar.placement.balance_task import measured_loads
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.cutter_task import CutDone, CutOrder, CutterTask
 from magnetar.placement.peers import Peers
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.shard import layout
 from magnetar.shard.layout import CannotCut, CutPlan
 from magnetar.shard.refusals import order_refused, topic_name
@@ -85,7 +85,7 @@ class CutAdmin:
             await self._owners.find_here(order.topic, order.shard_id)
             return await self._cut_here(order, request)
         request.passed_on = True
-        backoff = RetryPauses(self._rng)
+        backoff = ExponentialBackoff(self._rng.random)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CUT_S
         while True:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
-from magnetar.metadata.backoff import RetryPauses
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.shard.refusals import refusal_of
 from magnetar.v1 import common_pb2
 
@@ -44,7 +44,7 @@ class BackgroundTasks:
 
     async def until_answered(self, work: Work) -> None:
         """Repeats the work until metadata store and bookies answer, however long that takes."""
-        backoff = RetryPauses(self._rng)
+        backoff = ExponentialBackoff(self._rng.random)
         while True:
             try:
                 return await work()

@@ -18,13 +18,13 @@ from google.protobuf.message import Message
 from magnetar.broker.describe import describe_position, describe_shard, describe_subscription, oldest_age_s
 from magnetar.broker.idle_description import describe_idle
 from magnetar.broker.obstacles import causes_in_shard, quota_in_shard
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.metadata.cluster_records import ClusterRecords
 from magnetar.node.rpc import Context, Refused, UnaryHandler, parse, unavailable
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
 from magnetar.placement.served_shards import ServedShards
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.shard.drained_records import AncestorState
 from magnetar.shard.refusals import RETRY_AFTER_MS, checked_name, refusal_of, topic_name, topic_of_shard
 from magnetar.shard.shard import ServedShard
@@ -216,7 +216,7 @@ class ShardOwners:
 
     async def update_cursor_in_time(self, topic: str, shard_id: int, subscription: str) -> None:
         """Tries again while the shard changes its owner. Raises Refused(UNAVAILABLE) after CONFIRM_S."""
-        backoff = RetryPauses(self._rng)
+        backoff = ExponentialBackoff(self._rng.random)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CONFIRM_S
         while True:

@@ -18,10 +18,10 @@ import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.metadata.records import TopicRecord
 from magnetar.node.rpc import Refused
 from magnetar.placement.served_shards import ServedShards
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.shard.topics import TopicCatalog
 from magnetar.v1 import common_pb2
 
@@ -47,7 +47,7 @@ class TopicDeletions:
         Raises Refused: TOPIC_NOT_FOUND, or UNAVAILABLE when it takes longer than DELETE_S.
         """
         record = await self._topics.mark_deleting(topic)
-        backoff = RetryPauses(self._rng)
+        backoff = ExponentialBackoff(self._rng.random)
         deadline = asyncio.get_running_loop().time() + DELETE_S
         while True:
             try:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from magnetar.wire.batch import BatchBody, parse_header
 from magnetar.wire.entry import EntryBatch
-from magnetar.wire.kafka_messages import SLICE, records_of_body
+from magnetar.wire.kafka_encoding import SLICE, records_of_body
 
 KEPT_BYTES_MAX = 32 << 20
 BATCH_BYTES = 230

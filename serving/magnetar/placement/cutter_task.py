@@ -17,7 +17,6 @@ import structlog
 
 from magnetar.managed_log.errors import LogReleased
 from magnetar.managed_log.takeover import Inheritance
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.metadata.cluster_level import feature_obstacle
 from magnetar.metadata.ids import IdBlocks
 from magnetar.metadata.keyspace import COUNTER_SHARD, Keyspace
@@ -41,6 +40,7 @@ from magnetar.placement.cutter import (
 from magnetar.placement.hand_off_task import HandOffTask
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import CLOSE_ERRORS, CLOSE_S, Arrival, ServedShards
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.shard import layout
 from magnetar.shard.inherited import ParentProducers
 from magnetar.shard.layout import CannotCut, CutPlan
@@ -417,7 +417,7 @@ class CutterTask:
 
         Returns the topic as it is then, and the revision of the cut, 0 if it is not known.
         """
-        backoff = RetryPauses(self._rng)
+        backoff = ExponentialBackoff(self._rng.random)
         compared, order = prepared.stored, prepared.order
         while True:
             record = layout.cut(
@@ -450,7 +450,7 @@ class CutterTask:
                 raise _GivenUp(str(error)) from None
             compared = found
 
-    async def _read(self, topic: str, backoff: RetryPauses) -> StoredTopic | None:
+    async def _read(self, topic: str, backoff: ExponentialBackoff) -> StoredTopic | None:
         """Tries again until the store answers."""
         while True:
             try:

@@ -15,12 +15,12 @@ import random
 
 import structlog
 
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.metadata.shards import ShardNotFound
 from magnetar.placement.cluster_view import ClusterView, LiveBroker
 from magnetar.placement.hand_off_task import HandOffTask
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.shard.refusals import refusal_of
 
 DRAINED_AT_ONCE = 8
@@ -60,13 +60,13 @@ class Drainer:
 
     async def run(self) -> None:
         """Until it is cancelled. Hand-offs under way go on."""
-        backoff = RetryPauses(self._rng)
+        backoff = ExponentialBackoff(self._rng.random)
         while True:
             await self._changed.wait()
             self._changed.clear()
             while self._view.drained(self._broker_id) and (shards := self.shards()):
                 if await self._hand_off_all(shards):
-                    backoff = RetryPauses(self._rng)
+                    backoff = ExponentialBackoff(self._rng.random)
                 else:
                     await asyncio.sleep(backoff.next_s())
 

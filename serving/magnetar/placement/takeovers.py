@@ -24,11 +24,11 @@ from functools import partial
 
 import structlog
 
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.metadata.shards import ShardMetadata, ShardSnapshot
 from magnetar.placement.idle_shards import IdleShards
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.refusals import refusal_of
 from magnetar.v1 import common_pb2
@@ -127,14 +127,14 @@ class Takeovers:
     # --- claiming ---
 
     async def _run_rounds(self) -> None:
-        backoff = RetryPauses(self._rng)
+        backoff = ExponentialBackoff(self._rng.random)
         while self._waiting:
             self._round = dict.fromkeys(itertools.islice(self._waiting, ROUND_MAX))
             for shard_id in self._round:
                 del self._waiting[shard_id]
             try:
                 await self._claim_all(list(self._round))
-                backoff = RetryPauses(self._rng)
+                backoff = ExponentialBackoff(self._rng.random)
             except Exception as error:
                 if again := self._to_retry(list(self._round), error):
                     await asyncio.sleep(backoff.next_s())
@@ -193,7 +193,9 @@ class Takeovers:
             await asyncio.shield(self._idle_shards.recover(shard))
         except Exception as error:
             if again := self._to_retry([shard.shard_id], error):
-                await asyncio.sleep(RetryPauses(self._rng).next_s() * (1 << self._attempts[shard.shard_id]))
+                await asyncio.sleep(
+                    ExponentialBackoff(self._rng.random).next_s() * (1 << self._attempts[shard.shard_id])
+                )
                 self._waiting.update(again)
 
     def _to_retry(self, shards: Sequence[int], error: Exception) -> dict[int, None]:

@@ -19,9 +19,9 @@ from magnetar.client.producer import Producer
 from magnetar.client.receipts import Receipt
 from magnetar.client.refusal import BrokerRefusal, unavailable
 from magnetar.client.rpc import GrpcRpc
-from magnetar.metadata.backoff import RetryPauses
 from magnetar.placement.broker_links import BrokerLinks
 from magnetar.rpc.channel import Channel
+from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.shard.scheduler import ScheduledMessage
 from magnetar.shard.scheduler_task import PublisherReplaced
 
@@ -50,7 +50,7 @@ class ScheduleClient:
 
     async def publish(self, topic: str, producer: str, messages: Numbered) -> tuple[int, str] | None:
         left = dict(messages)
-        pauses, together = RetryPauses(random.Random()), True
+        pauses, together = ExponentialBackoff(random.Random().random), True
         while left:
             try:
                 sender = await self._producer(topic, producer)

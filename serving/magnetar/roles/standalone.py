@@ -35,6 +35,7 @@ from magnetar.node.settings_loading import SettingsError, make_settings
 from magnetar.node.telemetry import HttpServer, configure_logging, new_registry
 from magnetar.node.wording import number_of
 from magnetar.roles.bookie import repair_workers
+from magnetar.roles.errors import StandaloneRefused
 from magnetar.roles.kafka import kafka_door
 from magnetar.roles.process import unless_stopped
 from magnetar.roles.schedule_target import LateScheduleTarget
@@ -58,10 +59,6 @@ REFUSALS = (BookieRefusal, MetadataError, DamagedRecord, ListenError, IdInUse, S
 """Errors with which a role refuses to start; each message is one line with cause and remedy."""
 
 log = structlog.get_logger("magnetar.roles")
-
-
-class StandaloneRefused(Exception):
-    """The standalone cannot start; the message names cause and remedy."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,7 @@ from magnetar.roles.certificates import (
     issue_certificate,
     write_files,
 )
-from magnetar.roles.standalone import StandaloneRefused
+from magnetar.roles.errors import StandaloneRefused
 from magnetar.shard.access import ALL_TOPICS
 from magnetar.shard.static_tokens import new_token, presented
 

@@ -22,7 +22,6 @@ from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from hashlib import blake2b
 from itertools import pairwise
 from typing import NamedTuple, Protocol
 
@@ -420,8 +419,3 @@ class ProducerTable:
             assert len(batches) <= BATCHES_REMEMBERED
             assert all(a.last_sequence < b.first_sequence for a, b in pairwise(batches))
             assert all(a.first_offset < b.first_offset < self.covered_offset for a, b in pairwise(batches))
-
-
-def named_producer_id(topic: str, name: str) -> bytes:
-    """The id of a named producer: 128 bits of BLAKE2b over topic and name, which contain no zero byte."""
-    return blake2b(f"{topic}\0{name}".encode(), digest_size=PRODUCER_ID_BYTES, person=b"magnetar-name").digest()

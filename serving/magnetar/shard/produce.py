@@ -26,8 +26,9 @@ from magnetar.node.gate import Resource, Rule
 from magnetar.node.rpc import GONE, Refused, ServerStream, invalid_argument, malformed, parse
 from magnetar.rpc.wakeup import Wakeup
 from magnetar.shard.budget import ByteBudget
-from magnetar.shard.dedup import NO_SEQUENCE, PRODUCER_ID_BYTES, LastStored, Verdict, named_producer_id
+from magnetar.shard.dedup import NO_SEQUENCE, PRODUCER_ID_BYTES, LastStored, Verdict
 from magnetar.shard.metrics import BrokerMetrics
+from magnetar.shard.producer_names import named_producer_id
 from magnetar.shard.refusals import checked_name, refusal_of, topic_name
 from magnetar.shard.shard import ServedShard, fenced, superseded
 from magnetar.v1 import broker_pb2, common_pb2

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import NamedTuple
 
-from magnetar.metadata.codec import decode_producer, encode_producer
+from magnetar.metadata.codec import PRODUCER_ID_BYTES, decode_producer, encode_producer
 from magnetar.metadata.keyspace import Keyspace
 from magnetar.metadata.records import ProducerRecord
 from magnetar.metadata.store import MetadataStore, Put, absent, unchanged
-from magnetar.shard.dedup import named_producer_id
 from magnetar.shard.refusals import too_many_changes
 from magnetar.shard.topic_cache import CAS_ATTEMPTS, TopicCache
 
@@ -58,3 +58,8 @@ class ProducerNames:
         """The newest epoch of a name, 0 if it was never registered."""
         found = await self._store.get(self._keyspace.producer(topic, name))
         return 0 if found is None else decode_producer(found.value).epoch
+
+
+def named_producer_id(topic: str, name: str) -> bytes:
+    """The id of a named producer: 128 bits of BLAKE2b over topic and name, which contain no zero byte."""
+    return blake2b(f"{topic}\0{name}".encode(), digest_size=PRODUCER_ID_BYTES, person=b"magnetar-name").digest()

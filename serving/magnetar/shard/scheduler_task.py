@@ -20,7 +20,7 @@ from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.outgoing import LIST_MESSAGES_MAX, OutgoingList
 from magnetar.managed_log.returned import DELAYED_FEW, CursorReturned
 from magnetar.metadata.store import MetadataUnavailable
-from magnetar.shard.dedup import named_producer_id
+from magnetar.shard.producer_names import named_producer_id
 from magnetar.shard.purposes import SCHEDULE_SUBSCRIPTION
 from magnetar.shard.scheduled_batch import ScheduledBatch, still_scheduled
 from magnetar.shard.scheduler import (

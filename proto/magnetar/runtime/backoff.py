@@ -8,7 +8,7 @@ FIRST_DELAY_S = 0.02
 DELAY_S_MAX = 2.0
 
 
-class Delays:
+class ExponentialBackoff:
     """The waits between attempts. Call `reset` after progress.
 
     uniform   a number drawn evenly from 0 to 1

@@ -1,0 +1,35 @@
+"""Keeps the module paths of released versions working.
+
+Programs import from the modules that used to define the exported names, and pickles contain those paths. Two things
+keep both working:
+
+1. Each old path is registered as another name of the module that replaced it.
+2. Exported classes and the functions that unpickle messages keep their old `__module__`. Otherwise a process that has
+   not been upgraded yet could not load a new pickle.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from types import ModuleType
+
+_MOVED = {
+    "copies": "message",
+}
+"""The old and the new path of each module, relative to `magnetar.client`."""
+
+_PICKLE_FUNCTIONS = ("unpickled", "unpickled_one")
+
+
+def register_old_paths(package: ModuleType) -> None:
+    """Adds the old module paths to `magnetar.client`, after it has imported the names that it exports."""
+    for old, new in _MOVED.items():
+        module = import_module(f"{package.__name__}.{new}")
+        old_path = f"{package.__name__}.{old}"
+        sys.modules[old_path] = module
+        setattr(package, old, module)
+        for name in _PICKLE_FUNCTIONS if old == "copies" else package.__all__:
+            value = getattr(module, name, None)
+            if getattr(value, "__module__", None) == module.__name__:
+                value.__module__ = old_path

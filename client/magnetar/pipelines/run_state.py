@@ -1,0 +1,45 @@
+"""What a pipeline run shares with each of its instances: its options and its statistics."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from datetime import datetime
+
+from magnetar.client import Position
+
+
+@dataclass(slots=True, kw_only=True)
+class RunOptions:
+    """What the operator has asked of a run. `PipelineRun` describes the arguments."""
+
+    start: Position | None
+    drop: Collection[str]
+    """An instance clears this once it has deleted the state."""
+    memory: str | None
+    wait: bool
+    report: Callable[[str], None]
+    stopping: bool = False
+
+
+@dataclass(slots=True)
+class RunStatistics:
+    """What this process has done, over all of its instances."""
+
+    counts: Counter[str] = field(default_factory=Counter)
+    """The counters of `StepsOfRun`. Rows whose commit failed are counted again."""
+    starts: int = 0
+    commits: int = 0
+    commits_s: float = 0.0
+    state_bytes: int = 0
+    pending_results: int = 0
+    behind: int | None = None
+    """The number of input messages that are not processed yet, as last counted. None while no instance runs."""
+    event_time: datetime | None = None
+    """The windows of all queries have closed up to this time."""
+    has_open_windows: bool = False
+    """Whether the run ended with rows in windows that the next run will close."""
+    dead_reported: int = 0
+    dead_reported_at: float = -math.inf

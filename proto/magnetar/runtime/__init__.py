@@ -1,0 +1,1 @@
+"""Small mechanisms that clients and servers share, such as the retry delays in `backoff.py`."""

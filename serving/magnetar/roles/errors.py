@@ -1,0 +1,7 @@
+"""The errors that prevent a role from starting."""
+
+from __future__ import annotations
+
+
+class StandaloneRefused(Exception):
+    """The standalone cannot start; the message names cause and remedy."""
