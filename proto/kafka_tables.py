@@ -1,4 +1,4 @@
-"""Writes `magnetar/wire/kafka/tables.py` from the message definitions in the jar `org.apache.kafka:kafka-clients`.
+"""Writes `wire/kafka/tables.py` from the message definitions in the jar `org.apache.kafka:kafka-clients`.
 
 `make kafka-tables` fetches the jar and runs this.
 """

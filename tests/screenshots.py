@@ -19,7 +19,7 @@ from magnetar.client import EARLIEST, Client, connect
 from magnetar.console.server import ConsoleServer
 from testing.broker_world import Cluster
 
-PICTURES = Path(__file__).resolve().parents[1] / "docs"
+PICTURES = Path(__file__).resolve().parents[1] / "docs/images"
 TOPICS = {"arrivals": 2_400, "delays": 180}
 SECONDS = 150
 SPLIT_AT, SPLIT_AGAIN_AT, MERGE_AT = 30, 60, 100

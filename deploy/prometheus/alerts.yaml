@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. Each summary names the problem, each description the remedy; docs/alerts.md has more.
+# Alert rules for Prometheus. Each summary names the problem, each description the remedy; docs/operations/alerts.md has more.
 # The jobs are those of prometheus.yaml; `up` is a metric of Prometheus itself.
 groups:
   - name: magnetar-processes

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from magnetar.bookie.bookie import Bookie
 from magnetar.bookie.local import LocalBookie
-from magnetar.ledger.bookie_rpc import AddGroup, AddResult, AddStatus, LacQuery
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.sqlite import SqliteStore
+from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus, LacQuery
+from magnetar.metadata.backends.sqlite import SqliteStore
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.node.settings import BookieSettings
 from magnetar.node.telemetry import configure_logging
 from magnetar.wire.envelope import encode

@@ -10,13 +10,13 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.bookie.disk import DiskUsage
-from magnetar.bookie.entry_store import EntryStore
-from magnetar.bookie.rocksdb import RocksEntryStore
-from magnetar.ledger.bookie_rpc import AddGroup, LacQuery, ReadGroup
-from magnetar.metadata.keyspace import Keyspace
+from magnetar.bookie.storage.disk import DiskUsage
+from magnetar.bookie.storage.entry_store import EntryStore
+from magnetar.bookie.storage.rocksdb import RocksEntryStore
+from magnetar.ledger.transport.bookie_rpc import AddGroup, LacQuery, ReadGroup
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.gate import Gate
+from magnetar.node.authorization import Gate
 from magnetar.node.server import PortCertificate
 from magnetar.node.settings import BookieSettings
 from magnetar.wire.envelope import encode

@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.sqlite import SqliteStore
+from magnetar.metadata.backends.sqlite import SqliteStore
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.node.settings import BookieSettings
 from magnetar.node.telemetry import configure_logging
 

@@ -15,8 +15,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from magnetar.ledger.bookie_rpc import AddResult, AddStatus, EntryOutcome
-from magnetar.ledger.bookie_wire import (
+from magnetar.ledger.transport.bookie_rpc import AddResult, AddStatus, EntryOutcome
+from magnetar.ledger.transport.bookie_wire import (
     FRAME_BYTES_MAX,
     GROUPS_PER_FRAME_MAX,
     UnexpectedAnswer,
@@ -25,8 +25,8 @@ from magnetar.ledger.bookie_wire import (
     frame_of_reads,
     read_result_from_message,
 )
-from magnetar.ledger.grpc_bookie import ITEMS_PER_FRAME_MAX, GrpcBookie
-from magnetar.node.gate import Caller, Gate, Resource, Rule
+from magnetar.ledger.transport.grpc_bookie import ITEMS_PER_FRAME_MAX, GrpcBookie
+from magnetar.node.authorization import Caller, Gate, Resource, Rule
 from magnetar.v1 import bookie_pb2 as pb
 from magnetar.v1 import common_pb2
 from magnetar.wire.envelope import HEADER_SIZE

@@ -2,10 +2,10 @@
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
-from magnetar.bookie.entry_store import GroupWrites
-from magnetar.bookie.judge import Done, Judgement
+from magnetar.bookie.admission import Done, Judgement
 from magnetar.bookie.metrics import BookieMetrics
-from magnetar.ledger.bookie_rpc import STORED, AddResult, AddStatus
+from magnetar.bookie.storage.entry_store import GroupWrites
+from magnetar.ledger.transport.bookie_rpc import STORED, AddResult, AddStatus
 
 SECONDS = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 ITEMS = [2**power for power in range(13)]

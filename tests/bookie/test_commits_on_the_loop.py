@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from magnetar.bookie.commit_times import SHORT_COMMITS, SHORT_S, CommitTimes
-from magnetar.ledger.bookie_rpc import AddStatus, EntryOutcome
+from magnetar.bookie.storage.commit_times import SHORT_COMMITS, SHORT_S, CommitTimes
+from magnetar.ledger.transport.bookie_rpc import AddStatus, EntryOutcome
 
 LEASE_S = 1.0
 """Of the bookies that `bookies` starts."""
@@ -62,7 +62,7 @@ async def bookie(bookies: Any, disk: Disk, writer: Any) -> Any:
     """One whose last commits were short, however busy this machine is."""
     bookie = await bookies.start(rocksdb=True)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("magnetar.bookie.commit_times.SHORT_S", 60.0)
+        patch.setattr("magnetar.bookie.storage.commit_times.SHORT_S", 60.0)
         for entry_id in range(SHORT_COMMITS):
             assert (await bookie.local().add(writer().add(entry_id))).status is AddStatus.OK
     disk.threads.clear()
@@ -97,7 +97,7 @@ async def test_a_fence_holds_whenever_an_add_comes(
     bookie: Any, disk: Disk, writer: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The answer to a fencing read stays true: an add that it denies is refused, also if it comes turns later."""
-    monkeypatch.setattr("magnetar.bookie.commit_times.SHORT_S", 60.0)
+    monkeypatch.setattr("magnetar.bookie.storage.commit_times.SHORT_S", 60.0)
     local, stored = bookie.local(), set[bool]()
     for turns in range(8):
         old, new = writer(100 + turns, 1), writer(100 + turns, 2)

@@ -6,7 +6,7 @@ import asyncio
 import gc
 import weakref
 
-from magnetar.ledger.deadlines import Deadlines
+from magnetar.bookie.deadlines import Deadlines
 
 
 async def test_a_future_without_a_result_gets_its_late_answer_and_others_keep_theirs() -> None:

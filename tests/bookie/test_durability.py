@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.ledger.bookie_rpc import AddGroup, AddStatus, EntryOutcome, LacQuery, ReadGroup
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.sqlite import SqliteStore
+from magnetar.ledger.transport.bookie_rpc import AddGroup, AddStatus, EntryOutcome, LacQuery, ReadGroup
+from magnetar.metadata.backends.sqlite import SqliteStore
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.node.settings import BookieSettings
 from magnetar.wire.envelope import encode, payload
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from magnetar.ledger.bookie_rpc import AddStatus, EntryOutcome
-from magnetar.metadata.codec import decode_bookie
+from magnetar.ledger.transport.bookie_rpc import AddStatus, EntryOutcome
+from magnetar.metadata.model.codec import decode_bookie
 from magnetar.node.certificates import new_authority
 from magnetar.node.tls import ServerCertificate
 from magnetar.roles.connections import Connections

@@ -10,14 +10,14 @@ import pytest
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from magnetar.bookie.entry_store import EntryStore, LedgerMark, encode_mark
+from magnetar.bookie.admission import Conditions, ReadConditions
 from magnetar.bookie.group_commit import GROUP_BYTES_MAX, GroupCommit
 from magnetar.bookie.handlers import BookieHandlers
-from magnetar.bookie.judge import Conditions, ReadConditions
 from magnetar.bookie.local import LocalBookie
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.reads import Reads
-from magnetar.ledger.bookie_rpc import AddStatus, EntryOutcome
+from magnetar.bookie.storage.entry_store import EntryStore, LedgerMark, encode_mark
+from magnetar.ledger.transport.bookie_rpc import AddStatus, EntryOutcome
 from testing.memory_entry_store import MemoryEntryStore
 
 MIB = 1 << 20

@@ -8,7 +8,7 @@ import re
 import sys
 from pathlib import Path
 
-from magnetar.bookie.rocksdb import MEMTABLE_FULL_MIN, MEMTABLE_SHARE, RocksEntryStore
+from magnetar.bookie.storage.rocksdb import MEMTABLE_FULL_MIN, MEMTABLE_SHARE, RocksEntryStore
 
 MIB = 1 << 20
 
@@ -18,11 +18,11 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry
 from magnetar.bookie.group_commit import GroupCommit
 from magnetar.bookie.handlers import BookieHandlers
-from magnetar.bookie.judge import Conditions, ReadConditions
+from magnetar.bookie.admission import Conditions, ReadConditions
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.reads import Reads
-from magnetar.bookie.rocksdb import RocksEntryStore
-from magnetar.ledger.bookie_rpc import AddGroup, AddStatus
+from magnetar.bookie.storage.rocksdb import RocksEntryStore
+from magnetar.ledger.transport.bookie_rpc import AddGroup, AddStatus
 from magnetar.wire.envelope import encode
 
 MEMORY = int(sys.argv[2])

@@ -12,10 +12,11 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from prometheus_client import CollectorRegistry
 
+from magnetar.auth.static_tokens import new_token
 from magnetar.broker.broker import Broker
 from magnetar.client import InvalidArgument, NotAuthenticated, NotAuthorized, connect
-from magnetar.metadata.access_codec import encode_grant, encode_mode, encode_token
-from magnetar.metadata.access_records import AccessMode, Action, GrantRecord
+from magnetar.metadata.model.access_codec import encode_grant, encode_mode, encode_token
+from magnetar.metadata.model.access_records import AccessMode, Action, GrantRecord
 from magnetar.metadata.store import Put
 from magnetar.node.certificates import new_authority
 from magnetar.node.lifecycle import Stack
@@ -24,7 +25,6 @@ from magnetar.node.settings import BrokerSettings
 from magnetar.node.telemetry import HttpServer
 from magnetar.node.tls import ServerCertificate
 from magnetar.roles.identity_provider import identity_provider
-from magnetar.shard.static_tokens import new_token
 from testing.bookie_cluster import KEYSPACE
 from testing.broker_world import Cluster
 from testing.certificate_files import write_certificate

@@ -14,22 +14,22 @@ from dataclasses import replace
 import pytest
 from prometheus_client import CollectorRegistry
 
-from magnetar.broker.schemas.problems import RegistryCode, SchemaProblem
-from magnetar.broker.schemas.registry import CHECKS_MAX, REFERENCES_MAX, SchemaRegistry
-from magnetar.broker.schemas.rest import SchemaRest, _schema
-from magnetar.broker.schemas.schema_text import SCHEMA_BYTES_MAX
-from magnetar.metadata.access_codec import encode_grant, encode_mode, encode_token
-from magnetar.metadata.access_records import AccessMode, Action, GrantRecord
-from magnetar.metadata.cluster_level import raise_level
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.levels import NEWEST_LEVEL
-from magnetar.metadata.schema_records import Compatibility, SchemaRecord, SchemaReference, SchemaType
+from magnetar.auth.static_tokens import new_token
+from magnetar.http_api.schemas import SchemaRest, _schema
+from magnetar.metadata.cluster.feature_level import raise_level
+from magnetar.metadata.model.access_codec import encode_grant, encode_mode, encode_token
+from magnetar.metadata.model.access_records import AccessMode, Action, GrantRecord
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import NEWEST_LEVEL
+from magnetar.metadata.model.schema_records import Compatibility, SchemaRecord, SchemaReference, SchemaType
 from magnetar.metadata.store import MetadataUnavailable, Put
-from magnetar.node.gate import Caller, Resource, Rule
+from magnetar.node.authorization import Caller, Resource, Rule
 from magnetar.node.http_api import HttpRequest
 from magnetar.node.rpc import Context, Refused
 from magnetar.node.telemetry import HttpServer
-from magnetar.shard.static_tokens import new_token
+from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
+from magnetar.schema_registry.registry import CHECKS_MAX, REFERENCES_MAX, SchemaRegistry
+from magnetar.schema_registry.schema_text import SCHEMA_BYTES_MAX
 from testing.bookie_cluster import KEYSPACE as CLUSTER
 from testing.broker_world import Cluster
 from testing.faulty_store import FaultyStore, lose_reply, lose_request

@@ -16,12 +16,12 @@ import pytest
 from magnetar.cli.bench import limits
 from magnetar.cli.bench.failover import Failover, Fault
 from magnetar.cli.bench.latencies import Latencies
+from magnetar.cli.bench.local_cluster import ClusterProcess
 from magnetar.cli.bench.measuring import measured
 from magnetar.cli.bench.payloads import generated, rows_of
 from magnetar.cli.bench.schedule import Schedule, call_when_due, in_flight_at_a_rate
 from magnetar.cli.bench.target import Target, file_system
-from magnetar.cli.command import CommandFailed
-from magnetar.cli.local_cluster import ClusterProcess
+from magnetar.cli.framework.command import CommandFailed
 from testing.clock import Clock
 
 SHAPE = {

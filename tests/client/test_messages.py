@@ -15,8 +15,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from magnetar.client import EARLIEST, LATEST, InvalidArgument, Message, MessageBatch, MessageId
+from magnetar.client._producer.validation import checked_properties
 from magnetar.client.message import Origin, from_microseconds, readable_key, to_microseconds
-from magnetar.client.outgoing import checked_properties
 from magnetar.client.positions import start_position
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.wire.batch import Columns, encode_batch, parse_header, wrap_kafka_records

@@ -16,7 +16,8 @@ from typing import Any
 
 import pytest
 
-from magnetar.client import ClientClosed, InvalidArgument, MessageTooLarge, QueueFull, portal
+from magnetar.client import ClientClosed, InvalidArgument, MessageTooLarge, QueueFull
+from magnetar.client._core import portal
 from magnetar.client.sync import EARLIEST, LATEST, Batching, Client, Message, MessageId, connect
 from testing.scripted_broker import Fate, ScriptedCluster, error
 

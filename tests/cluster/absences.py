@@ -18,8 +18,8 @@ from collections.abc import Callable
 from typing import Any
 
 from magnetar.client import MessageBatch, QueueConsumer, StreamConsumer
-from magnetar.client.refusal import BrokerRefusal
-from magnetar.client.subscription_feed import SubscriptionFeed
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed
+from magnetar.client._transport.broker_error import BrokerRefusal
 
 MOVED, TAKEN, BROKEN, LATE, ANCESTORS = "moved", "taken", "broken", "late", "ancestors"
 

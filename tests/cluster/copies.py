@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
-from magnetar.ledger.bookie_rpc import EntryOutcome, ReadGroup
-from magnetar.ledger.grpc_bookie import GrpcBookie
-from magnetar.metadata.codec import decode_bookie, decode_ledger
-from magnetar.metadata.etcd import EtcdMetadata
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.records import VACANT, LedgerRecord
+from magnetar.ledger.transport.bookie_rpc import EntryOutcome, ReadGroup
+from magnetar.ledger.transport.grpc_bookie import GrpcBookie
+from magnetar.metadata.backends.etcd import EtcdMetadata
+from magnetar.metadata.model.codec import decode_bookie, decode_ledger
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import VACANT, LedgerRecord
 from magnetar.metadata.store import MetadataStore
 
 ATTEMPTS = 3

@@ -12,7 +12,7 @@ from cluster.harness import METADATA, Cluster
 from magnetar.client import CutDescription, CutPart
 from magnetar.client.sync import Client
 from magnetar.metadata import listing
-from magnetar.metadata.etcd import EtcdMetadata
+from magnetar.metadata.backends.etcd import EtcdMetadata
 
 PARTS_MAX = 3
 RETIRED_S = 60.0

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from magnetar.cli.main import main
-from magnetar.placement.cutter_task import CutterTask
-from magnetar.placement.hand_off_task import HandOffTask
+from magnetar.placement.resharding.reshard_task import CutterTask
+from magnetar.placement.transfer.hand_off_task import HandOffTask
 
 BEFORE = {"paused": (CutterTask, "_transact"), "spreading": (HandOffTask, "hand_off")}
 AFTER = {

@@ -1,4 +1,4 @@
-"""A plain cluster under load gets TLS on all links, and then enforces grants, as docs/secure-cluster.md says."""
+"""A plain cluster under load gets TLS on all links, and then enforces grants, as docs/security/enable-tls.md says."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from cluster.jobs import BEGUN, DONE, SUBSCRIPTION, TOPIC, Fate, Note, WorkerCon
 from cluster.load import REDELIVERY_S
 
 from magnetar.client import EARLIEST, LATEST
-from magnetar.client.dead_letters_task import LOST
+from magnetar.client._fetcher.dead_letter_producer import LOST
 from magnetar.client.sync import Client
 
 SEED = 25

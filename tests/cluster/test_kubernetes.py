@@ -1,4 +1,4 @@
-"""The commands of `docs/kubernetes.md`, with Helm, kubectl and the control plane of Kubernetes: `make kubernetes`.
+"""Runs the commands of `docs/operations/kubernetes.md` against a Kubernetes control plane: `make kubernetes`.
 
 Nodes, DNS and cert-manager are stand-ins in `kubernetes/`. Pods run this checkout instead of an image, so the lines
 with `docker` are left to `test_packaging.py`. Needs root.
@@ -24,7 +24,7 @@ from docs.manual import ROOT, blocks_of
 
 pytestmark = pytest.mark.long
 
-PAGE = ROOT / "docs/kubernetes.md"
+PAGE = ROOT / "docs/operations/kubernetes.md"
 
 
 def in_a_sentence(command: str) -> str:

@@ -205,7 +205,7 @@ def docker(engine: Engine) -> Host:
 
 
 def test_the_image_is_built_and_pushed_and_serves_without_root(docker: Host, checkout: Path) -> None:
-    block = blocks_of(ROOT / "docs/kubernetes.md")[0].text.replace("REGISTRY", REGISTRY)
+    block = blocks_of(ROOT / "docs/operations/kubernetes.md")[0].text.replace("REGISTRY", REGISTRY)
     build, push = (line for line in block.splitlines() if line.startswith("docker "))
     image = push.split()[-1]
     docker.run(f"cd {checkout}\n{build}\n{push}\ndocker rmi {image}\ndocker run --detach --name it {image} standalone")

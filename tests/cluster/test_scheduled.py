@@ -36,7 +36,8 @@ MB = 1_000_000
 CACHE_BYTES, PENDING_BYTES = 16 * MB, 24 * MB
 PROCESS_BYTES = 100 * MB
 MESSAGE_BYTES = 10
-"""The manual says so of a broker's memory, and the same of each message that waits (`managed_log/returned.py`)."""
+"""The manual says so of a broker's memory, and the same of each message that waits
+(`managed_log/cursors/redeliveries.py`)."""
 
 pytestmark = pytest.mark.together
 

@@ -9,8 +9,8 @@ import pytest
 
 from magnetar.broker.broker import Broker
 from magnetar.client import Client, connect
-from magnetar.console.answers import Answers
 from magnetar.console.app import create_app
+from magnetar.console.data.query_cache import Answers
 from testing.broker_fixtures import broker, cluster
 
 __all__ = ["broker", "cluster"]
@@ -27,7 +27,7 @@ async def client(broker: Broker) -> AsyncIterator[Client]:
 @pytest.fixture
 async def browser(client: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[httpx.AsyncClient]:
     """Its pages wait for the cluster, however busy the machine is."""
-    monkeypatch.setattr("magnetar.console.answers.PAGE_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr("magnetar.console.data.query_cache.PAGE_WAIT_S", PATIENCE_S)
     answers = Answers(PATIENCE_S)
     transport = httpx.ASGITransport(create_app(client, answers))
     async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1:7640") as browser:

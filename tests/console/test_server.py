@@ -14,9 +14,9 @@ from starlette.responses import StreamingResponse
 from starlette.types import Receive, Scope, Send
 from uvicorn.server import ServerState
 
-from magnetar.cli.console import powers_for
-from magnetar.console import connections, port
-from magnetar.console.powers import Powers
+from magnetar.cli.servers.console import powers_for
+from magnetar.console.http import connections, listener
+from magnetar.console.http.permissions import Powers
 from magnetar.console.server import ConsoleServer
 
 NO_CLUSTER = "127.0.0.1:1"
@@ -89,7 +89,7 @@ def test_idle_connections_of_an_address_keep_none_of_its_browsers_out(monkeypatc
 
 
 def test_an_address_with_too_many_connections_keeps_no_other_address_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(port, "OF_AN_ADDRESS_MAX", 2)
+    monkeypatch.setattr(listener, "OF_AN_ADDRESS_MAX", 2)
     server = ConsoleServer(NO_CLUSTER, 0)
     address = server.start()
     with ExitStack() as stack:

@@ -128,5 +128,5 @@ def test_each_alert_fires_for_its_reason(tmp_path: Path) -> None:
 
 
 def test_the_manual_describes_each_alert() -> None:
-    described = re.findall(r"^\| `(Magnetar\w+)` \|", (ROOT / "docs/alerts.md").read_text(), re.MULTILINE)
+    described = re.findall(r"^\| `(Magnetar\w+)` \|", (ROOT / "docs/operations/alerts.md").read_text(), re.MULTILINE)
     assert described == ALERTS

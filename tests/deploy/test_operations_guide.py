@@ -10,7 +10,7 @@ from docs.manual import OPERATIONS, text_of
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.metrics import BookieMetrics
-from magnetar.kafka.metrics import KafkaMetrics
+from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.metadata.server.metrics import ServerMetrics
 from magnetar.node.audit import AuditLog

@@ -16,7 +16,7 @@ import yaml
 from magnetar.node.lifecycle import OPEN_FILES_MAX, STOP_S
 from magnetar.node.settings import Joining
 from magnetar.node.settings_loading import Loaded, load_settings
-from magnetar.placement.hand_off import stop_s_for
+from magnetar.placement.transfer.hand_off import stop_s_for
 from magnetar.roles.process import SETTINGS
 from magnetar.rpc.address import split_address
 from testing.command_tree import command_tree
@@ -78,7 +78,7 @@ def test_one_service_of_compose_builds_the_image_for_all() -> None:
 def test_compose_and_the_guide_name_an_etcd_without_stale_reads() -> None:
     images = {SERVICES[f"etcd{number}"]["image"] for number in range(3)}
     assert images == {"quay.io/coreos/etcd:v3.5.36"}
-    assert "3.5.36" in (ROOT / "docs/metadata-outages.md").read_text()
+    assert "3.5.36" in (ROOT / "docs/operations/metadata-outages.md").read_text()
 
 
 @pytest.mark.parametrize("name", ROLES)

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-OPERATIONS = (
-    "operations.md", "upgrade.md", "monitoring.md", "metadata-outages.md", "bookies.md", "backup-messages.md",
-    "rebalance.md",
-)  # fmt: skip
-CLUSTER_SESSIONS = (OPERATIONS, ("secure-cluster.md",), ("backup.md",))
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+OPERATIONS = tuple(
+    f"operations/{name}.md"
+    for name in ("index", "upgrade", "monitoring", "metadata-outages", "bookies", "backup-messages", "rebalance")
+)
+CLUSTER_SESSIONS = (OPERATIONS, ("security/enable-tls.md",), ("operations/backup-metadata.md",))
 """Pages whose commands need a network and processes of their own: `tests/cluster/test_operations.py` runs them."""
-RUN_ELSEWHERE = {page for session in CLUSTER_SESSIONS for page in session}
+RUN_ELSEWHERE = {ROOT / "docs" / page for session in CLUSTER_SESSIONS for page in session}
 
 BLOCK = re.compile(r"^(?:<!-- tested in (\S+) -->\n)?```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SAVED_AS = re.compile(r"`([\w.]+\.py)`[^`\n]*:\n+$")

@@ -34,7 +34,7 @@ SERVER = "localhost:7650"
 RUN_HERE = [
     page
     for page in PAGES
-    if page.name not in RUN_ELSEWHERE and any(block.is_run and block.language for block in blocks_of(page))
+    if page not in RUN_ELSEWHERE and any(block.is_run and block.language for block in blocks_of(page))
 ]
 IN_THE_CHECKOUT = {"contributing.md"}
 START = "magnetar standalone\n"
@@ -125,7 +125,7 @@ def test_no_block_has_a_language_that_is_not_run() -> None:
 
 
 @pytest.mark.timeout(PAGE_S + 30)
-@pytest.mark.parametrize("page", RUN_HERE, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", RUN_HERE, ids=lambda page: str(page.relative_to(ROOT)).removeprefix("docs/"))
 def test_a_page_runs_and_prints_what_it_shows(
     page: Path, server: dict[str, str], tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.bookie.entry_store import EntryStore
+from magnetar.bookie.storage.entry_store import EntryStore
 from magnetar.broker.broker import Broker
 from magnetar.client import EARLIEST, LATEST, Client, MagnetarError, RetriableError, connect
-from magnetar.client import connection as client_connection
-from magnetar.ledger.bookie_directory import BookieDirectory
-from magnetar.metadata.keyspace import Keyspace
+from magnetar.client._transport import connection as client_connection
+from magnetar.ledger.transport.bookie_directory import BookieDirectory
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.node.settings import BookieSettings, BrokerSettings
 from testing.memory_entry_store import MemoryEntryStore
 from testing.memory_store import MemoryStore

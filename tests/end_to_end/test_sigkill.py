@@ -24,8 +24,9 @@ from magnetar.client import (
     StreamConsumer,
     connect,
 )
-from magnetar.pipelines import Pipeline, sources
-from magnetar.pipelines.runner import PipelineRun
+from magnetar.pipelines import Pipeline
+from magnetar.pipelines._runtime import sources
+from magnetar.pipelines._runtime.runner import PipelineRun
 from testing.killed_standalone import KilledStandalone
 
 PRODUCERS = 4

@@ -9,9 +9,9 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 import magnetar.client
-from magnetar.broker.schemas.rest import SchemaRest
-from magnetar.kafka.apis import ApiKey
-from magnetar.kafka.errors import ErrorCode
+from magnetar.http_api.schemas import SchemaRest
+from magnetar.kafka.protocol.apis import ApiKey
+from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.node.telemetry import HttpServer
 from testing.broker_fixtures import calls, cluster, connect, produce
 from testing.kafka_client import GROUP, GroupClient

@@ -13,7 +13,7 @@ from confluent_kafka import TopicPartition as ConfluentTopicPartition
 from kafka import KafkaConsumer, TopicPartition
 
 from magnetar.client import LATEST
-from magnetar.console.message_json import described
+from magnetar.text.message_json import described
 from testing.kafka_log import lose_entries, partition_at
 from testing.kafka_reader import KafkaReader
 from testing.record_batches import record_batch

@@ -11,12 +11,12 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from confluent_kafka import KafkaError, Message, Producer
 
-from magnetar.kafka import link as link_module
-from magnetar.kafka.apis import ApiKey
-from magnetar.kafka.errors import ErrorCode
-from magnetar.kafka.requests import RequestHeader, written_answer
-from magnetar.shard.dedup import ProducerTable
-from magnetar.shard.partitions import Partitions
+from magnetar.catalog.partitions import Partitions
+from magnetar.kafka.network import connection as link_module
+from magnetar.kafka.protocol.apis import ApiKey
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.kafka.protocol.requests import RequestHeader, written_answer
+from magnetar.shard.producers.dedup import ProducerTable
 from testing.broker_world import PATIENCE_S, TOPIC, eventually
 from testing.full_size import sized
 from testing.kafka_log import partition_at, records_in

@@ -6,8 +6,8 @@ from contextlib import suppress
 
 import pytest
 
+from magnetar.catalog.partitions import Partitions
 from magnetar.client import EARLIEST
-from magnetar.shard.partitions import Partitions
 from magnetar.v1 import common_pb2
 from testing.broker_world import TOPIC, batch
 from testing.consume_world import QUEUE, STREAM, ConsumeClient

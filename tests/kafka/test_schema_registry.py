@@ -9,8 +9,8 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, To
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic, ResourceType
 
 from magnetar.client import connect
-from magnetar.kafka.apis import ApiKey
-from magnetar.kafka.errors import ErrorCode
+from magnetar.kafka.protocol.apis import ApiKey
+from magnetar.kafka.protocol.errors import ErrorCode
 from testing.broker_world import PATIENCE_S
 from testing.kafka_client import GROUP, GroupClient
 

@@ -16,9 +16,9 @@ from confluent_kafka.admin import AdminClient
 from prometheus_client import CollectorRegistry
 
 from magnetar.client import connect
-from magnetar.kafka.apis import RULES, ApiKey, KafkaConnection, KafkaRequest
-from magnetar.kafka.sasl import offered
-from magnetar.kafka.sasl_answers import SaslAnswers
+from magnetar.kafka.handlers.sasl import SaslAnswers
+from magnetar.kafka.protocol.apis import RULES, ApiKey, KafkaConnection, KafkaRequest
+from magnetar.kafka.protocol.sasl import offered
 from magnetar.node.certificates import new_authority
 from magnetar.node.tls import ServerCertificate
 from magnetar.wire.kafka.tables import MESSAGES

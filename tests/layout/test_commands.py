@@ -15,7 +15,7 @@ import pytest
 from magnetar.cli.verbs import run_command_line
 from testing.command_tree import command_tree
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs/cli.md").read_text()
+PAGE = (Path(__file__).resolve().parents[2] / "docs/reference/cli.md").read_text()
 OF_CLIENTS = {"--server", "--context", "--ca", "--token-file", "--certificate", "--timeout"}
 OF_MOST_VERBS = {"--help", "-h", "--output", "--dry-run"} | OF_CLIENTS
 OF_ALL_BENCHMARKS = {"--local", "--data-dir", "--seconds", "--warm-up", "--runs"}

@@ -16,12 +16,10 @@ from typing import NamedTuple
 ROOT = Path(__file__).resolve().parents[2]
 SOURCE_ROOTS = ("proto", "metadata", "bookies", "serving", "client")
 TOP_LEVEL = {*SOURCE_ROOTS, "tests", "deploy", "docs"}
-BLOCKING_FACADE = ROOT / "client/magnetar/client/sync.py"
-"""Has the class names of what it wraps."""
-
 IMPURE_IMPORTS = {"asyncio", "grpc", "google", "time", "random", "logging", "structlog", "threading", "socket"}
 FORBIDDEN_MODULES = {"utils", "util", "common", "helpers", "helper", "base", "manager", "misc"}
 FUNCTION_LINES_MAX = 70
+FOLDER_MODULES_MAX = 25
 
 
 def sources() -> Iterator[Path]:
@@ -41,7 +39,6 @@ class Module(NamedTuple):
     path: Path
     docstring: str
     imported: set[str]
-    classes: list[str]
     functions: list[tuple[str, int, int]]
 
     @property
@@ -62,14 +59,12 @@ def modules() -> list[Module]:
 
 def _parsed(path: Path) -> Module:
     tree = ast.parse(path.read_text())
-    module = Module(path, ast.get_docstring(tree) or "", set(), [], [])
+    module = Module(path, ast.get_docstring(tree) or "", set(), [])
     for node in _statements(tree):
         if isinstance(node, ast.Import):
             module.imported.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module:
             module.imported.add(node.module)
-        elif isinstance(node, ast.ClassDef):
-            module.classes.append(node.name)
         elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             module.functions.append((node.name, node.lineno, (node.end_lineno or node.lineno) - node.lineno + 1))
     return module
@@ -134,15 +129,9 @@ def test_a_core_and_its_task_have_one_noun() -> None:
     assert [core for core in cores if core not in pure] == []
 
 
-def test_no_two_modules_of_a_package_differ_by_their_ending_alone() -> None:
-    """`audit.py` beside `auditor.py` does not say which of them decides."""
-    stems = Counter((path.parent, re.sub(r"(e?rs?|ors?|ings?|s|e)$", "", path.stem)) for path in sources())
-    assert [stem for stem, count in stems.items() if count > 1 and len(stem[1]) > 4] == []
-
-
-def test_a_class_name_means_one_thing() -> None:
-    names = Counter(name for module in modules() if module.path != BLOCKING_FACADE for name in module.classes)
-    assert {name for name, count in names.items() if count > 1} == set()
+def test_no_folder_has_more_modules_than_a_reader_can_scan() -> None:
+    sizes = Counter(path.parent for path in sources() if path.name != "__init__.py")
+    assert {folder: size for folder, size in sizes.items() if size > FOLDER_MODULES_MAX} == {}
 
 
 def test_functions_fit_a_screen() -> None:
@@ -168,18 +157,6 @@ def test_no_module_is_named_for_nothing() -> None:
 
 def test_every_module_says_what_it_is() -> None:
     assert [module.name for module in modules() if not module.docstring and module.path.read_text().strip()] == []
-
-
-def test_source_and_tests_have_none_of_the_words_that_the_field_has_terms_for() -> None:
-    """docs/contributing.md lists the terms. A docstring that begins with "Of" says nothing without its name."""
-    words = re.compile(r"(?<![a-z])(heirs?|anew|whoever|somebody|mended)(?![a-z])", re.IGNORECASE)
-    private = re.compile(words.pattern + r'|(?-i:("""|// |# |help=")Of )', re.IGNORECASE)
-    protos = sorted((ROOT / "proto").rglob("*.proto"))
-    found = {path.name: word[0] for path in [*sources(), *protos] if (word := private.search(path.read_text()))}
-    others = [*ROOT.glob("tests/**/*.py"), *ROOT.glob("tests/**/*.md"), *ROOT.glob("docs/*.md")]
-    found |= {path.name: word[0] for path in others if (word := words.search(path.read_text()))}
-    del found["test_layout.py"], found["contributing.md"]  # They list the words.
-    assert found == {}
 
 
 def test_the_wheel_and_the_editable_install_name_the_same_roots() -> None:

@@ -8,7 +8,7 @@ import pytest
 from magnetar.ledger.ensemble import choose_ensemble, choose_replacements
 from magnetar.ledger.errors import NotEnoughBookies
 from magnetar.ledger.quorum import Quorum
-from magnetar.metadata.records import VACANT, BookieRegistration, BookieState
+from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState
 from testing.ledger_world import registration
 
 QUORUM = Quorum(3, 3, 2)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-from magnetar.ledger.bookie_rpc import AddGroup, AddStatus, EntryOutcome, ReadGroup
+from magnetar.ledger.transport.bookie_rpc import AddGroup, AddStatus, EntryOutcome, ReadGroup
 from magnetar.wire import envelope
 from testing.ledger_world import TOKEN
 from testing.real_bookies import RealBookie

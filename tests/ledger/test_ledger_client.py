@@ -26,7 +26,7 @@ from magnetar.ledger.client import (
     WriterClosed,
     WriterTask,
 )
-from magnetar.metadata.records import VACANT, BookieState, Fragment, LedgerPurpose, LedgerRecord, LedgerState
+from magnetar.metadata.model.records import VACANT, BookieState, Fragment, LedgerPurpose, LedgerRecord, LedgerState
 from testing.real_bookies import RealBookies
 
 

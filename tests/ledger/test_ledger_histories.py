@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from magnetar.ledger.writer import Phase
-from magnetar.metadata.records import BookieState, LedgerState
+from magnetar.metadata.model.records import BookieState, LedgerState
 from testing.ledger_world import (
     BOOKIES,
     RECOVERERS_MAX,

@@ -16,7 +16,7 @@ import pytest
 
 from magnetar.ledger import recovery, writer
 from magnetar.ledger.writer import Phase
-from magnetar.metadata.records import BookieState, LedgerState
+from magnetar.metadata.model.records import BookieState, LedgerState
 from testing import ledger_world
 from testing.ledger_world import (
     BOOKIES,

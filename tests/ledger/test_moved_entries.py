@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from magnetar.ledger.bookie_directory import Unreachable
-from magnetar.ledger.bookie_rpc import EntryOutcome, LacQuery, LacResult, ReadGroup, ReadResult
 from magnetar.ledger.errors import RecoveryUndecided
 from magnetar.ledger.moved_entries import bring_moved_entries
-from magnetar.metadata.records import Fragment, LedgerPurpose, LedgerRecord, LedgerState
+from magnetar.ledger.transport.bookie_directory import Unreachable
+from magnetar.ledger.transport.bookie_rpc import EntryOutcome, LacQuery, LacResult, ReadGroup, ReadResult
+from magnetar.metadata.model.records import Fragment, LedgerPurpose, LedgerRecord, LedgerState
 
 RECORD = LedgerRecord(
     ledger_id=1, shard_id=1, purpose=LedgerPurpose.DATA, state=LedgerState.IN_RECOVERY, epoch=2, token=b"t",

@@ -5,7 +5,7 @@ from itertools import combinations
 import pytest
 
 from magnetar.ledger.quorum import Quorum, filled_mask, mask_of, replicas_of
-from magnetar.metadata.records import VACANT
+from magnetar.metadata.model.records import VACANT
 
 SHAPES = [(1, 1, 1), (3, 3, 2), (3, 2, 2), (5, 3, 2), (4, 4, 3), (5, 5, 3), (3, 3, 1)]
 

@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from magnetar.ledger.bookie_rpc import EntryAnswer, EntryOutcome, ReadGroup
 from magnetar.ledger.effects import AskEntries, Found, NotFound, Wake
 from magnetar.ledger.fragments import closed, with_ensemble
 from magnetar.ledger.reader import SLOW_S, ReaderCore, ReadLimits, ReplicaOrder, SlowBookies
-from magnetar.metadata.records import VACANT, LedgerRecord
+from magnetar.ledger.transport.bookie_rpc import EntryAnswer, EntryOutcome, ReadGroup
+from magnetar.metadata.model.records import VACANT, LedgerRecord
 from testing.ledger_world import ledger_record
 
 LIMITS = ReadLimits(hedge_s=1.0)

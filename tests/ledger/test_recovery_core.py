@@ -8,17 +8,6 @@ from dataclasses import replace
 
 import pytest
 
-from magnetar.ledger.bookie_rpc import (
-    AddGroup,
-    AddResult,
-    AddStatus,
-    EntryAnswer,
-    EntryOutcome,
-    LacQuery,
-    LacResult,
-    ReadGroup,
-    ReadResult,
-)
 from magnetar.ledger.effects import (
     AskEntries,
     AskLac,
@@ -32,7 +21,18 @@ from magnetar.ledger.effects import (
 )
 from magnetar.ledger.fragments import Unreplicated, closed, with_ensemble
 from magnetar.ledger.recovery import RecoveryCore, RecoveryLimits
-from magnetar.metadata.records import VACANT, Fragment, LedgerRecord, LedgerState
+from magnetar.ledger.transport.bookie_rpc import (
+    AddGroup,
+    AddResult,
+    AddStatus,
+    EntryAnswer,
+    EntryOutcome,
+    LacQuery,
+    LacResult,
+    ReadGroup,
+    ReadResult,
+)
+from magnetar.metadata.model.records import VACANT, Fragment, LedgerRecord, LedgerState
 from magnetar.wire import envelope
 from testing.ledger_world import TOKEN, ledger_record, registration
 

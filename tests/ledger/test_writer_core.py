@@ -8,7 +8,6 @@ from dataclasses import replace
 
 import pytest
 
-from magnetar.ledger.bookie_rpc import AddGroup, AddResult, AddStatus
 from magnetar.ledger.effects import (
     Commit,
     Confirmed,
@@ -22,8 +21,9 @@ from magnetar.ledger.effects import (
 )
 from magnetar.ledger.errors import LedgerBusy, LostReason, WriterClosed
 from magnetar.ledger.fragments import Unreplicated, with_ensemble
+from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus
 from magnetar.ledger.writer import CommitOutcome, WriterCore, WriterLimits
-from magnetar.metadata.records import VACANT, BookieRegistration, BookieState, Fragment, LedgerRecord, LedgerState
+from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState, Fragment, LedgerRecord, LedgerState
 from magnetar.wire import envelope
 from testing.ledger_world import TOKEN, ledger_record, registration
 

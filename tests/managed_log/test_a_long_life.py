@@ -9,10 +9,10 @@ from random import Random
 
 import pytest
 
-from magnetar.managed_log import chain as chains
 from magnetar.managed_log.errors import LogError
+from magnetar.managed_log.segments import chain as chains
 from magnetar.managed_log.settings import LogSettings
-from magnetar.metadata.records import SubscriptionType
+from magnetar.metadata.model.records import SubscriptionType
 from magnetar.metadata.store import Operation
 from testing.faulty_store import Fault, deliver, lose_reply, lose_request
 from testing.log_world import Cluster, OpenLog

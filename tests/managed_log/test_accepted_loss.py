@@ -10,23 +10,23 @@ from typing import Any, cast
 import pytest
 from pyroaring import BitMap64
 
-from magnetar.bookie.judge import unknown_read
-from magnetar.broker.admin_losses import LossAdmin
-from magnetar.ledger.bookie_rpc import STORED, AddGroup, EntryAnswer, EntryOutcome, ReadGroup, ReadResult
+from magnetar.bookie.admission import unknown_read
+from magnetar.broker.admin.losses import LossAdmin
 from magnetar.ledger.errors import RecoveryUndecided
 from magnetar.ledger.loss_task import accept_loss
+from magnetar.ledger.transport.bookie_rpc import STORED, AddGroup, EntryAnswer, EntryOutcome, ReadGroup, ReadResult
+from magnetar.managed_log.cursors.redeliveries import CursorReturned
+from magnetar.managed_log.cursors.schedule_outbox import NOTHING_OUTGOING
 from magnetar.managed_log.errors import LogUndecided, ReadFailed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.losses import substitutes
-from magnetar.managed_log.outgoing import NOTHING_OUTGOING
-from magnetar.managed_log.returned import CursorReturned
 from magnetar.managed_log.settings import LogSettings
-from magnetar.metadata.cluster_level import raise_level
-from magnetar.metadata.codec import encode_ledger
-from magnetar.metadata.copy_txns import moved
-from magnetar.metadata.levels import NEWEST_LEVEL
-from magnetar.metadata.records import CopyClaim, SubscriptionType
+from magnetar.metadata.cluster.feature_level import raise_level
+from magnetar.metadata.model.codec import encode_ledger
+from magnetar.metadata.model.levels import NEWEST_LEVEL
+from magnetar.metadata.model.records import CopyClaim, SubscriptionType
 from magnetar.metadata.store import Put
+from magnetar.metadata.txns.copies import moved
 from magnetar.node.rpc import Refused
 from magnetar.v1 import admin_pb2 as pb
 from testing.bookie_cluster import Connection

@@ -8,11 +8,11 @@ from collections.abc import Iterator, Sequence
 import pytest
 from pyroaring import BitMap64
 
-from magnetar.managed_log.cursor import AckBeyondEnd, CursorNotFound, InvalidAck
+from magnetar.managed_log.cursors.cursor import AckBeyondEnd, CursorNotFound, InvalidAck
+from magnetar.managed_log.cursors.redeliveries import CursorReturned
 from magnetar.managed_log.errors import LogReleased
-from magnetar.managed_log.returned import CursorReturned
 from magnetar.managed_log.settings import LogSettings
-from magnetar.metadata.records import Owner, SubscriptionType
+from magnetar.metadata.model.records import Owner, SubscriptionType
 from magnetar.metadata.store import Operation, Put
 from testing.faulty_store import Fault, before, deliver, hang, lose_reply, lose_request
 from testing.log_world import Cluster, OpenLog, until

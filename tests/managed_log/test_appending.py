@@ -8,12 +8,12 @@ from dataclasses import replace
 
 import pytest
 
-from magnetar.managed_log import chain as chains
 from magnetar.managed_log.errors import LogReleased
+from magnetar.managed_log.segments import chain as chains
 from magnetar.managed_log.settings import LogSettings
-from magnetar.metadata.codec import decode_bookie, encode_bookie
-from magnetar.metadata.ids import BLOCK_SIZE
-from magnetar.metadata.records import VACANT, LedgerState, SubscriptionType
+from magnetar.metadata.cluster.ids import BLOCK_SIZE
+from magnetar.metadata.model.codec import decode_bookie, encode_bookie
+from magnetar.metadata.model.records import VACANT, LedgerState, SubscriptionType
 from magnetar.metadata.store import Operation, Put, exists
 from testing.faulty_store import Fault, deliver, lose_reply, lose_request
 from testing.log_world import SHARD_ID, Cluster, OpenLog, until

@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from magnetar.managed_log.chain import SEGMENTS_PER_PAGE, SegmentEnd
 from magnetar.managed_log.closing import ClosedSegment, FinishedCursors, closing_change
-from magnetar.metadata.records import (
+from magnetar.managed_log.segments.chain import SEGMENTS_PER_PAGE, SegmentEnd
+from magnetar.metadata.model.records import (
     Fragment,
     LedgerPurpose,
     LedgerRecord,
@@ -19,7 +19,7 @@ from magnetar.metadata.records import (
     ShardRecord,
     ShardState,
 )
-from magnetar.metadata.shard_txns import ShardChange
+from magnetar.metadata.txns.shards import ShardChange
 
 OLD, NEW = Owner("old", 11), Owner("new", 22)
 EPOCH = 7

@@ -9,8 +9,8 @@ import pytest
 from magnetar.managed_log.errors import LogReleased, LogUndecided
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.settings import LogSettings
-from magnetar.metadata.records import LedgerState, SubscriptionType
-from magnetar.metadata.shards import ShardMetadata
+from magnetar.metadata.cluster.shards import ShardMetadata
+from magnetar.metadata.model.records import LedgerState, SubscriptionType
 from testing.faulty_store import hang_after
 from testing.log_world import Cluster, OpenLog, until
 

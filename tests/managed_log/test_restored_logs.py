@@ -12,7 +12,7 @@ from magnetar.ledger.loss_task import take_stock
 from magnetar.managed_log.errors import LogUndecided
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.settings import LogSettings
-from magnetar.metadata.backup import restored
+from magnetar.metadata.cluster.backup import restored
 from magnetar.metadata.store import Delete, KeyValue, Put
 from testing.log_world import SHARD_ID, Cluster, OpenLog, until
 

@@ -8,13 +8,13 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from magnetar.managed_log import chain as chains
 from magnetar.managed_log.deletion import delete_shard
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed
-from magnetar.managed_log.keeping import KeepingRules
+from magnetar.managed_log.segments import chain as chains
+from magnetar.managed_log.segments.retention import KeepingRules
 from magnetar.managed_log.settings import LogSettings
-from magnetar.metadata.records import LedgerRecord, Owner, Segment, SubscriptionType
-from magnetar.metadata.shards import ShardMetadata, ShardNotFound
+from magnetar.metadata.cluster.shards import ShardMetadata, ShardNotFound
+from magnetar.metadata.model.records import LedgerRecord, Owner, Segment, SubscriptionType
 from magnetar.metadata.store import OPERATIONS_MAX
 from testing.faulty_store import before, deliver, hang_after, lose_reply
 from testing.log_world import Cluster, OpenLog, until

@@ -21,9 +21,9 @@ import grpc.aio
 import pytest
 
 from magnetar.etcd import etcd_pb2 as pb
-from magnetar.metadata.etcd import EtcdMetadata
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.sqlite import SqliteStore
+from magnetar.metadata.backends.etcd import EtcdMetadata
+from magnetar.metadata.backends.sqlite import SqliteStore
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import (
     MetadataStore,
 )

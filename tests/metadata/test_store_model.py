@@ -20,7 +20,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from magnetar.metadata.sqlite import SqliteStore
+from magnetar.metadata.backends.sqlite import SqliteStore
 from magnetar.metadata.store import (
     Change,
     Changes,

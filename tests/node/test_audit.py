@@ -11,7 +11,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.node.audit import OF_PRINCIPAL_MAX, REPEATED_S, AuditLog
-from magnetar.node.gate import Caller, Resource, Rule
+from magnetar.node.authorization import Caller, Resource, Rule
 from testing.clock import Clock
 
 Lines = Callable[[], list[dict[str, Any]]]

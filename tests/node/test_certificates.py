@@ -10,7 +10,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from magnetar.node.gate import Caller, Gate, PortKind, Resource, Rule
+from magnetar.node.authorization import Caller, Gate, PortKind, Resource, Rule
 from magnetar.node.rpc import Context, Service
 from magnetar.node.server import serve
 from magnetar.rpc.channel import error_of

@@ -12,7 +12,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from magnetar.node.gate import Rule
+from magnetar.node.authorization import Rule
 from magnetar.node.rpc import (
     ListenError,
     Refused,

@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from prometheus_client import CollectorRegistry
 
 from magnetar.node import tokens_task
+from magnetar.node.authorization import Caller, TokenProblem
 from magnetar.node.certificates import new_authority
-from magnetar.node.gate import Caller, TokenProblem
 from magnetar.node.rpc import Refused
 from magnetar.node.tokens import JwtRules, read_keys
 from magnetar.node.tokens_task import (

@@ -16,12 +16,17 @@ import sys
 import tempfile
 from pathlib import Path
 
-from magnetar.cli import local_cluster
 from magnetar.cli.bench.payloads import generated
 from magnetar.cli.bench.target import target
 from magnetar.cli.bench.topics import new_producers, new_topics
-from magnetar.cli.command import CommandFailed
 from magnetar.client import MagnetarError, Producer, connect
+
+try:
+    from magnetar.cli.bench import local_cluster
+    from magnetar.cli.framework.command import CommandFailed
+except ImportError:  # This file also runs with the released sources.
+    from magnetar.cli import local_cluster
+    from magnetar.cli.command import CommandFailed
 
 COUNTER = r"""
 #include <fcntl.h>

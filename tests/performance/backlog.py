@@ -23,11 +23,12 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.path.insert(0, str(Path(__file__).parent / "peers"))
 
-from magnetar.cli.command import GC_THRESHOLDS
+from magnetar.cli.framework.command import GC_THRESHOLDS
 from magnetar.client import EARLIEST, Client, connect
-from magnetar.pipelines import Pipeline, queries, window_steps
-from magnetar.pipelines.runner import PipelineRun
-from magnetar.pipelines.steps import StepsOfRun
+from magnetar.pipelines import Pipeline
+from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.pipelines._runtime.steps import StepsOfRun
+from magnetar.pipelines._sql import queries, window_steps
 from testing.flights import DAYS, files, messages, year
 from testing.forked_standalone import standalone
 

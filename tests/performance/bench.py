@@ -32,7 +32,7 @@ from churn import churn
 from split_speed import gain_of_a_split
 
 from magnetar.cli.bench.target import check_disk
-from magnetar.cli.command import CommandFailed
+from magnetar.cli.framework.command import CommandFailed
 from magnetar.client import MagnetarError
 
 Result = dict[str, Any]

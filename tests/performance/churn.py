@@ -11,11 +11,11 @@ import os
 import time
 from pathlib import Path
 
+from magnetar.cli.bench.local_cluster import ClusterSize
 from magnetar.cli.bench.machine import ProcessFigures
 from magnetar.cli.bench.payloads import generated
 from magnetar.cli.bench.target import Target, target
 from magnetar.cli.bench.topics import in_groups, new_producers
-from magnetar.cli.local_cluster import ClusterSize
 from magnetar.client import Client, connect
 
 TOPICS = 200

@@ -48,7 +48,7 @@ from hand_off import BETWEEN_S, KEYS, TOPIC, Figures, Load, check_received, perc
 from takeover import rss_bytes
 
 from magnetar.client import EARLIEST, Client, Message, connect
-from magnetar.shard.slot_sample import SlotSample
+from magnetar.shard.producers.slot_sample import SlotSample
 from magnetar.v1 import admin_pb2
 from magnetar.wire.batch import Columns, encode_batch, parse_header, slots
 from testing.broker_world import Calls

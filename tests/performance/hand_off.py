@@ -29,7 +29,7 @@ import structlog
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from magnetar.cli.local_cluster import ClusterSize, local_cluster
+from magnetar.cli.bench.local_cluster import ClusterSize, local_cluster
 from magnetar.client import EARLIEST, LATEST, Client, Producer, QueueConsumer, StreamConsumer, connect
 from magnetar.v1 import admin_pb2
 from testing.broker_world import Calls, Cluster

@@ -22,7 +22,7 @@ from cluster.harness import Cluster, until
 from cluster.load import Load
 from cluster.rebalancing import average_rate, disk_bytes, fill, join, skew, until_ended
 
-from magnetar.cli.quantities import human_rate, parse_rate
+from magnetar.cli.framework.quantities import human_rate, parse_rate
 from magnetar.client.sync import Client
 
 NEW = "bookie3"

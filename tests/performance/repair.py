@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from cluster.copies import compare_copies
 from cluster.harness import METADATA, Cluster
 
-from magnetar.cli.quantities import parse_rate, parse_size
+from magnetar.cli.framework.quantities import parse_rate, parse_size
 from magnetar.client import EARLIEST, Client, connect
 
 PAYLOAD_BYTES = 50_000

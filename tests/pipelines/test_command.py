@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from magnetar.cli.command import CommandFailed
-from magnetar.cli.run import MODULE, load_pipeline
+from magnetar.cli.data.run import MODULE, load_pipeline
+from magnetar.cli.framework.command import CommandFailed
 
 DECLARED = "from magnetar.pipelines import Pipeline\npipeline = Pipeline('p')\n"
 

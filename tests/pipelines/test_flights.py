@@ -6,10 +6,11 @@ import json
 from contextlib import suppress
 
 from magnetar.client import EARLIEST, LATEST, connect
-from magnetar.pipelines import Pipeline, instance, sources
-from magnetar.pipelines.publishing import Publishing
-from magnetar.pipelines.runner import PipelineRun
-from magnetar.pipelines.state_log import PipelineLog
+from magnetar.pipelines import Pipeline
+from magnetar.pipelines._runtime import instance, sources
+from magnetar.pipelines._runtime.publishing import Publishing
+from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.pipelines._state.changelog import PipelineLog
 from testing.flights import DAYS, days, files, messages
 from testing.forked_standalone import standalone
 

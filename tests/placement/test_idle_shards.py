@@ -11,12 +11,13 @@ import pytest
 
 from magnetar.broker.broker import Broker
 from magnetar.managed_log.log import ManagedLog
-from magnetar.metadata.records import Owner, ShardRecord
-from magnetar.metadata.shards import ShardMetadata
+from magnetar.metadata.cluster.shards import ShardMetadata
+from magnetar.metadata.model.records import Owner, ShardRecord
 from magnetar.metadata.store import Put
-from magnetar.placement import drainer, served_shards
+from magnetar.placement import served_shards
 from magnetar.placement.cluster_view import preferred_broker
 from magnetar.placement.shard_table import ServingState
+from magnetar.placement.transfer import drainer
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2, metadata_pb2
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, Cluster, ProduceClient, batch, eventually

@@ -10,14 +10,14 @@ from dataclasses import replace
 
 import pytest
 
-from magnetar.metadata.ids import IdBlocks
-from magnetar.metadata.records import BrokerRegistration, Owner, TopicRecord
-from magnetar.metadata.shards import OwnershipLost, ShardChange, ShardNotFound
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.cluster.ids import IdBlocks
+from magnetar.metadata.cluster.shards import OwnershipLost, ShardChange, ShardNotFound
+from magnetar.metadata.model.records import BrokerRegistration, Owner, TopicRecord
 from magnetar.node.registration import IdInUse
 from magnetar.node.rpc import Refused
 from magnetar.placement.cluster_view import ClusterView, preferred_broker
 from magnetar.placement.ownership import Ownership
-from magnetar.shard.topics import TopicCatalog
 from magnetar.v1 import common_pb2
 from testing.broker_world import KEYSPACE, TOPIC
 from testing.memory_store import MemoryStore

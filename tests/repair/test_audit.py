@@ -11,8 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from magnetar.metadata.copy_txns import fragments_to_fill, is_named, moved
-from magnetar.metadata.records import (
+from magnetar.metadata.model.records import (
     VACANT,
     BookieRegistration,
     BookieState,
@@ -22,6 +21,7 @@ from magnetar.metadata.records import (
     Loss,
     RepairSettings,
 )
+from magnetar.metadata.txns.copies import fragments_to_fill, is_named, moved
 from magnetar.repair import audit
 from magnetar.repair.audit import AuditSnapshot, decide, emptied, judge_losses, needs_decision, new_task
 from testing.repair_world import closed_ledger

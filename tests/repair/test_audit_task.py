@@ -7,10 +7,10 @@ from typing import Any
 
 from structlog.testing import capture_logs
 
-from magnetar.metadata.cluster_records import ClusterRecords
-from magnetar.metadata.codec import encode_cookie, encode_counter
-from magnetar.metadata.keyspace import COUNTER_LEDGER
-from magnetar.metadata.records import VACANT, Cookie, CopyClaim, CopyReason, RepairSettings
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.model.codec import encode_cookie, encode_counter
+from magnetar.metadata.model.keyspace import COUNTER_LEDGER
+from magnetar.metadata.model.records import VACANT, Cookie, CopyClaim, CopyReason, RepairSettings
 from magnetar.metadata.store import Delete, MetadataUnavailable, Put, RangeResult
 from magnetar.repair.audit_task import LOST
 from testing.faulty_store import FaultyStore, before

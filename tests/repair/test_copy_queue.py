@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NoReturn
 
-from magnetar.metadata.records import CopyReason
+from magnetar.metadata.model.records import CopyReason
 from magnetar.repair.copy_queue import RETRY_FIRST_S, RETRY_MAX_S, CopyQueue
 
 

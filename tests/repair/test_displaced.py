@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from magnetar.ledger.bookie_directory import Unreachable
 from magnetar.ledger.errors import RecoveryUndecided
 from magnetar.ledger.loss_task import accept_loss
-from magnetar.metadata.codec import encode_copy
-from magnetar.metadata.records import CopyReason, CopyTask
+from magnetar.ledger.transport.bookie_directory import Unreachable
+from magnetar.metadata.model.codec import encode_copy
+from magnetar.metadata.model.records import CopyReason, CopyTask
 from magnetar.metadata.store import Put
 from magnetar.repair.copying import NO_SOURCE
 from magnetar.repair.displaced_copies import DisplacedCopies

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from magnetar.metadata.records import CopyOperation, CopyReason, CopyTask, Goal, OperationState
+from magnetar.metadata.model.records import CopyOperation, CopyReason, CopyTask, Goal, OperationState
 from magnetar.repair.operation_rates import OperationRates
 
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from magnetar.ledger.bookie_rpc import AddGroup, AddResult, AddStatus
-from magnetar.metadata.codec import encode_ledger, encode_repair
-from magnetar.metadata.records import VACANT, CopyClaim, CopyReason, CopyTask, Fragment, RepairSettings
+from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus
+from magnetar.metadata.model.codec import encode_ledger, encode_repair
+from magnetar.metadata.model.records import VACANT, CopyClaim, CopyReason, CopyTask, Fragment, RepairSettings
 from magnetar.metadata.store import Delete, Put
 from magnetar.repair.operation_rates import OperationRates
 from magnetar.repair.throttle import Throttle

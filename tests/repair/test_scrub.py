@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from magnetar.metadata.records import CopyReason
+from magnetar.metadata.model.records import CopyReason
 from magnetar.metadata.store import Put
 from magnetar.repair import scrub
 from magnetar.repair.metrics import RepairMetrics

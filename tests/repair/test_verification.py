@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from magnetar.ledger.bookie_rpc import AddGroup
-from magnetar.metadata.records import VACANT
+from magnetar.ledger.transport.bookie_rpc import AddGroup
+from magnetar.metadata.model.records import VACANT
 from magnetar.repair import verification
 from magnetar.repair.verification import Verification, verify
 from magnetar.wire.envelope import encode

@@ -14,13 +14,13 @@ import grpc
 import grpc.aio
 import pytest
 
-from magnetar.client.refusal import BrokerRefusal
-from magnetar.client.rpc import BROKER_SERVICE, GrpcRpc
+from magnetar.client._transport.broker_error import BrokerRefusal
+from magnetar.client._transport.rpc import BROKER_SERVICE, GrpcRpc
 from magnetar.etcd import etcd_pb2
-from magnetar.ledger.bookie_rpc import LacQuery
-from magnetar.ledger.grpc_bookie import GrpcBookie
-from magnetar.metadata.etcd_channel import STATUS, Connection, Unanswered
-from magnetar.metadata.etcd_codec import StoreIdentity
+from magnetar.ledger.transport.bookie_rpc import LacQuery
+from magnetar.ledger.transport.grpc_bookie import GrpcBookie
+from magnetar.metadata.backends.etcd_channel import STATUS, Connection, Unanswered
+from magnetar.metadata.backends.etcd_codec import StoreIdentity
 from magnetar.node.rpc import Refused
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
 from magnetar.rpc.channel import error_metadata, error_of, is_cancelled, open_channel

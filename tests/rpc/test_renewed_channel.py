@@ -9,8 +9,8 @@ import grpc
 import pytest
 from prometheus_client import CollectorRegistry
 
+from magnetar.node.authorization import Rule, certificates_only
 from magnetar.node.certificates import KeyPair, new_authority
-from magnetar.node.gate import Rule, certificates_only
 from magnetar.node.rpc import Context, ServerStream, Service
 from magnetar.node.server import InternalPort
 from magnetar.node.tls import ServerCertificate

@@ -10,10 +10,10 @@ from importlib import import_module
 from pathlib import Path
 
 import magnetar.client
-from magnetar.bookie import entry_store
-from magnetar.broker import greeting
-from magnetar.ledger import bookie_wire
-from magnetar.metadata import sqlite_tables
+from magnetar.bookie.storage import entry_store
+from magnetar.broker.server import handshake
+from magnetar.ledger.transport import bookie_wire
+from magnetar.metadata.backends import sqlite_tables
 from magnetar.rpc.version import VERSION, too_old
 from magnetar.wire import batch, entry, envelope
 
@@ -28,7 +28,7 @@ def formats() -> tuple[int, ...]:
     """The versions of formats and protocols that have a number of their own."""
     return (
         batch.VERSION, entry.VERSION, envelope.VERSION, entry_store._MARK_VERSION, sqlite_tables.FORMAT,
-        bookie_wire.PROTOCOL_MAX, greeting.PROTOCOL_MAX,
+        bookie_wire.PROTOCOL_MAX, handshake.PROTOCOL_MAX,
     )  # fmt: skip
 
 

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from magnetar.broker.broker import Broker
-from magnetar.shard import subscription
 from magnetar.shard.consume import LET_IN_AT_ONCE, ConsumeSession
-from magnetar.shard.flow import CREDIT_MESSAGES_MAX
+from magnetar.shard.dispatch.flow import CREDIT_MESSAGES_MAX
 from magnetar.shard.outbox import BUFFER_BYTES_MAX
 from magnetar.shard.shard import ServedShard
-from magnetar.shard.subscribed_shard import RECONNECT_GRACE_S, SubscribedShard
+from magnetar.shard.subscriptions import subscription
+from magnetar.shard.subscriptions.shard_subscriptions import RECONNECT_GRACE_S, SubscribedShard
 from magnetar.v1 import admin_pb2, broker_pb2, common_pb2, metadata_pb2
 from magnetar.wire.batch import decode_batch
 from testing.broker_world import PATIENCE_S, TOPIC, Calls, Cluster, ProduceClient, batch, eventually

@@ -8,9 +8,9 @@ from collections.abc import Callable
 import pytest
 
 from magnetar.broker.broker import Broker
-from magnetar.shard.dedup import UNNAMED_IDLE_US
+from magnetar.catalog.producer_names import named_producer_id
 from magnetar.shard.produce import WINDOW_BYTES_MAX
-from magnetar.shard.producer_names import named_producer_id
+from magnetar.shard.producers.dedup import UNNAMED_IDLE_US
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import MUST_UNDERSTAND, Columns, encode_batch, wrap_kafka_records

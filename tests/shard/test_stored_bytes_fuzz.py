@@ -9,17 +9,17 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from magnetar.bookie.rocksdb import _SideFile
-from magnetar.ledger.bookie_rpc import STORED, AddResult, AddStatus, EntryOutcome
-from magnetar.ledger.bookie_wire import (
+from magnetar.bookie.storage.rocksdb import _SideFile
+from magnetar.ledger.transport.bookie_rpc import STORED, AddResult, AddStatus, EntryOutcome
+from magnetar.ledger.transport.bookie_wire import (
     UnexpectedAnswer,
     add_results_from_frame,
     frame_of_add_results,
     lac_results_from_frame,
     read_result_from_message,
 )
-from magnetar.shard.dedup import ProducerState, StoredBatch
-from magnetar.shard.producer_table import DamagedProducerTable, decode_states, encode_states
+from magnetar.shard.producers.dedup import ProducerState, StoredBatch
+from magnetar.shard.producers.snapshot import DamagedProducerTable, decode_states, encode_states
 from magnetar.v1 import bookie_pb2 as pb
 from magnetar.wire.selection import InvalidSelection, count_of, indices
 

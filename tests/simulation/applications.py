@@ -20,7 +20,7 @@ from simulation.workload import KEPT, QUIET, Actor, Producing, Workload
 from magnetar.client import Batching, MagnetarError
 from magnetar.client.client import Client
 from magnetar.client.producer import Producer
-from magnetar.shard.budget import ByteBudget
+from magnetar.shard.producers.budget import ByteBudget
 
 REPEATING = "repeating"
 DIES = 0.2

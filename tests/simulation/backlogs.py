@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from magnetar.client.admin_results import SubscriptionDescription
+from magnetar.client._admin.results import SubscriptionDescription
 from magnetar.client.client import Client
 
 AGAIN_S = 0.2

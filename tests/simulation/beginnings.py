@@ -23,7 +23,7 @@ from simulation.workload import ACKED, KEPT, Actor, Workload, place_of
 
 from magnetar.client import EARLIEST, LATEST, MagnetarError, Message
 from magnetar.client.client import Client
-from magnetar.metadata.codec import decode_subscription, decode_topic
+from magnetar.metadata.model.codec import decode_subscription, decode_topic
 
 REPLAYED = "replayed"
 SOUGHT = 0.8

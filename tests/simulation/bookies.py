@@ -15,8 +15,9 @@ from simulation.boundaries import Boundaries
 from simulation.loop import Process
 from simulation.network import Circuit, Network
 
+from magnetar.bookie.deadlines import Deadlines
 from magnetar.bookie.handlers import BookieHandlers
-from magnetar.ledger.bookie_rpc import (
+from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
     AddStatus,
@@ -27,7 +28,6 @@ from magnetar.ledger.bookie_rpc import (
     ReadGroup,
     ReadResult,
 )
-from magnetar.ledger.deadlines import Deadlines
 
 CALL_TIMEOUT_S = 5.0
 AGAIN_S_MAX = 8.0

@@ -24,10 +24,18 @@ from simulation.copies import Copies
 from simulation.disk import SimulatedDisk
 from simulation.lineages import Lineages
 
-from magnetar.ledger.bookie_rpc import AddGroup, AddResult, AddStatus, EntryOutcome, LacResult, ReadGroup, ReadResult
-from magnetar.metadata.codec import decode_drained, decode_ledger, decode_shard, decode_topic
-from magnetar.metadata.keyspace import KeyKind, Keyspace
-from magnetar.metadata.records import Drained, LedgerRecord, LedgerState, Owner, ShardRecord
+from magnetar.ledger.transport.bookie_rpc import (
+    AddGroup,
+    AddResult,
+    AddStatus,
+    EntryOutcome,
+    LacResult,
+    ReadGroup,
+    ReadResult,
+)
+from magnetar.metadata.model.codec import decode_drained, decode_ledger, decode_shard, decode_topic
+from magnetar.metadata.model.keyspace import KeyKind, Keyspace
+from magnetar.metadata.model.records import Drained, LedgerRecord, LedgerState, Owner, ShardRecord
 from magnetar.metadata.store import Operation, Put
 from magnetar.v1 import admin_pb2
 from magnetar.wire.envelope import peek

@@ -32,12 +32,12 @@ from simulation.workload import KEPT, TOPICS, TRIMMED, Workload, check_dense, pl
 from simulation.world import World
 
 from magnetar.client import EARLIEST, LATEST, StreamConsumer
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed
 from magnetar.client.client import Client
 from magnetar.client.errors import InvalidArgument
-from magnetar.client.subscription_feed import SubscriptionFeed
-from magnetar.metadata.codec import decode_drained, decode_ledger, decode_page, decode_shard, decode_topic
-from magnetar.metadata.keyspace import KeyKind
-from magnetar.metadata.records import (
+from magnetar.metadata.model.codec import decode_drained, decode_ledger, decode_page, decode_shard, decode_topic
+from magnetar.metadata.model.keyspace import KeyKind
+from magnetar.metadata.model.records import (
     Drained,
     LedgerPurpose,
     LedgerRecord,

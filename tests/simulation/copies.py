@@ -19,9 +19,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NoReturn
 
-from magnetar.metadata.codec import decode_copy, decode_ledger, decode_moves, decode_operation, decode_shard
-from magnetar.metadata.keyspace import KeyKind, Keyspace
-from magnetar.metadata.records import (
+from magnetar.metadata.model.codec import decode_copy, decode_ledger, decode_moves, decode_operation, decode_shard
+from magnetar.metadata.model.keyspace import KeyKind, Keyspace
+from magnetar.metadata.model.records import (
     VACANT,
     CopyMove,
     CopyOperation,
@@ -35,7 +35,7 @@ from magnetar.metadata.records import (
     ShardMove,
     ShardOperation,
 )
-from magnetar.metadata.records import Operation as Rebalance
+from magnetar.metadata.model.records import Operation as Rebalance
 from magnetar.metadata.store import Delete, Operation, Put
 
 Carried = tuple[int, str, str]

@@ -14,8 +14,8 @@ from simulation.loop import Process
 from simulation.rpc import SimulatedChannel
 from simulation.workload import KEPT, KEYS, TOPICS, Workload
 
-from magnetar.metadata.codec import decode_topic
-from magnetar.metadata.records import LayoutShard, ShardState
+from magnetar.metadata.model.codec import decode_topic
+from magnetar.metadata.model.records import LayoutShard, ShardState
 from magnetar.placement.peers import ADMIN_SERVICE
 from magnetar.rpc.channel import error_of
 from magnetar.v1 import admin_pb2, common_pb2

@@ -11,10 +11,10 @@ from simulation.oracle import Oracle
 from simulation.world import World
 
 from magnetar.client import EARLIEST, LATEST, Backoff, DeadLetter, Message, QueueConsumer
+from magnetar.client._core.dead_letters import DELIVERIES, REASON, UNSEEN_AFTER_MIN
+from magnetar.client._fetcher.dead_letter_producer import LOST
 from magnetar.client.client import Client
 from magnetar.client.consumer import intake_of
-from magnetar.client.dead_letters import DELIVERIES, REASON, UNSEEN_AFTER_MIN
-from magnetar.client.dead_letters_task import LOST
 
 JOBS = "public/default/jobs"
 DEAD = f"{JOBS}.work.dead"

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from simulation.loop import SimulatedLoop
 
-from magnetar.bookie.disk import DiskUsage
-from magnetar.bookie.entry_store import EntryStore, GroupWrites
+from magnetar.bookie.storage.disk import DiskUsage
+from magnetar.bookie.storage.entry_store import EntryStore, GroupWrites
 from testing.memory_entry_store import MemoryEntryStore
 
 SYNC_S = 0.000_5

@@ -21,10 +21,10 @@ from simulation.oracle import Oracle
 
 from magnetar.client import EARLIEST, QuotaExceeded
 from magnetar.client.client import Client
-from magnetar.managed_log.cursor import Cursor
-from magnetar.managed_log.keeping import KeepingRules
-from magnetar.shard.expiry import Expiry
-from magnetar.shard.queue_dispatch import QueueDispatch
+from magnetar.managed_log.cursors.cursor import Cursor
+from magnetar.managed_log.segments.retention import KeepingRules
+from magnetar.shard.dispatch.queue import QueueDispatch
+from magnetar.shard.subscriptions.ttl import Expiry
 
 TOPIC = "public/default/expiring"
 SUBSCRIPTION = "tasks"

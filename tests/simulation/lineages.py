@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NoReturn
 
-from magnetar.metadata.records import ShardRecord, ShardState, TopicRecord
+from magnetar.metadata.model.records import ShardRecord, ShardState, TopicRecord
 from magnetar.wire.slots import SLOTS
 
 

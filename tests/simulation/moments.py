@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 
 from simulation.boundaries import Boundaries
 
-from magnetar.metadata.codec import decode_shard
-from magnetar.metadata.keyspace import KeyKind, Keyspace
+from magnetar.metadata.model.codec import decode_shard
+from magnetar.metadata.model.keyspace import KeyKind, Keyspace
 from magnetar.metadata.store import Operation, Put
 
 RECORDS = {KeyKind.PRODUCER: "producer", KeyKind.SUBSCRIPTION: "subscription"}

@@ -15,7 +15,7 @@ from typing import NoReturn
 
 from simulation.lineages import Lineages
 
-from magnetar.managed_log import cursor as managed
+from magnetar.managed_log.cursors import cursor as managed
 
 
 class Violation(Exception):

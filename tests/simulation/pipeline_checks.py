@@ -20,8 +20,8 @@ from typing import NamedTuple
 
 from simulation.entropy import EPOCH_S
 
-from magnetar.pipelines.event_time import AHEAD_US_MAX, SECOND_US
-from magnetar.pipelines.watermark import IDLE_S_MIN
+from magnetar.pipelines._model.event_time import AHEAD_US_MAX, SECOND_US
+from magnetar.pipelines._sql.watermark import IDLE_S_MIN
 
 EVERY_US = 2 * SECOND_US
 LATE_US = SECOND_US

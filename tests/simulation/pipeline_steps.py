@@ -17,9 +17,9 @@ from simulation.loop import PROCESS, Process
 from simulation.pipeline_table import SimulatedTable
 from simulation.world import World
 
-from magnetar.pipelines.publishing import Publishing
-from magnetar.pipelines.sources import PipelineSources
-from magnetar.pipelines.state_log import PipelineLog
+from magnetar.pipelines._runtime.publishing import Publishing
+from magnetar.pipelines._runtime.sources import PipelineSources
+from magnetar.pipelines._state.changelog import PipelineLog
 
 STEPS: tuple[tuple[type, str], ...] = (
     (PipelineLog, "__aenter__"),

@@ -35,23 +35,18 @@ from simulation.pipeline_steps import Strikes
 from simulation.pipeline_table import SimulatedTable
 from simulation.world import Shape, World
 
-from magnetar.client import (
-    EARLIEST,
-    LATEST,
-    Batching,
-    Client,
-    MagnetarError,
-    Producer,
-    TopicNotFound,
-    connection,
-)
+from magnetar.client import EARLIEST, LATEST, Batching, Client, MagnetarError, Producer, TopicNotFound
+from magnetar.client._transport import connection
 from magnetar.client.message import Message, to_microseconds
-from magnetar.pipelines import Pipeline, commit, queries, runner, sources  # noqa: F401  # Now, and not in each run.
-from magnetar.pipelines.event_time import SECOND_US
-from magnetar.pipelines.runner import PipelineRun
+from magnetar.pipelines import Pipeline  # Now, and not in each run.
+from magnetar.pipelines._model.event_time import SECOND_US
+from magnetar.pipelines._runtime import runner, sources  # Now, and not in each run.
+from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.pipelines._sql import queries  # noqa: F401  # Now, and not in each run.
+from magnetar.pipelines._state import checkpoint  # Now, and not in each run.
+from magnetar.pipelines._state.changelog import state_topic
+from magnetar.pipelines._tools.admin import reset_pipeline
 from magnetar.pipelines.sinks import SinkRefused
-from magnetar.pipelines.state_log import state_topic
-from magnetar.pipelines.upkeep import reset_pipeline
 
 NAME, ROWS, COUNTS, WINDOWS = "simulated", "rows", "counts", "windows"
 STATE = state_topic(NAME)
@@ -98,7 +93,7 @@ class PipelineSimulation(Simulation):
         self._over_us = EVERY_US * rng.choice([1, 1, 2])
         self._has_small_commits = rng.random() < 0.5
         if self._has_small_commits:
-            commit.PART_BYTES_MAX, connection.BATCHES_PER_FRAME_MAX = PART_BYTES, 1
+            checkpoint.PART_BYTES_MAX, connection.BATCHES_PER_FRAME_MAX = PART_BYTES, 1
         sources.GROUP_ROWS_MAX = rng.choice([3, 20, 10_000])
         runner.STANDBY_S = rng.choice([0.5, 2.0])
         self._pipeline = self._declared()

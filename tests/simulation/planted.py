@@ -14,29 +14,30 @@ from typing import Any
 from simulation import planted_cuts, planted_letters, planted_patterns, planted_returns, planted_schedules
 
 from magnetar.bookie import reads
-from magnetar.bookie.collector import Collector
-from magnetar.bookie.entry_store import Damaged, GroupWrites
+from magnetar.bookie.admission import Fence, Remove
+from magnetar.bookie.garbage_collector import Collector
 from magnetar.bookie.group_commit import GroupCommit
 from magnetar.bookie.handlers import BookieHandlers
-from magnetar.bookie.judge import Fence, Remove
+from magnetar.bookie.storage.entry_store import Damaged, GroupWrites
 from magnetar.ledger.errors import LedgerLost
 from magnetar.ledger.recovery import AskEntries, AskLac
 from magnetar.ledger.recovery_task import RecoveryTask
 from magnetar.managed_log.appender import Appender
 from magnetar.managed_log.cursor_ledger import CursorLedger
 from magnetar.managed_log.errors import Released
-from magnetar.metadata import copy_txns, shards
-from magnetar.metadata.copy_txns import CopyTxn, StoredLedger, StoredTask
-from magnetar.metadata.records import CopyClaim, OperationState
-from magnetar.metadata.shards import ShardMetadata
+from magnetar.metadata.cluster import shards
+from magnetar.metadata.cluster.shards import ShardMetadata
+from magnetar.metadata.model.records import CopyClaim, OperationState
 from magnetar.metadata.store import Compare, MetadataUnavailable, Put
+from magnetar.metadata.txns import copies
+from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, StoredTask
 from magnetar.placement import served_shards
-from magnetar.placement.shard_moves_task import ShardMovesTask
-from magnetar.repair.operation_txns import StoredOperation
-from magnetar.repair.operations import RunningOperation
-from magnetar.repair.operations_task import OperationsTask
+from magnetar.placement.balancing.moves_task import ShardMovesTask
+from magnetar.repair.rebalance.operation_txns import StoredOperation
+from magnetar.repair.rebalance.operations import RunningOperation
+from magnetar.repair.rebalance.operations_task import OperationsTask
 from magnetar.repair.replicator import Replicator
-from magnetar.shard.dedup import ProducerTable
+from magnetar.shard.producers.dedup import ProducerTable
 from magnetar.shard.shard import ServedShard
 
 
@@ -164,7 +165,7 @@ def collector_that_does_not_refuse_adds() -> None:
 
 
 def copy_without_a_claim() -> None:
-    finish = copy_txns.finish
+    finish = copies.finish
 
     async def planted_claim(self: Replicator, ledger: StoredLedger, task: StoredTask) -> StoredLedger:
         claimed = replace(ledger.record, copy=CopyClaim(self._bookie_id, task.task.replica_slot, b"planted"))
@@ -177,18 +178,18 @@ def copy_without_a_claim() -> None:
         return txn
 
     Replicator._claim = planted_claim  # type: ignore[method-assign]
-    copy_txns.finish = planted_finish
+    copies.finish = planted_finish
 
 
 def end_of_a_copy_that_drops_a_concurrent_change() -> None:
-    finish = copy_txns.finish
+    finish = copies.finish
 
     def planted(keyspace: Any, ledger: StoredLedger, task: StoredTask) -> CopyTxn:
         txn = finish(keyspace, ledger, task)
         txn.compares = [c for c in txn.compares if c.key != keyspace.ledger(task.task.ledger_id)]
         return txn
 
-    copy_txns.finish = planted
+    copies.finish = planted
 
 
 def collector_that_trusts_a_partial_listing() -> None:

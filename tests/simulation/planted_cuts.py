@@ -6,33 +6,34 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from magnetar.client import lanes as client_lanes
-from magnetar.client.ancestors import Ancestors
-from magnetar.client.batching import Batch, PendingBatches
+from magnetar.catalog import layout as shard_layout
+from magnetar.client._fetcher.ancestors import Ancestors
+from magnetar.client._producer import router as client_lanes
+from magnetar.client._producer.batching import Batch, PendingBatches
 from magnetar.managed_log.closing_task import ClosingTask
-from magnetar.metadata import shards
-from magnetar.metadata.records import Drained, ShardState
-from magnetar.placement import cutter, cutter_task, retirement
-from magnetar.shard import inherited, lineage, subscribed_shard
-from magnetar.shard import layout as shard_layout
-from magnetar.shard.sealed_cursors import DrainProgress
-from magnetar.shard.stream_dispatch import StreamDispatch
-from magnetar.shard.subscribed_shard import SubscribedShard
-from magnetar.shard.subscription import Subscription
+from magnetar.metadata.cluster import shards
+from magnetar.metadata.model.records import Drained, ShardState
+from magnetar.placement.resharding import reshard, reshard_task, retirement
+from magnetar.shard.dispatch.stream import StreamDispatch
+from magnetar.shard.producers import inherited
+from magnetar.shard.subscriptions import lineage, shard_subscriptions
+from magnetar.shard.subscriptions.sealed_cursors import DrainProgress
+from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
+from magnetar.shard.subscriptions.subscription import Subscription
 
 
 def child_begins_at_its_first_parents_end() -> None:
-    heritage = cutter_task.heritage
+    heritage = reshard_task.heritage
 
     def planted(plan: Any, parents: Sequence[Any], subscriptions: Iterable[Any], now_us: int) -> Any:
         ends = [replace(parent, end_offset=parents[0].end_offset) for parent in parents]
         return heritage(plan, ends, subscriptions, now_us)
 
-    cutter_task.heritage = planted
+    reshard_task.heritage = planted
 
 
 def child_without_inherited_sequences() -> None:
-    cutter.child_producers = lambda parents, first_slot, last_slot: []
+    reshard.child_producers = lambda parents, first_slot, last_slot: []
 
 
 def inherited_sequences_without_their_epoch() -> None:
@@ -46,14 +47,14 @@ def inherited_sequences_without_their_epoch() -> None:
 
 
 def cut_that_does_not_compare_the_topic() -> None:
-    cut_txn = cutter_task.cut_txn
+    cut_txn = reshard_task.cut_txn
 
     def planted(keyspace: Any, topic_revision: int, topic: Any, parents: Any, children: Any) -> Any:
         txn = cut_txn(keyspace, topic_revision, topic, parents, children)
         key = keyspace.topic(topic.topic)
         return replace(txn, compares=tuple(c for c in txn.compares if c.key != key))
 
-    cutter_task.cut_txn = planted
+    reshard_task.cut_txn = planted
 
 
 def newer_epoch_of_a_range_counts() -> None:
@@ -159,7 +160,7 @@ def cut_before_the_last_confirmation() -> None:
 
 def late_cursor_that_begins_at_the_end() -> None:
     """A subscription that a child hears of later than of its own creation begins there where `start` says."""
-    subscribed_shard.is_born_later = lambda shard, subscription: False
+    shard_subscriptions.is_born_later = lambda shard, subscription: False
 
 
 def seek_that_passes_over_a_child() -> None:
@@ -179,8 +180,8 @@ def seek_that_passes_over_a_child() -> None:
 
 
 def child_that_forgets_its_parents_time() -> None:
-    heritage = cutter_task.heritage
-    cutter_task.heritage = lambda *arguments: replace(heritage(*arguments), last_time_us=0)
+    heritage = reshard_task.heritage
+    reshard_task.heritage = lambda *arguments: replace(heritage(*arguments), last_time_us=0)
 
 
 def acknowledgement_from_before_a_seek() -> None:

@@ -7,11 +7,12 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from magnetar.client import Message, redriving
+from magnetar.client import Message
+from magnetar.client._admin import redrive
+from magnetar.client._consumer.worker_task import WorkerTask
+from magnetar.client._core.dead_letters import Attempt
+from magnetar.client._fetcher.dead_letter_producer import DeadLetters
 from magnetar.client.client import Client
-from magnetar.client.dead_letters import Attempt
-from magnetar.client.dead_letters_task import DeadLetters
-from magnetar.client.worker_task import WorkerTask
 
 
 def acknowledged_before_the_copy_is_stored() -> None:
@@ -42,7 +43,7 @@ def copy_whose_id_ignores_seeks() -> None:
 
 def redrive_that_does_not_number() -> None:
     """One that is interrupted and begun again publishes some dead letters twice."""
-    redriving._send = lambda producer, message: producer.send_nowait(message.payload, key=message.key)
+    redrive._send = lambda producer, message: producer.send_nowait(message.payload, key=message.key)
 
 
 def redriven_for_all_subscriptions() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from magnetar.client.wanted_topics import FoundTopic, WantedTopics
+from magnetar.client._consumer.topic_selection import FoundTopic, WantedTopics
 
 
 def new_topics_begin_at_the_end() -> None:

@@ -2,7 +2,7 @@
 
 One is missing: a finished shard that does not count until those that continue it have begun. The client names these
 when it says that the shard is finished, so only a merge could show it, between the ends of two parents. Their last rows
-come in one group. `tests/pipelines/test_watermark.py` plants it where shards are read in any order.
+come in one group. `tests/pipelines/sql/test_watermark.py` plants it where shards are read in any order.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
-from magnetar.pipelines import state
-from magnetar.pipelines.commit import BEGIN, Change, CommitAssembly, CommitPart, StateRow, encode
-from magnetar.pipelines.instance import PipelineInstance
-from magnetar.pipelines.known_ends import KnownEnds
-from magnetar.pipelines.sink_writer import SinkWriter
-from magnetar.pipelines.sources import PipelineSources
-from magnetar.pipelines.state_log import RUN, PipelineLog
-from magnetar.pipelines.steps import StepsOfRun
-from magnetar.pipelines.watermark import StepWatermarks
+from magnetar.pipelines._runtime.end_offsets import KnownEnds
+from magnetar.pipelines._runtime.instance import PipelineInstance
+from magnetar.pipelines._runtime.sink_writer import SinkWriter
+from magnetar.pipelines._runtime.sources import PipelineSources
+from magnetar.pipelines._runtime.steps import StepsOfRun
+from magnetar.pipelines._sql.watermark import StepWatermarks
+from magnetar.pipelines._state import store as state
+from magnetar.pipelines._state.changelog import RUN, PipelineLog
+from magnetar.pipelines._state.checkpoint import BEGIN, Change, CommitAssembly, CommitPart, StateRow, encode
 
 
 def published_before_the_commit() -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from magnetar.client.nacks import NackGroup, ShardNacks
-from magnetar.client.subscription_feed import SubscriptionFeed
-from magnetar.managed_log.keeping import KeepingRules
-from magnetar.managed_log.returned import Returned
-from magnetar.shard.assignment_task import AssignmentTask
-from magnetar.shard.expiry import Expiry
-from magnetar.shard.queue_dispatch import QueueDispatch
+from magnetar.client._fetcher.nacks import NackGroup, ShardNacks
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed
+from magnetar.managed_log.cursors.redeliveries import Returned
+from magnetar.managed_log.segments.retention import KeepingRules
+from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.shard import ServedShard
+from magnetar.shard.subscriptions.assignment_task import AssignmentTask
+from magnetar.shard.subscriptions.ttl import Expiry
 
 
 def delays_lost_at_a_takeover() -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from magnetar.broker.schedules import Schedules
-from magnetar.managed_log.outgoing import OutgoingList
-from magnetar.shard.purposes import SCHEDULE_SUBSCRIPTION
-from magnetar.shard.scheduled_batch import ScheduledBatch
-from magnetar.shard.scheduler import ScheduledMessage, Scheduler
-from magnetar.shard.scheduler_task import SchedulerTask
+from magnetar.broker.topics.schedules import Schedules
+from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
+from magnetar.managed_log.cursors.schedule_outbox import OutgoingList
+from magnetar.shard.scheduling.scheduled_batch import ScheduledBatch
+from magnetar.shard.scheduling.scheduler import ScheduledMessage, Scheduler
+from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 
 EARLY_US = 500_000
 

@@ -33,8 +33,8 @@ from simulation.rpc import SimulatedChannel
 from simulation.world import World
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.ledger.bookie_directory import BookieDirectory
-from magnetar.metadata.records import (
+from magnetar.ledger.transport.bookie_directory import BookieDirectory
+from magnetar.metadata.model.records import (
     CopyReason,
     CopyTask,
     Fragment,

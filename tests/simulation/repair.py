@@ -18,13 +18,13 @@ from simulation.loop import Process
 from simulation.metadata import SimulatedMetadata
 from simulation.world import World
 
-from magnetar.ledger.bookie_directory import BookieDirectory
 from magnetar.ledger.ensemble import loses_rack
-from magnetar.metadata import copy_txns
-from magnetar.metadata.codec import decode_copy, decode_ledger, encode_repair
-from magnetar.metadata.copy_txns import CopyTxn, StoredLedger, StoredTask
-from magnetar.metadata.records import CopyReason, CopyTask, RepairSettings
+from magnetar.ledger.transport.bookie_directory import BookieDirectory
+from magnetar.metadata.model.codec import decode_copy, decode_ledger, encode_repair
+from magnetar.metadata.model.records import CopyReason, CopyTask, RepairSettings
 from magnetar.metadata.store import MetadataUnavailable, Put
+from magnetar.metadata.txns import copies
+from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, StoredTask
 from magnetar.repair.audit_task import AuditTask
 from magnetar.repair.copying import runs_of
 from magnetar.repair.metrics import RepairMetrics
@@ -176,7 +176,7 @@ class Repair:
         if self._world.racks and loses_rack(record, place, target, self._world.racks):
             return  # As a plan: whether it holds when it is carried out is another question.
         task = CopyTask(record.ledger_id, place, target, CopyReason.REBALANCE, operation="simulated")
-        if await self._send(copy_txns.create_task(keyspace, ledger, task)):
+        if await self._send(copies.create_task(keyspace, ledger, task)):
             self._made[record.ledger_id, place] = task
 
     async def _count(self, tasks: list[StoredTask]) -> None:
@@ -193,9 +193,9 @@ class Repair:
     async def _give_up(self, stored: StoredTask) -> None:
         ledger = await self._ledger(stored.task.ledger_id)
         if ledger is None:
-            await self._send(copy_txns.drop_orphan(self._world.keyspace, stored))
+            await self._send(copies.drop_orphan(self._world.keyspace, stored))
         else:
-            await self._send(copy_txns.give_up(self._world.keyspace, ledger, stored, None))
+            await self._send(copies.give_up(self._world.keyspace, ledger, stored, None))
 
     async def _give_all_up(self) -> bool:
         """True while there are tasks."""

@@ -26,13 +26,13 @@ from typing import Any
 from simulation.entropy import EPOCH_S
 from simulation.oracle import Oracle
 
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed
 from magnetar.client.consumer import intake_of
-from magnetar.client.subscription_feed import SubscriptionFeed
-from magnetar.managed_log.cursor import Cursor, CursorTable
 from magnetar.managed_log.cursor_ledger import CursorLedger
+from magnetar.managed_log.cursors.cursor import Cursor, CursorTable
+from magnetar.managed_log.cursors.redeliveries import CursorReturned
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.returned import CursorReturned
-from magnetar.shard.queue_dispatch import QueueDispatch
+from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.v1 import broker_pb2
 from magnetar.wire import selection
 from magnetar.wire.batch import parse_header

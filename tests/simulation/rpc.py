@@ -18,8 +18,8 @@ from simulation.loop import Process
 from simulation.network import Circuit, Network
 from simulation.openings import Openings
 
-from magnetar.client.refusal import unavailable
-from magnetar.client.rpc import refused_by
+from magnetar.client._transport.broker_error import unavailable
+from magnetar.client._transport.rpc import refused_by
 from magnetar.node.rpc import Server, Service, generic_handler
 
 PRODUCE = "/Produce"

@@ -18,8 +18,8 @@ from simulation.world import World
 
 from magnetar.client import EARLIEST, LATEST, MagnetarError, Message
 from magnetar.client.client import Client
-from magnetar.metadata.cluster_level import raise_level
-from magnetar.metadata.levels import NEWEST_LEVEL
+from magnetar.metadata.cluster.feature_level import raise_level
+from magnetar.metadata.model.levels import NEWEST_LEVEL
 
 REMINDERS = "public/default/reminders"
 PAUSE_S = 0.3

@@ -11,7 +11,7 @@ from typing import Any
 from prometheus_client import Counter
 from prometheus_client.values import MutexValue
 
-from magnetar.metadata import codec, keyspace
+from magnetar.metadata.model import codec, keyspace
 
 REMEMBERED = 20_000
 """Results of each function, so that a run forgets none."""

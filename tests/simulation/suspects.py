@@ -6,8 +6,8 @@ from typing import Any
 
 from simulation.oracle import Oracle
 
-from magnetar.shard.dispatch import Deliver, DispatchConsumer, LoadedBatch
-from magnetar.shard.queue_dispatch import QueueDispatch
+from magnetar.shard.dispatch.dispatcher import Deliver, DispatchConsumer, LoadedBatch
+from magnetar.shard.dispatch.queue import QueueDispatch
 
 
 def observe(oracle: Oracle) -> None:

@@ -28,8 +28,8 @@ from simulation.entropy import EPOCH_S
 from simulation.oracle import Oracle
 
 from magnetar.client import EARLIEST, LATEST, Backoff, DeadLetter, Message, MessageId, QueueConsumer
+from magnetar.client._core.dead_letters import ID, TIME
 from magnetar.client.client import Client
-from magnetar.client.dead_letters import ID, TIME
 
 TOPIC = "public/default/chores"
 WORK, BYSTANDER, HOLD = "work", "bystander", "hold"

@@ -36,7 +36,7 @@ from magnetar.client.client import Client
 from magnetar.client.consumer import Consumer, QueueConsumer, intake_of
 from magnetar.client.message import Message
 from magnetar.client.producer import Producer
-from magnetar.metadata.codec import decode_topic
+from magnetar.metadata.model.codec import decode_topic
 
 KEPT = "public/default/kept"
 """A subscription without acknowledgements keeps all of it."""

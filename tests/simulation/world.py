@@ -28,15 +28,15 @@ from simulation.rpc import Listeners, SimulatedChannel, SimulatedRpc, server_at
 from simulation.transcript import Transcript
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.bookie.cookies import BookieRefusal
+from magnetar.bookie.storage.cookies import BookieRefusal
 from magnetar.broker.broker import Broker
 from magnetar.client.client import Client
-from magnetar.ledger.bookie_directory import BookieDirectory
-from magnetar.managed_log.cursor import Cursor
+from magnetar.ledger.transport.bookie_directory import BookieDirectory
+from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.managed_log.settings import LogSettings
-from magnetar.metadata.instance import join_cluster
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.records import BookieRegistration, Drained
+from magnetar.metadata.cluster.instance import join_cluster
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import BookieRegistration, Drained
 from magnetar.metadata.store import MetadataError
 from magnetar.node.registration import IdInUse
 from magnetar.node.settings import BookieSettings, BrokerSettings

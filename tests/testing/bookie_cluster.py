@@ -10,12 +10,20 @@ from typing import Any, Self
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.bookie.cookies import repair_identity
-from magnetar.bookie.disk import DiskUsage
-from magnetar.bookie.entry_store import EntryStore
-from magnetar.ledger.bookie_directory import BookieDirectory, Unreachable
-from magnetar.ledger.bookie_rpc import AddGroup, AddResult, BookieRpc, LacQuery, LacResult, ReadGroup, ReadResult
-from magnetar.metadata.keyspace import Keyspace
+from magnetar.bookie.storage.cookies import repair_identity
+from magnetar.bookie.storage.disk import DiskUsage
+from magnetar.bookie.storage.entry_store import EntryStore
+from magnetar.ledger.transport.bookie_directory import BookieDirectory, Unreachable
+from magnetar.ledger.transport.bookie_rpc import (
+    AddGroup,
+    AddResult,
+    BookieRpc,
+    LacQuery,
+    LacResult,
+    ReadGroup,
+    ReadResult,
+)
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.node.settings import BookieSettings
 from testing.faulty_store import FaultyStore
 from testing.memory_entry_store import MemoryEntryStore

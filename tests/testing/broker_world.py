@@ -16,9 +16,9 @@ import pytest
 from google.protobuf.message import Message
 from prometheus_client import CollectorRegistry
 
-from magnetar.ledger.bookie_directory import BookieDirectory
-from magnetar.metadata.levels import FEATURES
-from magnetar.node.gate import Gate
+from magnetar.ledger.transport.bookie_directory import BookieDirectory
+from magnetar.metadata.model.levels import FEATURES
+from magnetar.node.authorization import Gate
 from magnetar.node.settings import BrokerSettings
 from magnetar.rpc.channel import error_of
 from magnetar.v1 import admin_pb2, broker_pb2, common_pb2
@@ -58,7 +58,7 @@ class Cluster(BookieCluster):
         **settings: Any,
     ) -> Broker:
         from magnetar.broker.broker import Broker
-        from magnetar.kafka.door import KafkaDoor
+        from magnetar.kafka.server import KafkaDoor
         from magnetar.roles.schedule_client import schedule_client
 
         directory = self.new_directory()

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from magnetar.managed_log.cursor import SnapshotPart
-from magnetar.managed_log.cursor_codec import encode_part
-from magnetar.metadata.codec import encode_shard, encode_topic
-from magnetar.metadata.records import LayoutShard, ShardRecord, ShardState
-from magnetar.metadata.shards import ShardMetadata, shard_creation_operations
+from magnetar.managed_log.cursors.codec import encode_part
+from magnetar.managed_log.cursors.cursor import SnapshotPart
+from magnetar.metadata.cluster.shards import ShardMetadata, shard_creation_operations
+from magnetar.metadata.model.codec import encode_shard, encode_topic
+from magnetar.metadata.model.records import LayoutShard, ShardRecord, ShardState
 from magnetar.metadata.store import Operation, Put
-from magnetar.shard.inherited import ParentProducers, child_producers
-from magnetar.shard.producer_table import encode_states
+from magnetar.shard.producers.inherited import ParentProducers, child_producers
+from magnetar.shard.producers.snapshot import encode_states
 from testing.broker_world import KEYSPACE, TOPIC, Cluster
 
 if TYPE_CHECKING:

@@ -22,8 +22,13 @@ from select import select
 from types import ModuleType
 from typing import Any
 
-IMPORTED = ("magnetar.roles.standalone", "magnetar.cli.standalone", "magnetar.cli.role_process", "uvloop")
-IMPORTED_FOR_COMMANDS = ("magnetar.client.sync", "magnetar.cli.printing", "rich.progress", "rich.table")
+IMPORTED = (
+    "magnetar.roles.standalone",
+    "magnetar.cli.servers.standalone",
+    "magnetar.cli.servers.role_process",
+    "uvloop",
+)
+IMPORTED_FOR_COMMANDS = ("magnetar.client.sync", "magnetar.cli.data.printing", "rich.progress", "rich.table")
 ROLES = {"standalone", "metadata", "bookie", "broker"}
 MESSAGE_BYTES_MAX = 128 << 10
 NUMBER_BYTES = 8

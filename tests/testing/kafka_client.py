@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Self
 
-from magnetar.kafka.apis import ApiKey
-from magnetar.kafka.errors import ErrorCode
+from magnetar.kafka.protocol.apis import ApiKey
+from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.rpc.address import split_address
 from magnetar.wire.kafka.codec import decode_response, encode_request
 from magnetar.wire.kafka.tables import MESSAGES

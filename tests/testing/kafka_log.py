@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from magnetar.managed_log.cache import StoredEntry
-from magnetar.shard.partitions import partition_shards
+from magnetar.catalog.partitions import partition_shards
+from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.wire.batch import kafka_records_of
 from testing.broker_world import TOPIC
 from testing.record_batches import KafkaRecord, read_records

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from magnetar.kafka.apis import ApiKey, KafkaConnection, KafkaRequest
-from magnetar.kafka.conversion import ConvertedBatches
-from magnetar.kafka.fetch import FetchRequests
-from magnetar.kafka.list_offsets import OffsetRequests
-from magnetar.kafka.produce import ProduceRequests
-from magnetar.kafka.readable import ReadablePartitions
-from magnetar.kafka.unread_answers import UnreadAnswers
+from magnetar.kafka.handlers.fetch import FetchRequests
+from magnetar.kafka.handlers.list_offsets import OffsetRequests
+from magnetar.kafka.handlers.produce import ProduceRequests
+from magnetar.kafka.network.response_memory import UnreadAnswers
+from magnetar.kafka.partitions.conversion import ConvertedBatches
+from magnetar.kafka.partitions.lookup import ReadablePartitions
+from magnetar.kafka.protocol.apis import ApiKey, KafkaConnection, KafkaRequest
 from testing.record_batches import KafkaRecord, read_records
 
 if TYPE_CHECKING:

@@ -1,6 +1,6 @@
 """A cluster under the control of a test: it decides when each call is handled, answered or lost.
 
-The cores and the bookies' decisions (`magnetar.bookie.judge`) are the real ones; the network, the clock, and one
+The cores and the bookies' decisions (`magnetar.bookie.admission`) are the real ones; the network, the clock, and one
 ledger's record with its compare-and-set are models. A bookie handles each call as a group of its own. After every
 event, each core checks its invariants.
 """
@@ -12,10 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
 
-from magnetar.bookie.entry_store import Damaged, LedgerMark
-from magnetar.bookie.entry_store import LedgerStatus as StoredState
-from magnetar.bookie.handlers import check_add
-from magnetar.bookie.judge import (
+from magnetar.bookie.admission import (
     Conditions,
     Fence,
     Item,
@@ -30,17 +27,9 @@ from magnetar.bookie.judge import (
     unknown_read,
     verified,
 )
-from magnetar.ledger.bookie_rpc import (
-    AddGroup,
-    AddResult,
-    AddStatus,
-    EntryAnswer,
-    EntryOutcome,
-    LacQuery,
-    LacResult,
-    ReadGroup,
-    ReadResult,
-)
+from magnetar.bookie.handlers import check_add
+from magnetar.bookie.storage.entry_store import Damaged, LedgerMark
+from magnetar.bookie.storage.entry_store import LedgerStatus as StoredState
 from magnetar.ledger.effects import (
     AskEntries,
     AskLac,
@@ -63,8 +52,19 @@ from magnetar.ledger.fragments import fragment_of
 from magnetar.ledger.quorum import Quorum
 from magnetar.ledger.reader import ReaderCore, ReadLimits, ReplicaOrder, SlowBookies
 from magnetar.ledger.recovery import RecoveryCore, RecoveryLimits
+from magnetar.ledger.transport.bookie_rpc import (
+    AddGroup,
+    AddResult,
+    AddStatus,
+    EntryAnswer,
+    EntryOutcome,
+    LacQuery,
+    LacResult,
+    ReadGroup,
+    ReadResult,
+)
 from magnetar.ledger.writer import CommitOutcome, WriterCore, WriterLimits
-from magnetar.metadata.records import (
+from magnetar.metadata.model.records import (
     NO_ENTRY,
     VACANT,
     BookieRegistration,

@@ -12,16 +12,16 @@ from random import Random
 from magnetar.ledger.client import LedgerClient, LedgerSettings, RecoverySuperseded
 from magnetar.ledger.member import MemberState
 from magnetar.managed_log.appender import PendingBatch
-from magnetar.managed_log.cache import ReadCache, StoredEntry
 from magnetar.managed_log.errors import LogReleased, Released
-from magnetar.managed_log.keeping import DEFAULT_RULES
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.owned_shard import LogParts
+from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
+from magnetar.managed_log.segments.retention import DEFAULT_RULES
 from magnetar.managed_log.settings import LogSettings
-from magnetar.metadata.codec import decode_ledger
-from magnetar.metadata.ids import IdBlocks
-from magnetar.metadata.records import LedgerRecord, LedgerState, Owner, ShardRecord, ShardState
-from magnetar.metadata.shards import ShardMetadata, shard_creation_operations
+from magnetar.metadata.cluster.ids import IdBlocks
+from magnetar.metadata.cluster.shards import ShardMetadata, shard_creation_operations
+from magnetar.metadata.model.codec import decode_ledger
+from magnetar.metadata.model.records import LedgerRecord, LedgerState, Owner, ShardRecord, ShardState
 from magnetar.metadata.store import (
     Delete,
     Put,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from magnetar.bookie.entry_store import (
+from magnetar.bookie.storage.entry_store import (
     ENTRIES_PER_READ_MAX,
     Damaged,
     EntryQuery,
@@ -21,7 +21,7 @@ from magnetar.bookie.entry_store import (
     StoreStalled,
     StoreUsage,
 )
-from magnetar.metadata.records import NO_ENTRY
+from magnetar.metadata.model.records import NO_ENTRY
 from magnetar.wire.envelope import peek
 
 

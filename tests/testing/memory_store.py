@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import Self
 
-from magnetar.metadata.history import HISTORY_CHANGES_MAX, History, HistoryWatch
-from magnetar.metadata.leases import TICK_S, HeldLease, LeaseTable, check_ttl
+from magnetar.metadata.backends.history import HISTORY_CHANGES_MAX, History, HistoryWatch
+from magnetar.metadata.backends.leases import TICK_S, HeldLease, LeaseTable, check_ttl
 from magnetar.metadata.store import (
     Change,
     Changes,

@@ -7,15 +7,23 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from prometheus_client import CollectorRegistry
 
+from magnetar.bookie.admission import Conditions, ReadConditions
 from magnetar.bookie.group_commit import GroupCommit
 from magnetar.bookie.handlers import BookieHandlers
-from magnetar.bookie.judge import Conditions, ReadConditions
 from magnetar.bookie.local import LocalBookie
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.reads import Reads
-from magnetar.ledger.bookie_directory import Unreachable
-from magnetar.ledger.bookie_rpc import AddGroup, AddResult, BookieRpc, LacQuery, LacResult, ReadGroup, ReadResult
-from magnetar.metadata.records import BookieRegistration, BookieState
+from magnetar.ledger.transport.bookie_directory import Unreachable
+from magnetar.ledger.transport.bookie_rpc import (
+    AddGroup,
+    AddResult,
+    BookieRpc,
+    LacQuery,
+    LacResult,
+    ReadGroup,
+    ReadResult,
+)
+from magnetar.metadata.model.records import BookieRegistration, BookieState
 from testing.memory_entry_store import MemoryEntryStore
 
 

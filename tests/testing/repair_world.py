@@ -10,10 +10,10 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.bookie.disk import DiskUsage
-from magnetar.bookie.rocksdb import RocksEntryStore
-from magnetar.ledger.bookie_rpc import AddGroup, AddStatus, ReadGroup
-from magnetar.metadata.codec import (
+from magnetar.bookie.storage.disk import DiskUsage
+from magnetar.bookie.storage.rocksdb import RocksEntryStore
+from magnetar.ledger.transport.bookie_rpc import AddGroup, AddStatus, ReadGroup
+from magnetar.metadata.model.codec import (
     decode_copy,
     decode_ledger,
     decode_loss,
@@ -22,7 +22,7 @@ from magnetar.metadata.codec import (
     encode_ledger,
     encode_repair,
 )
-from magnetar.metadata.records import (
+from magnetar.metadata.model.records import (
     CopyReason,
     CopyTask,
     Drain,

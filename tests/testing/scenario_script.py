@@ -23,9 +23,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from magnetar.bookie.entry_store import Damaged
+from magnetar.bookie.storage.entry_store import Damaged
 from magnetar.ledger.writer import WriterLimits
-from magnetar.metadata.records import VACANT, BookieState
+from magnetar.metadata.model.records import VACANT, BookieState
 from magnetar.wire.envelope import peek
 from testing.ledger_world import LEDGER, RecovererActor, World, WriterActor, ledger_record
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from magnetar.ledger.bookie_rpc import AddGroup, EntryAnswer, EntryOutcome, ReadResult
-from magnetar.ledger.bookie_wire import (
+from magnetar.ledger.transport.bookie_rpc import AddGroup, EntryAnswer, EntryOutcome, ReadResult
+from magnetar.ledger.transport.bookie_wire import (
     adds_from_frame,
     encode_read_result,
     frame_of_adds,

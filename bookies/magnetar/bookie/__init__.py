@@ -1,0 +1,1 @@
+"""The storage node. Start with `bookie.py`; `admission.py` decides which entries it accepts."""

@@ -19,26 +19,32 @@ from typing import Protocol
 import structlog
 from prometheus_client import CollectorRegistry
 
-from magnetar.bookie.collector import DISK_PRESSURE_AT, Collector
-from magnetar.bookie.cookies import GAPS_KNOWN_BELOW, BookieRefusal, Identity, establish_identity
-from magnetar.bookie.directory import DirectoryInUse, DirectoryLock
-from magnetar.bookie.disk import DiskGauge, DiskState, gauge_of
-from magnetar.bookie.disk_forecast import DiskForecast
-from magnetar.bookie.entry_store import EntryStore, StoreDamaged, StoreFailed, StoreUnopenable, may_be_of_the_disk
+from magnetar.bookie.admission import Conditions, ReadConditions, SetRecord
+from magnetar.bookie.garbage_collector import DISK_PRESSURE_AT, Collector
 from magnetar.bookie.group_commit import GROUP_BYTES_MAX, GroupCommit, crash, die
 from magnetar.bookie.handlers import BookieHandlers
-from magnetar.bookie.judge import Conditions, ReadConditions, SetRecord
 from magnetar.bookie.local import LocalBookie
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.reads import Reads
-from magnetar.bookie.rocksdb import MEMTABLE_SHARE, RocksEntryStore
 from magnetar.bookie.service import BookieService
-from magnetar.metadata.codec import DamagedRecord, encode_bookie, encode_counter
-from magnetar.metadata.follow import Follower
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.records import BookieRegistration, BookieState
+from magnetar.bookie.storage.cookies import GAPS_KNOWN_BELOW, BookieRefusal, Identity, establish_identity
+from magnetar.bookie.storage.directory import DirectoryInUse, DirectoryLock
+from magnetar.bookie.storage.disk import DiskGauge, DiskState, gauge_of
+from magnetar.bookie.storage.disk_forecast import DiskForecast
+from magnetar.bookie.storage.entry_store import (
+    EntryStore,
+    StoreDamaged,
+    StoreFailed,
+    StoreUnopenable,
+    may_be_of_the_disk,
+)
+from magnetar.bookie.storage.rocksdb import MEMTABLE_SHARE, RocksEntryStore
+from magnetar.metadata.model.codec import DamagedRecord, encode_bookie, encode_counter
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import BookieRegistration, BookieState
 from magnetar.metadata.store import Change, KeyValue, MetadataError, MetadataStore
-from magnetar.node.gate import Gate, certificates_only
+from magnetar.metadata.watch_prefix import Follower
+from magnetar.node.authorization import Gate, certificates_only
 from magnetar.node.lifecycle import Stack
 from magnetar.node.registration import IdInUse, Registration
 from magnetar.node.server import InternalPort, PortCertificate, serve

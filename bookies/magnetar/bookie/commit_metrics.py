@@ -14,8 +14,8 @@ from math import inf
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from magnetar.bookie.judge import Judgement
-from magnetar.ledger.bookie_rpc import STORED, AddResult, AddStatus
+from magnetar.bookie.admission import Judgement
+from magnetar.ledger.transport.bookie_rpc import STORED, AddResult, AddStatus
 
 _SECONDS = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 _ITEMS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096)

@@ -4,7 +4,7 @@ One task commits one group after the other, in these steps:
 
 1. Take the queued items, up to a limit.
 2. Load the state of their ledgers, and the stored entries whose ids are sent again.
-3. Judge all items (`judge.py`).
+3. Judge all items (`admission.py`).
 4. Commit the writes: one batch, one fsync.
 5. Remember the new states, answer all items in order.
 
@@ -28,7 +28,9 @@ from typing import Any, NoReturn
 
 import structlog
 
-from magnetar.bookie.entry_store import (
+from magnetar.bookie.admission import Add, Conditions, Control, Done, Item, MalformedAdd, judge, needed_lookups
+from magnetar.bookie.metrics import BookieMetrics
+from magnetar.bookie.storage.entry_store import (
     ITEM_OVERHEAD_BYTES,
     Damaged,
     EntryStore,
@@ -38,10 +40,8 @@ from magnetar.bookie.entry_store import (
     StoreStalled,
     may_be_of_the_disk,
 )
-from magnetar.bookie.judge import Add, Conditions, Control, Done, Item, MalformedAdd, judge, needed_lookups
-from magnetar.bookie.metrics import BookieMetrics
-from magnetar.ledger.bookie_rpc import AddResult, AddStatus, PendingResult
-from magnetar.ledger.prompt_answer import PromptAnswer
+from magnetar.ledger.transport.bookie_rpc import AddResult, AddStatus, PendingResult
+from magnetar.ledger.transport.eager_future import PromptAnswer
 from magnetar.rpc.wakeup import Wakeup
 
 GROUP_BYTES_MAX = 2 << 20

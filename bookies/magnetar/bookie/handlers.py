@@ -9,11 +9,11 @@ from typing import Any, TypeVar
 
 import structlog
 
-from magnetar.bookie.entry_store import ITEM_OVERHEAD_BYTES, EntryStore
+from magnetar.bookie.admission import Add, Fence, MalformedAdd, unknown_lac, unknown_read
 from magnetar.bookie.group_commit import GroupCommit
-from magnetar.bookie.judge import Add, Fence, MalformedAdd, unknown_lac, unknown_read
 from magnetar.bookie.reads import Reads
-from magnetar.ledger.bookie_rpc import (
+from magnetar.bookie.storage.entry_store import ITEM_OVERHEAD_BYTES, EntryStore
+from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
     AddStatus,

@@ -9,10 +9,18 @@ import asyncio
 from collections import deque
 from functools import partial
 
+from magnetar.bookie.admission import unknown_lac, unknown_read
+from magnetar.bookie.deadlines import Deadlines
 from magnetar.bookie.handlers import BookieHandlers
-from magnetar.bookie.judge import unknown_lac, unknown_read
-from magnetar.ledger.bookie_rpc import AddGroup, AddResult, AddStatus, LacQuery, LacResult, ReadGroup, ReadResult
-from magnetar.ledger.deadlines import Deadlines
+from magnetar.ledger.transport.bookie_rpc import (
+    AddGroup,
+    AddResult,
+    AddStatus,
+    LacQuery,
+    LacResult,
+    ReadGroup,
+    ReadResult,
+)
 
 CALL_TIMEOUT_S = 5.0
 WAITING_MAX = 4096

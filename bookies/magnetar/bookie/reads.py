@@ -13,18 +13,11 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
-from magnetar.bookie.entry_store import Damaged, EntryQuery, EntryRead, EntryStore
+from magnetar.bookie.admission import ReadConditions, headers_of, judge_lac, judge_read, unknown_read, verified
 from magnetar.bookie.group_commit import GroupCommit
-from magnetar.bookie.judge import (
-    ReadConditions,
-    headers_of,
-    judge_lac,
-    judge_read,
-    unknown_read,
-    verified,
-)
 from magnetar.bookie.metrics import BookieMetrics
-from magnetar.ledger.bookie_rpc import EntryOutcome, LacQuery, LacResult, ReadGroup, ReadResult
+from magnetar.bookie.storage.entry_store import Damaged, EntryQuery, EntryRead, EntryStore
+from magnetar.ledger.transport.bookie_rpc import EntryOutcome, LacQuery, LacResult, ReadGroup, ReadResult
 
 TRIPS_MAX = 2
 TRIP_BYTES_MAX = 2 << 20

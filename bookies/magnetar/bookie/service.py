@@ -14,12 +14,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from magnetar.bookie.entry_store import StoreDamaged
-from magnetar.bookie.exchanges import AddExchange, Exchange, LacExchange, ReadExchange
 from magnetar.bookie.handlers import BookieHandlers, LedgerFacts
-from magnetar.ledger.bookie_rpc import PendingResult
-from magnetar.ledger.bookie_wire import FRAME_BYTES_MAX, PROTOCOL_MAX, PROTOCOL_MIN
-from magnetar.node.gate import Resource, Rule
+from magnetar.bookie.storage.entry_store import StoreDamaged
+from magnetar.bookie.streams import AddExchange, Exchange, LacExchange, ReadExchange
+from magnetar.ledger.transport.bookie_rpc import PendingResult
+from magnetar.ledger.transport.bookie_wire import FRAME_BYTES_MAX, PROTOCOL_MAX, PROTOCOL_MIN
+from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Refused, ServerStream, Service, malformed, parse, unavailable
 from magnetar.rpc.channel import MESSAGE_BYTES_MAX
 from magnetar.rpc.version import too_old

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from magnetar.bookie.entry_store import Damaged, EntryQuery, EntryStore
-from magnetar.metadata.records import NO_ENTRY
+from magnetar.bookie.storage.entry_store import Damaged, EntryQuery, EntryStore
+from magnetar.metadata.model.records import NO_ENTRY
 from magnetar.wire.envelope import DamagedEnvelope, peek
 
 MEASURED_AT_ONCE = 256

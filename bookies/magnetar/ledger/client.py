@@ -11,7 +11,6 @@ from random import Random
 
 from prometheus_client import CollectorRegistry
 
-from magnetar.ledger.bookie_rpc import Bookies
 from magnetar.ledger.ensemble import choose_ensemble, is_eligible, lacks_space
 from magnetar.ledger.errors import (
     EntryMissing,
@@ -35,9 +34,10 @@ from magnetar.ledger.reader import ReadLimits, SlowBookies
 from magnetar.ledger.reader_task import Entry, ReaderTask
 from magnetar.ledger.recovery import RecoveryLimits
 from magnetar.ledger.recovery_task import RecoveredLedger, RecoveryTask
+from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.ledger.writer import CommitOutcome, WriterLimits
 from magnetar.ledger.writer_task import CommitChange, LedgerOwnership, WriterTask
-from magnetar.metadata.records import Fragment, LedgerPurpose, LedgerRecord, LedgerState
+from magnetar.metadata.model.records import Fragment, LedgerPurpose, LedgerRecord, LedgerState
 
 __all__ = [
     "CommitChange",

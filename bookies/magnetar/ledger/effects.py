@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-from magnetar.ledger.bookie_rpc import AddGroup, LacQuery, ReadGroup
 from magnetar.ledger.errors import LostReason
-from magnetar.metadata.records import LedgerRecord
+from magnetar.ledger.transport.bookie_rpc import AddGroup, LacQuery, ReadGroup
+from magnetar.metadata.model.records import LedgerRecord
 
 
 class ReportKind(Enum):

@@ -18,7 +18,7 @@ from typing import Protocol
 
 from magnetar.ledger.errors import NotEnoughBookies
 from magnetar.ledger.quorum import Quorum, filled_mask
-from magnetar.metadata.records import VACANT, BookieRegistration, BookieState, LedgerRecord
+from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState, LedgerRecord
 
 WEIGHT_RATIO_MAX = 3
 """An empty bookie among full ones gets at most so many times its share: else it would become a hot spot."""

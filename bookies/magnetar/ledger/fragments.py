@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from magnetar.metadata.records import VACANT, CopyReason, CopyTask, Fragment, LedgerRecord, LedgerState
+from magnetar.metadata.model.records import VACANT, CopyReason, CopyTask, Fragment, LedgerRecord, LedgerState
 
 FRAGMENTS_MAX = 16
 """At this number the log continues in another ledger: transactions that move the record stay small."""

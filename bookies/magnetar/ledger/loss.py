@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from magnetar.ledger.entry_ranges import EntryRanges
 from magnetar.ledger.fragments import Unreplicated
-from magnetar.metadata.records import NO_ENTRY, VACANT, LedgerRecord, LedgerState
+from magnetar.metadata.model.records import NO_ENTRY, VACANT, LedgerRecord, LedgerState
 
 
 class Holdings:

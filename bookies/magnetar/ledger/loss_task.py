@@ -29,8 +29,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
-from magnetar.ledger.answering import why_silent
-from magnetar.ledger.bookie_rpc import (
+from magnetar.ledger.errors import RecoveryUndecided
+from magnetar.ledger.fragments import closed, fragment_of
+from magnetar.ledger.loss import Holdings
+from magnetar.ledger.moved_entries import possible_members
+from magnetar.ledger.quorum import Quorum
+from magnetar.ledger.recovery_task import RecoveredLedger
+from magnetar.ledger.transport.bookie_rpc import (
     DELETED_HERE,
     AddGroup,
     AddStatus,
@@ -40,13 +45,8 @@ from magnetar.ledger.bookie_rpc import (
     ReadGroup,
     ReadResult,
 )
-from magnetar.ledger.errors import RecoveryUndecided
-from magnetar.ledger.fragments import closed, fragment_of
-from magnetar.ledger.loss import Holdings
-from magnetar.ledger.moved_entries import possible_members
-from magnetar.ledger.quorum import Quorum
-from magnetar.ledger.recovery_task import RecoveredLedger
-from magnetar.metadata.records import NO_ENTRY, VACANT, LedgerRecord, LedgerState
+from magnetar.ledger.transport.probe import why_silent
+from magnetar.metadata.model.records import NO_ENTRY, VACANT, LedgerRecord, LedgerState
 from magnetar.wire import envelope
 
 ANSWER_S = 3.0

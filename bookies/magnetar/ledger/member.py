@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import Enum
 
-from magnetar.ledger.bookie_rpc import AddGroup
 from magnetar.ledger.entry_ranges import EntryRanges
-from magnetar.metadata.records import VACANT
+from magnetar.ledger.transport.bookie_rpc import AddGroup
+from magnetar.metadata.model.records import VACANT
 
 
 class MemberState(Enum):

@@ -17,10 +17,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
-from magnetar.ledger.bookie_rpc import AddGroup, AddStatus, Bookies, EntryOutcome, LacQuery, LacResult, ReadGroup
 from magnetar.ledger.errors import RecoveryUndecided
 from magnetar.ledger.quorum import Quorum
-from magnetar.metadata.records import VACANT, LedgerPurpose, LedgerRecord
+from magnetar.ledger.transport.bookie_rpc import (
+    AddGroup,
+    AddStatus,
+    Bookies,
+    EntryOutcome,
+    LacQuery,
+    LacResult,
+    ReadGroup,
+)
+from magnetar.metadata.model.records import VACANT, LedgerPurpose, LedgerRecord
 
 ANSWER_S = 3.0
 READ_ENTRIES = 1024

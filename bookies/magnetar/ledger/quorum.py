@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from magnetar.metadata.records import VACANT, BookieRegistration, LedgerRecord
+from magnetar.metadata.model.records import VACANT, BookieRegistration, LedgerRecord
 
 ENSEMBLE_SIZE_MAX = 32
 """More would only make frames and masks larger: striping is not the default."""

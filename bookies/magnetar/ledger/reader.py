@@ -14,11 +14,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 
-from magnetar.ledger.bookie_rpc import EntryAnswer, EntryOutcome, ReadGroup
 from magnetar.ledger.effects import AskEntries, Found, NotFound, ReadEffect, Wake
 from magnetar.ledger.fragments import fragment_of
 from magnetar.ledger.quorum import Quorum
-from magnetar.metadata.records import VACANT, LedgerRecord
+from magnetar.ledger.transport.bookie_rpc import EntryAnswer, EntryOutcome, ReadGroup
+from magnetar.metadata.model.records import VACANT, LedgerRecord
 
 SLOW_S = 5.0
 """As long as a session takes to end: then the bookie is no longer registered."""

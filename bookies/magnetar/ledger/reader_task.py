@@ -7,13 +7,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 
-from magnetar.ledger.bookie_rpc import Bookies, EntryAnswer, EntryOutcome, ReadResult
-from magnetar.ledger.driving import NO_READ_ANSWER, answer_of, log_report
+from magnetar.ledger.driver import NO_READ_ANSWER, answer_of, log_report
 from magnetar.ledger.effects import AskEntries, Found, NotFound, ReadEffect, Report, ReportKind, Wake
 from magnetar.ledger.errors import EntryMissing, EntryUnavailable
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.ledger.reader import ReaderCore, ReadLimits, ReplicaOrder, SlowBookies
-from magnetar.metadata.records import LedgerRecord, LedgerState
+from magnetar.ledger.transport.bookie_rpc import Bookies, EntryAnswer, EntryOutcome, ReadResult
+from magnetar.metadata.model.records import LedgerRecord, LedgerState
 from magnetar.wire import envelope
 
 READ_BYTES_MAX = 1 << 20

@@ -24,7 +24,6 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from math import inf
 
-from magnetar.ledger.bookie_rpc import AddResult, EntryOutcome, LacQuery, LacResult, ReadGroup, ReadResult
 from magnetar.ledger.effects import (
     AskEntries,
     AskLac,
@@ -44,8 +43,9 @@ from magnetar.ledger.ensemble import Randomness
 from magnetar.ledger.errors import LostReason
 from magnetar.ledger.fragments import FRAGMENTS_MAX, Unreplicated, closed, fragment_of
 from magnetar.ledger.quorum import Quorum, filled_mask, replicas_of
+from magnetar.ledger.transport.bookie_rpc import AddResult, EntryOutcome, LacQuery, LacResult, ReadGroup, ReadResult
 from magnetar.ledger.writer import CommitOutcome, WriterCore, WriterLimits
-from magnetar.metadata.records import NO_ENTRY, VACANT, BookieRegistration, LedgerRecord
+from magnetar.metadata.model.records import NO_ENTRY, VACANT, BookieRegistration, LedgerRecord
 from magnetar.wire import envelope
 
 

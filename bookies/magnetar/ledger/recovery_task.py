@@ -7,16 +7,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from magnetar.ledger.bookie_rpc import AddResult, Bookies, LacResult, PendingResult, ReadResult
-from magnetar.ledger.driving import NO_ADD_ANSWER, NO_LAC_ANSWER, NO_READ_ANSWER, Alarm, answer_of, log, log_report
+from magnetar.ledger.driver import NO_ADD_ANSWER, NO_LAC_ANSWER, NO_READ_ANSWER, Alarm, answer_of, log, log_report
 from magnetar.ledger.effects import AskEntries, AskLac, Recovered, RecoveryEffect, Report, Send, Undecided, Wake
 from magnetar.ledger.ensemble import Randomness
 from magnetar.ledger.errors import RecoverySuperseded, RecoveryUndecided
 from magnetar.ledger.fragments import Unreplicated
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.ledger.recovery import RecoveryCore, RecoveryLimits
+from magnetar.ledger.transport.bookie_rpc import AddResult, Bookies, LacResult, PendingResult, ReadResult
 from magnetar.ledger.writer import WriterLimits
-from magnetar.metadata.records import LedgerRecord
+from magnetar.metadata.model.records import LedgerRecord
 from magnetar.wire import envelope
 
 

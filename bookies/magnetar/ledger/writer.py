@@ -24,7 +24,6 @@ from enum import Enum
 from itertools import pairwise
 from math import inf
 
-from magnetar.ledger.bookie_rpc import AddGroup, AddResult, AddStatus
 from magnetar.ledger.effects import Commit, Confirmed, Lost, Report, ReportKind, RollNeeded, Send, Wake, WriterEffect
 from magnetar.ledger.ensemble import Randomness, choose_replacements
 from magnetar.ledger.errors import LedgerBusy, LostReason, WriterClosed
@@ -42,7 +41,8 @@ from magnetar.ledger.member import (
     PendingEntry,
 )
 from magnetar.ledger.quorum import Quorum, filled_mask
-from magnetar.metadata.records import (
+from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus
+from magnetar.metadata.model.records import (
     NO_ENTRY,
     VACANT,
     BookieRegistration,

@@ -7,15 +7,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
 from functools import partial
 
-from magnetar.ledger.bookie_rpc import AddResult, Bookies, EntryOutcome, LacQuery, LacResult, PendingResult
-from magnetar.ledger.driving import NO_ADD_ANSWER, NO_LAC_ANSWER, Alarm, answer_of, log, log_report
+from magnetar.ledger.driver import NO_ADD_ANSWER, NO_LAC_ANSWER, Alarm, answer_of, log, log_report
 from magnetar.ledger.effects import Commit, Confirmed, Lost, Report, RollNeeded, Send, Wake, WriterEffect
 from magnetar.ledger.ensemble import Randomness
 from magnetar.ledger.errors import LedgerLost, LostReason, WriterClosed
 from magnetar.ledger.fragments import Unreplicated
 from magnetar.ledger.metrics import LedgerMetrics
+from magnetar.ledger.transport.bookie_rpc import AddResult, Bookies, EntryOutcome, LacQuery, LacResult, PendingResult
 from magnetar.ledger.writer import CommitOutcome, Phase, WriterCore, WriterLimits
-from magnetar.metadata.records import VACANT, LedgerRecord
+from magnetar.metadata.model.records import VACANT, LedgerRecord
 
 SLOW_MEMBERS_S = 1.0
 """close() waits so long for members beyond the ack quorum, so that the ledger needs no repair."""

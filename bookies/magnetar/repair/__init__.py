@@ -1,0 +1,1 @@
+"""Restores lost replicas and verifies stored ones. Start with `audit.py` and `replicator.py`."""

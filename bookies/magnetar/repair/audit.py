@@ -28,8 +28,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from magnetar.ledger.ensemble import Randomness, choose_replacements
-from magnetar.metadata.copy_txns import fragments_to_fill, is_named
-from magnetar.metadata.records import (
+from magnetar.metadata.model.records import (
     NO_ENTRY,
     VACANT,
     BookieRegistration,
@@ -40,6 +39,7 @@ from magnetar.metadata.records import (
     Loss,
     RepairSettings,
 )
+from magnetar.metadata.txns.copies import fragments_to_fill, is_named
 
 TASKS_MAX = 512
 TARGET_TASKS_MAX = 64

@@ -11,7 +11,7 @@ A pass, after each change of these records and every few seconds:
 
 A sweep over the records of all closed ledgers finds what the index and the changes do not show: vacant replica slots
 without a task, unknown bookies, and claims without a task. It also counts ledgers in fewer racks than possible, which
-only a rebalancing moves (`planner.py`).
+only a rebalancing moves (`rebalance/planner.py`).
 
 Two auditors may believe that they are elected. Every transaction compares that this term holds, and the records that it
 was decided on. So the comparisons make the auditor correct, and the election only saves work.
@@ -29,19 +29,12 @@ from typing import Any
 import structlog
 
 from magnetar.ledger.ensemble import lacks_racks
-from magnetar.metadata import copy_txns, listing
-from magnetar.metadata.cluster_records import ClusterRecords
-from magnetar.metadata.codec import (
-    DamagedRecord,
-    decode_bookie,
-    decode_loss,
-    encode_loss,
-)
-from magnetar.metadata.copy_txns import CopyTxn, StoredLedger, StoredTask
-from magnetar.metadata.election import Election
-from magnetar.metadata.follow import Follower
-from magnetar.metadata.keyspace import Keyspace, UnknownKey
-from magnetar.metadata.records import VACANT, CopyReason, CopyTask, Loss
+from magnetar.metadata import listing
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.election import Election
+from magnetar.metadata.model.codec import DamagedRecord, decode_bookie, decode_loss, encode_loss
+from magnetar.metadata.model.keyspace import Keyspace, UnknownKey
+from magnetar.metadata.model.records import VACANT, CopyReason, CopyTask, Loss
 from magnetar.metadata.store import (
     Compare,
     Delete,
@@ -53,6 +46,9 @@ from magnetar.metadata.store import (
     exists,
     unchanged,
 )
+from magnetar.metadata.txns import copies
+from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, StoredTask
+from magnetar.metadata.watch_prefix import Follower
 from magnetar.repair import audit
 from magnetar.repair.audit import AuditSnapshot
 from magnetar.repair.metrics import RepairMetrics
@@ -281,7 +277,7 @@ class AuditTask:
         task = stored.task
         ledger = await self._records.closed_ledger(task.ledger_id)
         if ledger is None:
-            await self._send(copy_txns.drop_orphan(self._keyspace, stored))
+            await self._send(copies.drop_orphan(self._keyspace, stored))
             tasks.pop((task.ledger_id, task.replica_slot), None)
             return
         new_task = audit.decide(
@@ -290,9 +286,9 @@ class AuditTask:
         if new_task == task:
             return
         if new_task is not None and (new_task.target, new_task.replica_slot) == (task.target, task.replica_slot):
-            txn = copy_txns.change_task(self._keyspace, stored, new_task)  # its claim stays valid
+            txn = copies.change_task(self._keyspace, stored, new_task)  # its claim stays valid
         else:
-            txn = copy_txns.give_up(self._keyspace, ledger, stored, new_task)
+            txn = copies.give_up(self._keyspace, ledger, stored, new_task)
         if await self._send(txn):
             tasks.pop((task.ledger_id, task.replica_slot))
             if new_task is not None:
@@ -321,7 +317,7 @@ class AuditTask:
                     return
                 if (ledger_id, bookie) not in tasks:
                     ledger = await self._records.closed_ledger(ledger_id)
-                    if ledger is not None and copy_txns.is_named(ledger.record, bookie):
+                    if ledger is not None and copies.is_named(ledger.record, bookie):
                         room -= await self._create(cluster, ledger, bookie, reason, tasks, load)
             keys_read += len(page.items)
             if keys_read >= INDEX_KEYS_PER_PASS:
@@ -339,7 +335,7 @@ class AuditTask:
     ) -> bool:
         others = _others(tasks, ledger.record.ledger_id, replica_slot)
         task = audit.new_task(cluster, ledger.record, replica_slot, reason, load, self._rng, others)
-        txn = copy_txns.create_task(self._keyspace, ledger, task)
+        txn = copies.create_task(self._keyspace, ledger, task)
         txn.compares += self._because(cluster, replica_slot, reason)
         created = await self._send(txn)
         if created:
@@ -376,7 +372,7 @@ class AuditTask:
         self._metrics.lacking_racks.set(lacking_racks)
         for stored in list(tasks.values()):
             if stored.revision and await self._records.closed_ledger(stored.task.ledger_id) is None:
-                await self._send(copy_txns.drop_orphan(self._keyspace, stored))
+                await self._send(copies.drop_orphan(self._keyspace, stored))
 
     async def _sweep_ledger(
         self, cluster: AuditSnapshot, ledger: StoredLedger, tasks: dict[Key, StoredTask], load: Counter[str], room: int
@@ -395,10 +391,10 @@ class AuditTask:
         return made
 
     async def _drop_stray_claim(self, ledger: StoredLedger) -> None:
-        """Removes a claim whose task does not exist. Each transaction of `copy_txns.py` ends both, so this only repairs
-        records that something else has changed."""
+        """Removes a claim whose task does not exist. Each transaction of `metadata/txns/copies.py` ends both, so this
+        only repairs records that something else has changed."""
         assert ledger.record.copy is not None
-        txn = copy_txns.drop_stray_claim(self._keyspace, ledger)
+        txn = copies.drop_stray_claim(self._keyspace, ledger)
         if await self._send(txn):
             log.error("removed a claim that had no task", ledger=ledger.record.ledger_id, claim=ledger.record.copy)
 

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from heapq import heappop, heappush
 
-from magnetar.metadata.records import CopyReason
+from magnetar.metadata.model.records import CopyReason
 
 RETRY_FIRST_S = 0.5
 RETRY_MAX_S = 30.0

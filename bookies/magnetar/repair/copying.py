@@ -22,10 +22,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from magnetar.ledger.bookie_rpc import EntryAnswer, EntryOutcome
 from magnetar.ledger.quorum import Quorum
-from magnetar.metadata.copy_txns import fragments_to_fill
-from magnetar.metadata.records import NO_ENTRY, VACANT, CopyTask, LedgerRecord
+from magnetar.ledger.transport.bookie_rpc import EntryAnswer, EntryOutcome
+from magnetar.metadata.model.records import NO_ENTRY, VACANT, CopyTask, LedgerRecord
+from magnetar.metadata.txns.copies import fragments_to_fill
 from magnetar.wire.envelope import HEADER_SIZE, DamagedEnvelope, peek, verify
 
 NO_SOURCE = "no other bookie could send an entry"

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
-from magnetar.ledger.bookie_rpc import AddGroup, AddStatus, BookieRpc, Bookies, ReadGroup, ReadResult
-from magnetar.metadata.records import CopyTask, LedgerRecord
+from magnetar.ledger.transport.bookie_rpc import AddGroup, AddStatus, BookieRpc, Bookies, ReadGroup, ReadResult
+from magnetar.metadata.model.records import CopyTask, LedgerRecord
 from magnetar.repair.copying import (
     NO_SOURCE,
     CopyStalled,

@@ -17,14 +17,14 @@ from dataclasses import replace
 
 import structlog
 
-from magnetar.ledger.bookie_rpc import BookieRpc, Bookies, EntryOutcome, ReadGroup
-from magnetar.metadata import copy_txns
-from magnetar.metadata.cluster_records import ClusterRecords
-from magnetar.metadata.codec import DamagedRecord, decode_copy
-from magnetar.metadata.copy_txns import StoredLedger, StoredTask
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.records import CopyReason, CopyTask, LedgerRecord
+from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies, EntryOutcome, ReadGroup
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.model.codec import DamagedRecord, decode_copy
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import CopyReason, CopyTask, LedgerRecord
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
+from magnetar.metadata.txns import copies
+from magnetar.metadata.txns.copies import StoredLedger, StoredTask
 from magnetar.repair.copying import NO_SOURCE, runs_of
 from magnetar.repair.replicator import Replicator
 
@@ -113,19 +113,19 @@ class DisplacedCopies:
         if not stalled.task.problem.startswith(NO_SOURCE) or not await _has(self._local, record, _ends(record, slot)):
             return False
         task = replace(stalled.task, target=self._bookie_id, problem="")
-        txn = copy_txns.give_up(self._keyspace, ledger, stalled, task)
+        txn = copies.give_up(self._keyspace, ledger, stalled, task)
         return (await self._store.txn(txn.compares, txn.operations)).succeeded
 
     async def _order(self, ledger: StoredLedger, task: CopyTask) -> None:
         """Another task of this replica slot comes first, unless the bookie there found no copy to complete its own."""
         found = await self._store.get(self._keyspace.copy(task.ledger_id, task.replica_slot))
         if found is None:
-            txn = copy_txns.create_task(self._keyspace, ledger, task)
+            txn = copies.create_task(self._keyspace, ledger, task)
         else:
             stalled = StoredTask(decode_copy(found.value), found.mod_revision)
             if not (stalled.task.completes and stalled.task.problem.startswith(NO_SOURCE)):
                 return
-            txn = copy_txns.change_task(self._keyspace, stalled, task)
+            txn = copies.change_task(self._keyspace, stalled, task)
         await self._store.txn(txn.compares, txn.operations)
 
     async def _missing(self, record: LedgerRecord) -> set[str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from magnetar.metadata.records import CopyOperation, CopyTask, Operation
+from magnetar.metadata.model.records import CopyOperation, CopyTask, Operation
 from magnetar.repair.throttle import Throttle
 
 CATCH_UP_S = 3.0

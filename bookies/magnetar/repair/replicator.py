@@ -1,6 +1,6 @@
 """The replicator of a bookie: makes the copies that have this bookie as target, a few at a time, at a limited rate.
 
-For each task (`copy_txns.py` has the rules):
+For each task (`metadata/txns/copies.py` has the rules):
 
 1. Read the task and the ledger's record. If one of them does not exist, the copy is not needed.
 2. Claim the copy, unless the bookie only completes its own. The claim compares the record in which the racks were
@@ -24,15 +24,15 @@ from dataclasses import replace
 import structlog
 
 from magnetar.ledger import ensemble
-from magnetar.ledger.bookie_rpc import BookieRpc, Bookies
-from magnetar.metadata import copy_txns
-from magnetar.metadata.cluster_records import ClusterRecords
-from magnetar.metadata.codec import DamagedRecord, decode_copy, decode_operation, decode_repair
-from magnetar.metadata.copy_txns import CopyTxn, StoredLedger, StoredTask
-from magnetar.metadata.follow import Follower
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.records import CopyReason, CopyTask, LedgerRecord, RepairSettings
+from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.model.codec import DamagedRecord, decode_copy, decode_operation, decode_repair
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import CopyReason, CopyTask, LedgerRecord, RepairSettings
 from magnetar.metadata.store import Change, KeyValue, MetadataStore, MetadataUnavailable
+from magnetar.metadata.txns import copies
+from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, StoredTask
+from magnetar.metadata.watch_prefix import Follower
 from magnetar.node.wording import number_of
 from magnetar.repair.audit import WANTING
 from magnetar.repair.copy_queue import RETRY_FIRST_S, CopyQueue, Key
@@ -263,18 +263,18 @@ class Replicator:
             return
         ledger = await self._records.closed_ledger(key[0])
         if ledger is None:
-            await self._send(copy_txns.drop_orphan(self._keyspace, task))
+            await self._send(copies.drop_orphan(self._keyspace, task))
             self._count(task.task, "trimmed")
             return
-        if not copy_txns.is_named(ledger.record, task.task.replica_slot):
-            await self._send(copy_txns.give_up(self._keyspace, ledger, task, None))
+        if not copies.is_named(ledger.record, task.task.replica_slot):
+            await self._send(copies.give_up(self._keyspace, ledger, task, None))
             return
         if not task.task.completes:
-            if not copy_txns.fragments_to_fill(ledger.record, task.task.replica_slot, self._bookie_id):
-                await self._send(copy_txns.give_up(self._keyspace, ledger, task, replace(task.task, target="")))
+            if not copies.fragments_to_fill(ledger.record, task.task.replica_slot, self._bookie_id):
+                await self._send(copies.give_up(self._keyspace, ledger, task, replace(task.task, target="")))
                 return
             if task.task.reason is CopyReason.REBALANCE and self._loses_rack(ledger.record, task.task):
-                await self._send(copy_txns.give_up(self._keyspace, ledger, task, None))
+                await self._send(copies.give_up(self._keyspace, ledger, task, None))
                 self._count(task.task, "would lose a rack")
                 return
             ledger = await self._claim(ledger, task)
@@ -323,11 +323,11 @@ class Replicator:
 
     async def _claim(self, ledger: StoredLedger, task: StoredTask) -> StoredLedger:
         """The ledger with the claim. Raises CopyStalled while another copy of it is in progress, TaskChanged."""
-        if not copy_txns.can_claim(ledger.record, task.task):
+        if not copies.can_claim(ledger.record, task.task):
             assert ledger.record.copy is not None
             raise CopyStalled(f"another copy of this ledger is in progress target=`{ledger.record.copy.target}`")
         mark = self._rng.randbytes(MARK_BYTES)
-        txn = copy_txns.claim(self._keyspace, ledger, task, mark, self._now_us())
+        txn = copies.claim(self._keyspace, ledger, task, mark, self._now_us())
         try:
             result = await self._store.txn(txn.compares, txn.operations)
             if not result.succeeded:
@@ -346,13 +346,13 @@ class Replicator:
     async def _finish(self, key: Key, ledger: StoredLedger, task: StoredTask) -> None:
         """Raises TaskChanged, without any effect, if ledger or task have changed meanwhile."""
         try:
-            await self._send(copy_txns.finish(self._keyspace, ledger, task))
+            await self._send(copies.finish(self._keyspace, ledger, task))
         except TaskChanged:
             current = await self._read_task(key)
             if current is None or replace(current.task, problem="") != replace(task.task, problem=""):
                 raise
             # Only the task's problem has changed, which this bookie writes itself.
-            await self._send(copy_txns.finish(self._keyspace, ledger, current))
+            await self._send(copies.finish(self._keyspace, ledger, current))
         self._count(task.task, "done")
         log.info(
             "ledger copied",
@@ -368,7 +368,7 @@ class Replicator:
             task = await self._read_task(key)
             if task is not None and task.task.target == self._bookie_id and task.task.problem != problem:
                 changed = replace(task.task, problem=problem)
-                await self._send(copy_txns.change_task(self._keyspace, task, changed))
+                await self._send(copies.change_task(self._keyspace, task, changed))
                 log.warning("copy stalled", bookie=self._bookie_id, ledger=key[0], replica_slot=key[1], problem=problem)
         except (MetadataUnavailable, TaskChanged, DamagedRecord):
             return

@@ -23,13 +23,13 @@ from enum import Enum
 
 import structlog
 
-from magnetar.ledger.bookie_rpc import BookieRpc, ReadGroup
-from magnetar.metadata import copy_txns
-from magnetar.metadata.cluster_records import ClusterRecords
-from magnetar.metadata.codec import DamagedRecord, decode_copy
-from magnetar.metadata.keyspace import Keyspace, UnknownKey
-from magnetar.metadata.records import CopyReason, CopyTask, LedgerRecord
+from magnetar.ledger.transport.bookie_rpc import BookieRpc, ReadGroup
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.model.codec import DamagedRecord, decode_copy
+from magnetar.metadata.model.keyspace import Keyspace, UnknownKey
+from magnetar.metadata.model.records import CopyReason, CopyTask, LedgerRecord
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
+from magnetar.metadata.txns import copies
 from magnetar.repair.copying import HeldEntries, first_group, runs_of
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.replicator import Replicator
@@ -181,7 +181,7 @@ class Scrubber:
         task = CopyTask(
             ledger_id, self._bookie_id, self._bookie_id, CopyReason.SCRUB, "", *missing, created_us=self._now_us()
         )
-        txn = copy_txns.create_task(self._keyspace, ledger, task)
+        txn = copies.create_task(self._keyspace, ledger, task)
         if not (await self._store.txn(txn.compares, txn.operations)).succeeded:
             # The ledger has changed, or has a task already: unless that one is as good, it is checked again.
             return ScrubResult.HAS_TASK if await self._has_task(ledger_id, *missing) else ScrubResult.UNSETTLED

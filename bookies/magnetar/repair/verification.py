@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from magnetar.ledger.bookie_rpc import Bookies, EntryOutcome, ReadGroup
-from magnetar.metadata.records import VACANT, CopyReason, CopyTask, LedgerRecord
+from magnetar.ledger.transport.bookie_rpc import Bookies, EntryOutcome, ReadGroup
+from magnetar.metadata.model.records import VACANT, CopyReason, CopyTask, LedgerRecord
 from magnetar.repair.copying import Run, runs_of
 from magnetar.wire.envelope import HEADER_SIZE, DamagedEnvelope, peek
 

@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable, Collection
 
 from prometheus_client import CollectorRegistry
 
-from magnetar.ledger.bookie_rpc import BookieRpc, Bookies
-from magnetar.metadata.keyspace import Keyspace
+from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
 from magnetar.repair.audit_task import AuditTask
 from magnetar.repair.displaced_copies import DisplacedCopies
 from magnetar.repair.metrics import RepairMetrics
-from magnetar.repair.operations_task import OperationsTask
+from magnetar.repair.rebalance.operations_task import OperationsTask
 from magnetar.repair.replicator import Replicator
 from magnetar.repair.scrub import Scrubber
 

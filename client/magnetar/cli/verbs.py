@@ -10,25 +10,25 @@ from typing import Annotated, Any
 
 import typer
 
-from magnetar.cli.command import EXIT_ERROR, EXIT_INTERRUPTED, EXIT_USAGE, fail, fail_for
-from magnetar.cli.output import drop_unwritten
-from magnetar.cli.trust import trusting
+from magnetar.cli.framework.command import EXIT_ERROR, EXIT_INTERRUPTED, EXIT_USAGE, fail, fail_for
+from magnetar.cli.framework.connection_options import trusting
+from magnetar.cli.framework.output import drop_unwritten
 from magnetar.rpc.version import VERSION
 
 COMPLETION = "_MAGNETAR_COMPLETE"
 """The variable with which a shell asks for the words that may come next."""
 
 _VERBS = {
-    "standalone": "standalone",
-    "metadata": "metadata",
-    "bookie": "bookie",
-    "broker": "broker",
-    "console": "console",
-    "produce": "produce",
-    "consume": "consume",
-    "read": "reading",
-    "run": "run",
-    "why": "why",
+    "standalone": "servers.standalone",
+    "metadata": "servers.metadata",
+    "bookie": "servers.bookie",
+    "broker": "servers.broker",
+    "console": "servers.console",
+    "produce": "data.produce",
+    "consume": "data.consume",
+    "read": "data.read",
+    "run": "data.run",
+    "why": "admin.why",
 }
 """The modules of magnetar.cli that define them."""
 
@@ -48,6 +48,8 @@ _NOUNS = {
     "bench": "Measure a cluster, and compare it with the limits of its machine.",
 }
 """What the verbs of each are about. They are in the `app` of the module that has its name."""
+
+_GROUPS_OUTSIDE_ADMIN = {"certs": "servers.certs", "bench": "bench"}
 
 _HELP = ("--help", "-h")
 
@@ -87,10 +89,14 @@ def build_app(word: str = "") -> typer.Typer:
             app.command()(getattr(importlib.import_module(f"magnetar.cli.{module}"), verb))
     for noun, about in _NOUNS.items():
         if everything or noun == word:
-            verbs = typer.Typer() if is_list else importlib.import_module(f"magnetar.cli.{noun}").app
+            verbs = typer.Typer() if is_list else importlib.import_module(_group_module(noun)).app
             app.add_typer(verbs, name=noun, help=about)
     _let_trust(app)
     return app
+
+
+def _group_module(noun: str) -> str:
+    return "magnetar.cli." + _GROUPS_OUTSIDE_ADMIN.get(noun, f"admin.{noun}")
 
 
 def _let_trust(app: typer.Typer) -> None:

@@ -13,9 +13,16 @@ import sys as _sys  # noqa: I001
 
 from magnetar.wire import grpc_environment as _grpc_environment  # noqa: F401  first: see there
 from magnetar.client import _compat
-from magnetar.client.access import AccessDecision, AccessGrant, AccessIdentity, AccessStatus, AccessToken, NewToken
+from magnetar.client._admin.access import (
+    AccessDecision,
+    AccessGrant,
+    AccessIdentity,
+    AccessStatus,
+    AccessToken,
+    NewToken,
+)
 from magnetar.client.admin import Admin
-from magnetar.client.admin_results import (
+from magnetar.client._admin.results import (
     BookieDescription,
     BookieOrder,
     BrokerDescription,
@@ -43,11 +50,11 @@ from magnetar.client.admin_results import (
     TopicDeletion,
     TopicDescription,
 )
-from magnetar.client.batching import Batching
-from magnetar.client.causes import Cause
+from magnetar.client._producer.batching import Batching
+from magnetar.client._admin.causes import Cause
 from magnetar.client.client import Client, connect
 from magnetar.client.consumer import QueueConsumer, Reader, StreamConsumer
-from magnetar.client.dead_letters import DeadLetter
+from magnetar.client._core.dead_letters import DeadLetter
 from magnetar.client.errors import (
     AlreadyExists,
     ClientClosed,
@@ -70,16 +77,16 @@ from magnetar.client.errors import (
     SubscriptionNotFound,
     TopicNotFound,
 )
-from magnetar.client.ledger_verification import LedgerVerification
-from magnetar.client.located import MessageLocation, MessagePlace
+from magnetar.client._admin.ledger_verification import LedgerVerification
+from magnetar.client._admin.locate import MessageLocation, MessagePlace
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.message_id import MessageId
-from magnetar.client.peeked import PeekedMessage
-from magnetar.client.policies import PolicyDescription
-from magnetar.client.nacks import Backoff
+from magnetar.client._admin.peek import PeekedMessage
+from magnetar.client._admin.policies import PolicyDescription
+from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client.positions import EARLIEST, LATEST, After, Edge, Position, ShardPosition, Start
 from magnetar.client.producer import Producer
-from magnetar.client.rebalance_results import (
+from magnetar.client._admin.rebalance_results import (
     BookieShare,
     BookieTraffic,
     BrokerBalance,
@@ -90,9 +97,9 @@ from magnetar.client.rebalance_results import (
     RebalanceVerification,
 )
 from magnetar.client.schema import Schema
-from magnetar.client.schema_registry import RegisteredSchema, SchemaSubject, SubjectDescription
-from magnetar.client.receipts import Acknowledgement, MessageIds, Receipt
-from magnetar.client.traffic import ClusterTraffic, SubscriptionBehind, TopicTraffic
+from magnetar.client._schema.registry import RegisteredSchema, SchemaSubject, SubjectDescription
+from magnetar.client._producer.receipts import Acknowledgement, MessageIds, Receipt
+from magnetar.client._admin.traffic import ClusterTraffic, SubscriptionBehind, TopicTraffic
 from magnetar.rpc.version import VERSION as __version__
 
 __all__ = [

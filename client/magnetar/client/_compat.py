@@ -15,7 +15,22 @@ from importlib import import_module
 from types import ModuleType
 
 _MOVED = {
+    "access": "_admin.access",
+    "admin_results": "_admin.results",
+    "batching": "_producer.batching",
+    "causes": "_admin.causes",
     "copies": "message",
+    "dead_letters": "_core.dead_letters",
+    "ledger_verification": "_admin.ledger_verification",
+    "located": "_admin.locate",
+    "nacks": "_fetcher.nacks",
+    "peeked": "_admin.peek",
+    "policies": "_admin.policies",
+    "rebalance_results": "_admin.rebalance_results",
+    "rebalancing": "_admin.rebalance",
+    "receipts": "_producer.receipts",
+    "schema_registry": "_schema.registry",
+    "traffic": "_admin.traffic",
 }
 """The old and the new path of each module, relative to `magnetar.client`."""
 

@@ -1,6 +1,6 @@
 """Administration, as `client.admin`: topics, subscriptions, access, ledgers, servers, health.
 
-Results are frozen dataclasses: see `admin_results.py`.
+Results are frozen dataclasses: see `_admin/results.py`.
 """
 
 from __future__ import annotations
@@ -10,9 +10,15 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from typing import Unpack
 
-from magnetar.client.access import AccessControl
-from magnetar.client.admin_calls import AdminCalls
-from magnetar.client.admin_results import (
+from magnetar.client._admin.access import AccessControl
+from magnetar.client._admin.causes import Cause, causes
+from magnetar.client._admin.ledger_verification import LedgerVerification, LedgerVerifier
+from magnetar.client._admin.locate import MessageLocation, message_location
+from magnetar.client._admin.peek import MessageState, PeekedMessage, peeked_messages, state_code
+from magnetar.client._admin.policies import PolicyCalls, PolicyDescription, PolicyValues
+from magnetar.client._admin.rebalance import Rebalance
+from magnetar.client._admin.redrive import RedriveClient, Redriving
+from magnetar.client._admin.results import (
     SUBSCRIPTION_TYPES,
     BookieDescription,
     BookieOrder,
@@ -43,30 +49,24 @@ from magnetar.client.admin_results import (
     subscription_type,
     topic_description,
 )
-from magnetar.client.admin_results import ConsumerDescription as ConsumerDescription
-from magnetar.client.admin_results import CutPart as CutPart
-from magnetar.client.admin_results import FragmentDescription as FragmentDescription
-from magnetar.client.admin_results import LostBookie as LostBookie
-from magnetar.client.admin_results import PastCut as PastCut
-from magnetar.client.admin_results import SegmentDescription as SegmentDescription
-from magnetar.client.admin_results import ShardDescription as ShardDescription
-from magnetar.client.any_broker import Brokers
-from magnetar.client.causes import Cause, causes
+from magnetar.client._admin.results import ConsumerDescription as ConsumerDescription
+from magnetar.client._admin.results import CutPart as CutPart
+from magnetar.client._admin.results import FragmentDescription as FragmentDescription
+from magnetar.client._admin.results import LostBookie as LostBookie
+from magnetar.client._admin.results import PastCut as PastCut
+from magnetar.client._admin.results import SegmentDescription as SegmentDescription
+from magnetar.client._admin.results import ShardDescription as ShardDescription
+from magnetar.client._admin.rollout import obstacles
+from magnetar.client._admin.traffic import ClusterTraffic, cluster_traffic
+from magnetar.client._core.lifetime import Lifetime
+from magnetar.client._core.names import checked_name, checked_namespace, full_topic
+from magnetar.client._schema.registry import Schemas
+from magnetar.client._transport.admin_calls import AdminCalls
+from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client.errors import InvalidArgument, MagnetarError, OrderRefused
-from magnetar.client.ledger_verification import LedgerVerification, LedgerVerifier
-from magnetar.client.lifetime import Lifetime
-from magnetar.client.located import MessageLocation, message_location
 from magnetar.client.message import readable_key, to_microseconds
 from magnetar.client.message_id import MessageId
-from magnetar.client.names import checked_name, checked_namespace, full_topic
-from magnetar.client.peeked import MessageState, PeekedMessage, peeked_messages, state_code
-from magnetar.client.policies import PolicyCalls, PolicyDescription, PolicyValues
 from magnetar.client.positions import LATEST, Position, SubscriptionType, shard_of, start_position
-from magnetar.client.rebalancing import Rebalance
-from magnetar.client.redriving import RedriveClient, Redriving
-from magnetar.client.rollout import obstacles
-from magnetar.client.schema_registry import Schemas
-from magnetar.client.traffic import ClusterTraffic, cluster_traffic
 from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2
 from magnetar.wire.slots import SLOTS, slot_of
 

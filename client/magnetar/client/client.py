@@ -11,26 +11,26 @@ from types import TracebackType
 from typing import Self
 
 from magnetar.client import consumer as consumers
+from magnetar.client._admin.results import SubscriptionDescription
+from magnetar.client._core.dead_letters import DeadLetter
+from magnetar.client._core.lifetime import Lifetime, OnlyAsync, checked_timeout
+from magnetar.client._fetcher.assignment_task import OnShards, is_awaited
+from magnetar.client._fetcher.nacks import Backoff
+from magnetar.client._producer.batching import Batching
+from magnetar.client._schema.serializer import SchemaWriter
+from magnetar.client._transport.bootstrap import Brokers
+from magnetar.client._transport.connection import ConsumeStream, ProduceStream, Streams
+from magnetar.client._transport.contexts import SERVER_VARIABLE, ClientContext, PathLike, client_context
+from magnetar.client._transport.credentials import TokenLike, credentials
+from magnetar.client._transport.lookup import Layouts
+from magnetar.client._transport.reconnect import LinkContext
+from magnetar.client._transport.rpc import BrokerRpc, GrpcRpc
 from magnetar.client.admin import Admin
-from magnetar.client.admin_results import SubscriptionDescription
-from magnetar.client.any_broker import Brokers
-from magnetar.client.batching import Batching
-from magnetar.client.connection import ConsumeStream, ProduceStream, Streams
 from magnetar.client.consumer import QueueConsumer, Reader, StreamConsumer
-from magnetar.client.contexts import SERVER_VARIABLE, ClientContext, PathLike, client_context
-from magnetar.client.credentials import TokenLike, credentials
-from magnetar.client.dead_letters import DeadLetter
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
-from magnetar.client.layouts import Layouts
-from magnetar.client.lifetime import Lifetime, OnlyAsync, checked_timeout
-from magnetar.client.links import LinkContext
-from magnetar.client.nacks import Backoff
 from magnetar.client.positions import EARLIEST, LATEST, Edge, Start
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression, Producer
-from magnetar.client.rpc import BrokerRpc, GrpcRpc
 from magnetar.client.schema import SchemaLike
-from magnetar.client.schema_writer import SchemaWriter
-from magnetar.client.shares_task import OnShards, is_awaited
 from magnetar.rpc.address import BROKER_PORT, split_address
 
 SERVERS_MAX = 64

@@ -17,10 +17,30 @@ from threading import get_ident
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from magnetar.client.completion import Completion
-from magnetar.client.connection import ConsumeStream, ProduceStream
-from magnetar.client.dead_letters import DeadLetter, reason_of
-from magnetar.client.dead_letters_task import DeadLetters
+from magnetar.client._consumer.multi_topic import intake_of_topics
+from magnetar.client._consumer.publish_order_task import OrderedIntake
+from magnetar.client._consumer.receive_queue import Inbox, chunk_for
+from magnetar.client._consumer.start_offsets import check_message, check_offsets, first_in_each
+from magnetar.client._consumer.topic_consumer import FIRST_EPOCH, Intake
+from magnetar.client._consumer.worker_task import STOP_SIGNALS, Handler, WorkerTask, calling_on
+from magnetar.client._consumer.yield_budget import Stride
+from magnetar.client._core.completion import Completion
+from magnetar.client._core.dead_letters import DeadLetter, reason_of
+from magnetar.client._core.lifetime import Lifetime, OnlyAsync
+from magnetar.client._core.names import checked_name, full_topic
+from magnetar.client._fetcher.ack_timeout_fetcher import TimedFeed
+from magnetar.client._fetcher.assignment_task import OnShards
+from magnetar.client._fetcher.dead_letter_producer import DeadLetters
+from magnetar.client._fetcher.nacks import Backoff, delay_in_s
+from magnetar.client._fetcher.progress import QueueHoldings, Seek, StreamPosition
+from magnetar.client._fetcher.shard_fetcher import ReaderFeed
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed, nothing_to_do
+from magnetar.client._producer.receipts import Acknowledgement, EndOf
+from magnetar.client._schema.deserializer import SchemaReader
+from magnetar.client._schema.registry import Schemas
+from magnetar.client._transport.connection import ConsumeStream, ProduceStream
+from magnetar.client._transport.lookup import Layout
+from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client.errors import (
     ClusterUnavailable,
     ConsumerStopped,
@@ -29,16 +49,8 @@ from magnetar.client.errors import (
     MagnetarError,
     RetriableError,
 )
-from magnetar.client.feed import ReaderFeed
-from magnetar.client.inbox import Inbox, chunk_for
-from magnetar.client.intake import FIRST_EPOCH, Intake
-from magnetar.client.layouts import Layout
-from magnetar.client.lifetime import Lifetime, OnlyAsync
-from magnetar.client.links import LinkContext
 from magnetar.client.message import Message, MessageBatch, time_in_s
 from magnetar.client.message_id import MessageId
-from magnetar.client.nacks import Backoff, delay_in_s
-from magnetar.client.names import checked_name, full_topic
 from magnetar.client.positions import (
     EARLIEST,
     LATEST,
@@ -52,19 +64,7 @@ from magnetar.client.positions import (
     start_of_subscription,
     start_position,
 )
-from magnetar.client.progress import QueueHoldings, Seek, StreamPosition
-from magnetar.client.publish_order_task import OrderedIntake
-from magnetar.client.receipts import Acknowledgement, EndOf
 from magnetar.client.schema import SchemaLike
-from magnetar.client.schema_reader import SchemaReader
-from magnetar.client.schema_registry import Schemas
-from magnetar.client.several_topics import intake_of_topics
-from magnetar.client.shares_task import OnShards
-from magnetar.client.starts import check_message, check_offsets, first_in_each
-from magnetar.client.stride import Stride
-from magnetar.client.subscription_feed import SubscriptionFeed, nothing_to_do
-from magnetar.client.timed_feed import TimedFeed
-from magnetar.client.worker_task import STOP_SIGNALS, Handler, WorkerTask, calling_on
 from magnetar.v1 import metadata_pb2
 
 MARK_BYTES = 16

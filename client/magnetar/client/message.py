@@ -13,7 +13,7 @@ from itertools import count, repeat
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self
 
-from magnetar.client.dead_letters import reason_of
+from magnetar.client._core.dead_letters import reason_of
 from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.client.message_id import MessageId
 from magnetar.wire import selection
@@ -34,8 +34,8 @@ from magnetar.wire.slots import slot_of
 if TYPE_CHECKING:
     import pyarrow
 
-    from magnetar.client.acks import Hold
-    from magnetar.client.completion import Completion
+    from magnetar.client._core.acks import Hold
+    from magnetar.client._core.completion import Completion
 
 TAKEN_S_MAX = 86_400.0
 
@@ -396,14 +396,14 @@ class MessageBatch:
     def to_arrow(self) -> pyarrow.RecordBatch:
         """Columns payload, key, properties, event_time, publish_time, shard and offset; payloads are not copied. Needs
         pyarrow."""
-        from magnetar.client import arrow
+        from magnetar.client._core import arrow
 
         return arrow.record_batch(self.body, self.shard, self.offsets, self.publish_time_us)
 
     @staticmethod
     def arrow_schema() -> pyarrow.Schema:
         """The schema of `to_arrow()`, for a table without batches. Needs pyarrow."""
-        from magnetar.client import arrow
+        from magnetar.client._core import arrow
 
         return arrow.SCHEMA
 

@@ -19,7 +19,9 @@ from threading import get_ident
 from types import TracebackType
 from typing import Literal, Self, TypeAlias
 
-from magnetar.client.batching import (
+from magnetar.client._core.lifetime import Lifetime, OnlyAsync
+from magnetar.client._core.names import checked_name, full_topic
+from magnetar.client._producer.batching import (
     MESSAGE_OVERHEAD,
     Batch,
     Batching,
@@ -29,20 +31,11 @@ from magnetar.client.batching import (
     sealed_batch,
     total_cost,
 )
-from magnetar.client.connection import ProduceStream
-from magnetar.client.errors import (
-    InvalidArgument,
-    MagnetarError,
-    QueueFull,
-)
-from magnetar.client.lanes import Lanes
-from magnetar.client.lifetime import Lifetime, OnlyAsync
-from magnetar.client.links import LinkContext
-from magnetar.client.message import to_microseconds
-from magnetar.client.message_id import MessageId
-from magnetar.client.names import checked_name, full_topic
-from magnetar.client.numbering import Numbering
-from magnetar.client.outgoing import (
+from magnetar.client._producer.receipts import MessageIds, Receipt, SpanEnded
+from magnetar.client._producer.router import Lanes
+from magnetar.client._producer.scheduled import ScheduledSends, due_time_us
+from magnetar.client._producer.sequences import Numbering
+from magnetar.client._producer.validation import (
     MESSAGE_BYTES_MAX,
     check_sizes,
     checked_properties,
@@ -52,10 +45,17 @@ from magnetar.client.outgoing import (
     payload_column,
     too_large,
 )
-from magnetar.client.receipts import MessageIds, Receipt, SpanEnded
-from magnetar.client.scheduled import ScheduledSends, due_time_us
+from magnetar.client._schema.serializer import SchemaWriter
+from magnetar.client._transport.connection import ProduceStream
+from magnetar.client._transport.reconnect import LinkContext
+from magnetar.client.errors import (
+    InvalidArgument,
+    MagnetarError,
+    QueueFull,
+)
+from magnetar.client.message import to_microseconds
+from magnetar.client.message_id import MessageId
 from magnetar.client.schema import Value
-from magnetar.client.schema_writer import SchemaWriter
 from magnetar.wire import names
 from magnetar.wire.batch import FOR_SUBSCRIPTION
 from magnetar.wire.compression import Codec

@@ -26,23 +26,28 @@ from functools import partial, wraps
 from types import TracebackType
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
 
-from magnetar.client import access as aio_access
 from magnetar.client import admin as aio_admin
 from magnetar.client import client as aio
 from magnetar.client import consumer as aio_consumer
-from magnetar.client import forks, rebalancing, schema_registry
 from magnetar.client import producer as aio_producer
-from magnetar.client.batching import Batching, cost_of, properties_size
-from magnetar.client.contexts import PathLike
-from magnetar.client.credentials import TokenLike
-from magnetar.client.dead_letters import DeadLetter
+from magnetar.client._admin import access as aio_access
+from magnetar.client._admin import rebalance
+from magnetar.client._consumer.receive_queue import is_fresh
+from magnetar.client._consumer.worker_task import STOP_SIGNALS, Handler, WorkerTask, calling_on
+from magnetar.client._core import forks
+from magnetar.client._core.dead_letters import DeadLetter
+from magnetar.client._core.portal import Portal, Watched
+from magnetar.client._fetcher.assignment_task import OnShards, in_waiting_thread
+from magnetar.client._fetcher.nacks import Backoff
+from magnetar.client._producer.batching import Batching, cost_of, properties_size
+from magnetar.client._producer.receipts import Acknowledgement, Receipt
+from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, checked_properties, key_to_bytes, too_large
+from magnetar.client._schema import registry
+from magnetar.client._transport.contexts import PathLike
+from magnetar.client._transport.credentials import TokenLike
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError, QueueFull
-from magnetar.client.inbox import is_fresh
 from magnetar.client.message import Message, MessageBatch, to_microseconds
 from magnetar.client.message_id import MessageId
-from magnetar.client.nacks import Backoff
-from magnetar.client.outgoing import MESSAGE_BYTES_MAX, checked_properties, key_to_bytes, too_large
-from magnetar.client.portal import Portal, Watched
 from magnetar.client.positions import (
     EARLIEST,
     LATEST,
@@ -53,10 +58,7 @@ from magnetar.client.positions import (
     Start,
 )
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression
-from magnetar.client.receipts import Acknowledgement, Receipt
 from magnetar.client.schema import SchemaLike, Value
-from magnetar.client.shares_task import OnShards, in_waiting_thread
-from magnetar.client.worker_task import STOP_SIGNALS, Handler, WorkerTask, calling_on
 
 __all__ = [
     "EARLIEST",
@@ -186,15 +188,15 @@ class AccessControl(_Facade[aio_access.AccessControl]):
         self.tokens = AccessTokens(portal, inner.tokens)
 
 
-class Schemas(_Facade[schema_registry.Schemas]):
-    __doc__ = schema_registry.Schemas.__doc__
+class Schemas(_Facade[registry.Schemas]):
+    __doc__ = registry.Schemas.__doc__
 
-    register = _blocking(schema_registry.Schemas.register)
-    check = _blocking(schema_registry.Schemas.check)
-    list = _blocking(schema_registry.Schemas.list)
-    describe = _blocking(schema_registry.Schemas.describe)
-    delete = _blocking(schema_registry.Schemas.delete)
-    compatibility = _blocking(schema_registry.Schemas.compatibility)
+    register = _blocking(registry.Schemas.register)
+    check = _blocking(registry.Schemas.check)
+    list = _blocking(registry.Schemas.list)
+    describe = _blocking(registry.Schemas.describe)
+    delete = _blocking(registry.Schemas.delete)
+    compatibility = _blocking(registry.Schemas.compatibility)
 
 
 class Ledgers(_Facade[aio_admin.Ledgers]):
@@ -236,19 +238,19 @@ class Cluster(_Facade[aio_admin.Cluster]):
     policy = _blocking(aio_admin.Cluster.policy)
 
 
-class Rebalance(_Facade[rebalancing.Rebalance]):
-    __doc__ = rebalancing.Rebalance.__doc__
+class Rebalance(_Facade[rebalance.Rebalance]):
+    __doc__ = rebalance.Rebalance.__doc__
 
-    plan = _blocking(rebalancing.Rebalance.plan)
-    apply = _blocking(rebalancing.Rebalance.apply)
-    list = _blocking(rebalancing.Rebalance.list)
-    status = _blocking(rebalancing.Rebalance.status)
-    throttle = _blocking(rebalancing.Rebalance.throttle)
-    pause = _blocking(rebalancing.Rebalance.pause)
-    resume = _blocking(rebalancing.Rebalance.resume)
-    cancel = _blocking(rebalancing.Rebalance.cancel)
-    rollback = _blocking(rebalancing.Rebalance.rollback)
-    verify = _blocking(rebalancing.Rebalance.verify)
+    plan = _blocking(rebalance.Rebalance.plan)
+    apply = _blocking(rebalance.Rebalance.apply)
+    list = _blocking(rebalance.Rebalance.list)
+    status = _blocking(rebalance.Rebalance.status)
+    throttle = _blocking(rebalance.Rebalance.throttle)
+    pause = _blocking(rebalance.Rebalance.pause)
+    resume = _blocking(rebalance.Rebalance.resume)
+    cancel = _blocking(rebalance.Rebalance.cancel)
+    rollback = _blocking(rebalance.Rebalance.rollback)
+    verify = _blocking(rebalance.Rebalance.verify)
 
 
 class Admin:

@@ -15,18 +15,18 @@ from starlette.routing import Mount, Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from magnetar.client import Client
-from magnetar.console.answers import Answers, Asking
-from magnetar.console.asked import QUERY_LENGTH_MAX, PageOf
-from magnetar.console.change_pages import ChangePages, ChangesOf
-from magnetar.console.downloads import in_turn
-from magnetar.console.history import TrafficHistory
-from magnetar.console.live_pages import LivePages
-from magnetar.console.message_pages import MessagePages
-from magnetar.console.page import Page, message_path
-from magnetar.console.position import message_id
-from magnetar.console.powers import Powers
+from magnetar.console.data.downloads import in_turn
+from magnetar.console.data.history import TrafficHistory
+from magnetar.console.data.query_cache import Answers, Asking
+from magnetar.console.http.permissions import Powers
+from magnetar.console.http.site import Site
 from magnetar.console.rendering import rendered, static_files
-from magnetar.console.site import Site
+from magnetar.console.routes.actions import ChangePages, ChangesOf
+from magnetar.console.routes.live import LivePages
+from magnetar.console.routes.messages import MessagePages
+from magnetar.console.routes.request import QUERY_LENGTH_MAX, PageOf
+from magnetar.console.widgets.page import Page, message_path
+from magnetar.text.position import message_id
 
 HEADERS: Mapping[str, str] = {
     "Content-Security-Policy": (

@@ -11,8 +11,8 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, Response
 from starlette.staticfiles import StaticFiles
 
-from magnetar.console.page import Page
-from magnetar.console.wording import printable, printable_lines
+from magnetar.console.widgets.page import Page
+from magnetar.text.format import printable, printable_lines
 
 FOLDER = Path(__file__).parent
 

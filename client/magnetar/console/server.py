@@ -13,9 +13,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from magnetar.console.port import listen
-from magnetar.console.powers import Powers
-from magnetar.console.site import Site
+from magnetar.console.http.listener import listen
+from magnetar.console.http.permissions import Powers
+from magnetar.console.http.site import Site
 
 PORT = 7640
 HOST = "127.0.0.1"
@@ -119,9 +119,9 @@ class ConsoleServer:
         # Imported here: it takes half a second, in which the process already does its work.
         import uvicorn
 
-        from magnetar.console.certificate_renewal import certificate_files, renew
-        from magnetar.console.connections import BrowserConnection
-        from magnetar.console.running import running
+        from magnetar.console.http.certificate_renewal import certificate_files, renew
+        from magnetar.console.http.connections import BrowserConnection
+        from magnetar.console.runtime import running
 
         site, certificate = (self._team.site, self._team.certificate) if self._team else (None, None)
         crt, key = certificate_files(certificate) if certificate else (None, None)

@@ -23,7 +23,7 @@ from dlt.destinations.file_batching import JsonlFileBatchIterator
 from magnetar.client import InvalidArgument, Message, MessageTooLarge, Schema
 from magnetar.client.positions import EARLIEST, LATEST, Start
 from magnetar.client.sync import connect
-from magnetar.pipelines.rows import row_of
+from magnetar.pipelines._runtime.rows import row_of
 
 __all__ = ["rows", "topics"]
 

@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypeVar
 
+from magnetar.client._core.names import checked_name, full_topic
 from magnetar.client.errors import InvalidArgument
-from magnetar.client.names import checked_name, full_topic
-from magnetar.pipelines.declarations import LATE, EachStep, Errors, Function, SqlStep, StreamInput, TableInput
-from magnetar.pipelines.durations import microseconds
+from magnetar.pipelines._model.durations import microseconds
+from magnetar.pipelines._model.steps import LATE, EachStep, Errors, Function, SqlStep, StreamInput, TableInput
 from magnetar.wire.names import TopicName
 
 if TYPE_CHECKING:
@@ -166,7 +166,7 @@ class Pipeline:
 
         Raises InvalidArgument.
         """
-        from magnetar.pipelines.plan import row_by_row, tables_in
+        from magnetar.pipelines._model.plan import row_by_row, tables_in
 
         target = self._target(to)
         if target is None:
@@ -333,7 +333,7 @@ def _column(name: str | None) -> str | None:
 def _checked_columns(columns: Mapping[str, str] | None) -> Mapping[str, str]:
     if not columns:
         return {}
-    from magnetar.pipelines.columns import check_type
+    from magnetar.pipelines._model.columns import check_type
 
     return {name: check_type(name, type) for name, type in columns.items()}
 

@@ -12,13 +12,13 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from magnetar.client import EARLIEST, LATEST, Schema
-from magnetar.client.contexts import PathLike
-from magnetar.client.names import full_topic
+from magnetar.client._core.names import full_topic
+from magnetar.client._transport.contexts import PathLike
 from magnetar.client.sync import connect
-from magnetar.pipelines.engine_columns import KEY, OFFSET, PAYLOAD, SHARD, SPARK, TIME, columns_of
-from magnetar.pipelines.kafka_access import kafka_options
+from magnetar.pipelines._runtime.rows import row_of
+from magnetar.pipelines._tools.engine_columns import KEY, OFFSET, PAYLOAD, SHARD, SPARK, TIME, columns_of
+from magnetar.pipelines._tools.kafka_access import kafka_options
 from magnetar.pipelines.pipeline import SAMPLE_ROWS
-from magnetar.pipelines.rows import row_of
 from magnetar.wire.names import TopicName
 
 __all__ = ["stream"]

@@ -14,12 +14,12 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeAlias
 
+from magnetar.client._core.names import full_topic
 from magnetar.client.errors import InvalidArgument
-from magnetar.client.names import full_topic
-from magnetar.pipelines.functions import InputRow, to_json
+from magnetar.pipelines._model.functions import InputRow, to_json
+from magnetar.pipelines._state.outbox import is_sink
+from magnetar.pipelines._tools.dry_run import Rehearsal
 from magnetar.pipelines.pipeline import SAMPLE_ROWS, Pipeline
-from magnetar.pipelines.rehearsal import Rehearsal
-from magnetar.pipelines.results import is_sink
 from magnetar.wire.names import TopicName
 
 __all__ = ["run"]

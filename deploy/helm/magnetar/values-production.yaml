@@ -1,4 +1,4 @@
-# A spare bookie, nodes of their own, and TLS. The issuer must exist: see docs/kubernetes.md.
+# A spare bookie, nodes of their own, and TLS. The issuer must exist: see docs/operations/kubernetes.md.
 bookies:
   replicas: 4
   volume: {size: 500Gi}

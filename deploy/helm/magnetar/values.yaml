@@ -1,4 +1,4 @@
-# Values of the chart, with their defaults. docs/kubernetes.md is the guide.
+# Values of the chart, with their defaults. docs/operations/kubernetes.md is the guide.
 
 # The image of deploy/Dockerfile, in a registry that the cluster reaches. Required.
 image:

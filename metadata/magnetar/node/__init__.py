@@ -1,0 +1,1 @@
+"""What every server process has: settings, TLS, authorization, metrics and registration. Start with `lifecycle.py`."""

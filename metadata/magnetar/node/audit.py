@@ -21,7 +21,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 from prometheus_client import CollectorRegistry, Counter
 
-from magnetar.node.gate import Caller, Resource, Rule
+from magnetar.node.authorization import Caller, Resource, Rule
 
 REPEATED_S = 60.0
 KINDS_MAX = 1_000

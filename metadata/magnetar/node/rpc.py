@@ -19,7 +19,7 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
-from magnetar.node.gate import (
+from magnetar.node.authorization import (
     ANONYMOUS,
     OF_ADMINISTRATORS,
     OF_RESOURCES,

@@ -6,7 +6,7 @@ import hmac
 from collections.abc import Callable
 from pathlib import Path
 
-from magnetar.node.gate import bearer_token
+from magnetar.node.authorization import bearer_token
 
 TOKEN_BYTES_MAX = 4 << 10
 

@@ -14,7 +14,7 @@ import grpc.aio
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from magnetar.node.gate import Gate, PortKind, Rule
+from magnetar.node.authorization import Gate, PortKind, Rule
 from magnetar.node.rpc import (
     AddressFor,
     Context,

@@ -24,7 +24,7 @@ from pydantic import (
     model_validator,
 )
 
-from magnetar.metadata.leases import TTL_S_MIN
+from magnetar.metadata.backends.leases import TTL_S_MIN
 from magnetar.rpc.address import PORT_MAX, split_address
 
 KIB = 1 << 10

@@ -21,8 +21,8 @@ import grpc
 import structlog
 from prometheus_client import CollectorRegistry, Gauge
 
+from magnetar.node.authorization import principal_of_certificate
 from magnetar.node.certificates import Facts, facts_of, names
-from magnetar.node.gate import principal_of_certificate
 from magnetar.rpc.channel import ChannelTls
 
 CERTIFICATE_FILE = "tls.crt"

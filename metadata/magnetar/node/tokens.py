@@ -14,7 +14,7 @@ from typing import Any
 
 import jwt
 
-from magnetar.node.gate import TokenProblem
+from magnetar.node.authorization import TokenProblem
 
 SKEW_S = 30
 """Clocks differ: a token counts for this long before its beginning and after its end."""

@@ -22,7 +22,7 @@ from typing import Any, NoReturn
 import structlog
 from prometheus_client import CollectorRegistry, Gauge
 
-from magnetar.node.gate import Caller, TokenProblem
+from magnetar.node.authorization import Caller, TokenProblem
 from magnetar.node.rpc import unavailable
 from magnetar.node.tokens import SKEW_S, JwtClaims, JwtRules, VerificationKey, check_signature, claims_of, read_keys
 

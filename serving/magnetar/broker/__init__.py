@@ -1,0 +1,1 @@
+"""The broker process and its gRPC API. Start with `broker.py`."""

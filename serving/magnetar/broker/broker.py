@@ -21,74 +21,74 @@ from typing import Protocol, Self
 import structlog
 from prometheus_client import CollectorRegistry
 
-from magnetar.broker.admin import admin_parts
-from magnetar.broker.admin_access import AccessAdmin
-from magnetar.broker.background import BackgroundTasks
-from magnetar.broker.call_guard import CallGuard
-from magnetar.broker.call_rules import ACCESS_SERVICE, ADMIN_SERVICE, BROKER_SERVICE, SCHEMA_SERVICE
+from magnetar.auth.authorizer import AccessView
+from magnetar.broker.admin.access import AccessAdmin
+from magnetar.broker.admin.schemas import SchemaCalls
+from magnetar.broker.admin.service import admin_parts
 from magnetar.broker.changes import ChangeFanOut
-from magnetar.broker.delay_limit import DelayLimit
-from magnetar.broker.enabled_features import EnabledFeatures
-from magnetar.broker.greeting import greet
-from magnetar.broker.group_reports import GroupReports
-from magnetar.broker.lag_task import LagTask
-from magnetar.broker.ports import Ports
-from magnetar.broker.resolve import Resolver
-from magnetar.broker.schedules import Schedules
-from magnetar.broker.schemas.calls import SchemaCalls
-from magnetar.broker.schemas.registry import SchemaRegistry
-from magnetar.broker.similar_names import SimilarNames
-from magnetar.broker.stall_watch import StallWatch
-from magnetar.broker.topic_deletion import TopicDeletions
-from magnetar.broker.topic_watches import TopicWatches
-from magnetar.ledger.bookie_rpc import Bookies
+from magnetar.broker.health.stall_watch import StallWatch
+from magnetar.broker.server.background import BackgroundTasks
+from magnetar.broker.server.features import EnabledFeatures
+from magnetar.broker.server.handshake import greet
+from magnetar.broker.server.interceptor import CallGuard
+from magnetar.broker.server.listeners import Ports
+from magnetar.broker.server.permissions import ACCESS_SERVICE, ADMIN_SERVICE, BROKER_SERVICE, SCHEMA_SERVICE
+from magnetar.broker.server.similar_names import SimilarNames
+from magnetar.broker.stats.group_reports import GroupReports
+from magnetar.broker.stats.lag_task import LagTask
+from magnetar.broker.topics.delay_limit import DelayLimit
+from magnetar.broker.topics.deletion import TopicDeletions
+from magnetar.broker.topics.lookup import Resolver
+from magnetar.broker.topics.schedules import Schedules
+from magnetar.broker.topics.watches import TopicWatches
+from magnetar.catalog.errors import not_owner
+from magnetar.catalog.layout import shard_of
+from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.client import LedgerClient, LedgerSettings
-from magnetar.managed_log.cache import ReadCache
+from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.managed_log.owned_shard import LogParts
+from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.settings import LogSettings
-from magnetar.metadata.access_records import AccessMode
-from magnetar.metadata.cluster_records import ClusterRecords
-from magnetar.metadata.election import Election
-from magnetar.metadata.ids import IdBlocks
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.levels import DELIVERY, ELASTIC, FEATURES
-from magnetar.metadata.records import BrokerRegistration, Owner
-from magnetar.metadata.shards import ShardNotFound
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.election import Election
+from magnetar.metadata.cluster.ids import IdBlocks
+from magnetar.metadata.cluster.shards import ShardNotFound
+from magnetar.metadata.model.access_records import AccessMode
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import DELIVERY, ELASTIC, FEATURES
+from magnetar.metadata.model.records import BrokerRegistration, Owner
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.audit import AuditLog
-from magnetar.node.gate import Authenticate, Gate
+from magnetar.node.authorization import Authenticate, Gate
 from magnetar.node.rpc import Refused, Serve, ServerStream, Service
 from magnetar.node.server import PortCertificate, serve
 from magnetar.node.settings import BrokerSettings
-from magnetar.placement.autoscale_task import AutoscaleTask
-from magnetar.placement.balance_task import ELECTION, BalanceTask
+from magnetar.placement.balancing.balance_task import ELECTION, BalanceTask
+from magnetar.placement.balancing.joining_task import JoiningTask
+from magnetar.placement.balancing.moves_task import ShardMovesTask
 from magnetar.placement.broker_links import BrokerLinks
 from magnetar.placement.cluster_view import ClusterView
-from magnetar.placement.cutter_task import CutterTask
-from magnetar.placement.drainer import Drainer
-from magnetar.placement.expected_shards import ExpectedShards
-from magnetar.placement.hand_off import stop_s_for
-from magnetar.placement.hand_off_task import HandOffTask
+from magnetar.placement.draining_bookies import LeavingBookies
 from magnetar.placement.idle_shards import IdleShards
-from magnetar.placement.joining_task import JoiningTask
-from magnetar.placement.leaving import LeavingBookies
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.peers import Peers
-from magnetar.placement.retirement import Retirement
+from magnetar.placement.resharding.autoscale_task import AutoscaleTask
+from magnetar.placement.resharding.reshard_task import CutterTask
+from magnetar.placement.resharding.retirement import Retirement
 from magnetar.placement.served_shards import ServedShards
-from magnetar.placement.shard_moves_task import ShardMovesTask
-from magnetar.placement.takeovers import Takeovers
+from magnetar.placement.transfer.drainer import Drainer
+from magnetar.placement.transfer.failover import Takeovers
+from magnetar.placement.transfer.hand_off import stop_s_for
+from magnetar.placement.transfer.hand_off_task import HandOffTask
+from magnetar.placement.transfer.incoming import ExpectedShards
 from magnetar.rpc.version import VERSION
-from magnetar.shard.access_view import AccessView
-from magnetar.shard.budget import ByteBudget
+from magnetar.schema_registry.registry import SchemaRegistry
 from magnetar.shard.consume import consume
-from magnetar.shard.layout import shard_of
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.produce import ProduceSession
-from magnetar.shard.refusals import not_owner
-from magnetar.shard.scheduler_task import ScheduleTarget
+from magnetar.shard.producers.budget import ByteBudget
+from magnetar.shard.scheduling.scheduler_task import ScheduleTarget
 from magnetar.shard.shard import ServedShard
-from magnetar.shard.topics import TopicCatalog
 from magnetar.v1 import access_pb2, admin_pb2, broker_pb2, common_pb2, schemas_pb2
 
 FORGET_INTERVAL_S = 60.0

@@ -12,21 +12,21 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 
-from magnetar.broker.background import BackgroundTasks
-from magnetar.broker.resolve import Resolver
-from magnetar.broker.schedules import Schedules
-from magnetar.broker.topic_deletion import TopicDeletions
+from magnetar.broker.server.background import BackgroundTasks
+from magnetar.broker.topics.deletion import TopicDeletions
+from magnetar.broker.topics.lookup import Resolver
+from magnetar.broker.topics.schedules import Schedules
+from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import LogReleased
-from magnetar.metadata.records import Owner, SubscriptionRecord, TopicRecord
+from magnetar.metadata.model.records import Owner, SubscriptionRecord, TopicRecord
 from magnetar.node.rpc import Refused
 from magnetar.placement.cluster_view import ClusterView
-from magnetar.placement.drainer import Drainer
-from magnetar.placement.expected_shards import ExpectedShards
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
-from magnetar.placement.takeovers import Takeovers
+from magnetar.placement.transfer.drainer import Drainer
+from magnetar.placement.transfer.failover import Takeovers
+from magnetar.placement.transfer.incoming import ExpectedShards
 from magnetar.shard.shard import ServedShard
-from magnetar.shard.topics import TopicCatalog
 from magnetar.v1 import common_pb2
 
 SWEEP_INTERVAL_S = 60.0

@@ -33,7 +33,10 @@ import structlog
 
 from magnetar.ledger.errors import LedgerLost
 from magnetar.ledger.writer_task import SLOW_MEMBERS_S, WriterTask
-from magnetar.managed_log.chain import (
+from magnetar.managed_log.closing import ClosedSegment
+from magnetar.managed_log.errors import LogDamaged, LogReleased, ReadFailed, Released
+from magnetar.managed_log.owned_shard import OwnedShard, Retry
+from magnetar.managed_log.segments.chain import (
     Chain,
     OpenSegment,
     RollRules,
@@ -43,11 +46,8 @@ from magnetar.managed_log.chain import (
     roll_step,
     segment_bytes_for,
 )
-from magnetar.managed_log.closing import ClosedSegment
-from magnetar.managed_log.errors import LogDamaged, LogReleased, ReadFailed, Released
-from magnetar.managed_log.owned_shard import OwnedShard, Retry
-from magnetar.metadata.records import NO_ENTRY, LedgerPurpose, LedgerRecord, Segment, ShardRecord, ShardState
-from magnetar.metadata.shards import ShardChange
+from magnetar.metadata.cluster.shards import ShardChange
+from magnetar.metadata.model.records import NO_ENTRY, LedgerPurpose, LedgerRecord, Segment, ShardRecord, ShardState
 from magnetar.wire.entry import BATCH_OVERHEAD, encode_entry
 
 log = structlog.get_logger(__name__)

@@ -29,10 +29,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from magnetar.managed_log.chain import Pages, SegmentEnd, link_segment
 from magnetar.managed_log.errors import Released
-from magnetar.metadata.records import LedgerRecord, Owner, Segment, ShardRecord, ShardState
-from magnetar.metadata.shard_txns import ShardChange
+from magnetar.managed_log.segments.chain import Pages, SegmentEnd, link_segment
+from magnetar.metadata.model.records import LedgerRecord, Owner, Segment, ShardRecord, ShardState
+from magnetar.metadata.txns.shards import ShardChange
 
 CLOSED = Released(None, "the log was closed")
 

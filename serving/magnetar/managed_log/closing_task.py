@@ -11,10 +11,10 @@ from magnetar.managed_log.appender import Appender
 from magnetar.managed_log.closing import CLOSED, ClosedSegment, FinishedCursors, closing_change, sealing_change
 from magnetar.managed_log.cursor_ledger import CursorLedger
 from magnetar.managed_log.owned_shard import OwnedShard
-from magnetar.managed_log.takeover import Inheritance
-from magnetar.metadata.records import LedgerRecord, Owner, ShardRecord
-from magnetar.metadata.shard_txns import ShardChange, ShardTxn
-from magnetar.metadata.shards import SessionEnded
+from magnetar.managed_log.recovery import Inheritance
+from magnetar.metadata.cluster.shards import SessionEnded
+from magnetar.metadata.model.records import LedgerRecord, Owner, ShardRecord
+from magnetar.metadata.txns.shards import ShardChange, ShardTxn
 
 HAND_OFF_SLOW_MEMBERS_S = 0.1
 """How long a hand-off waits for bookies beyond the ack quorum: producers wait meanwhile."""

@@ -22,12 +22,12 @@ from dataclasses import replace
 from magnetar.ledger.errors import LedgerLost, WriterClosed
 from magnetar.ledger.writer_task import WriterTask
 from magnetar.managed_log.closing import CLOSED, FinishedCursors
-from magnetar.managed_log.cursor import CursorReplay, CursorTable
-from magnetar.managed_log.cursor_codec import encode_changes, encode_part
+from magnetar.managed_log.cursors.codec import encode_changes, encode_part
+from magnetar.managed_log.cursors.cursor import CursorReplay, CursorTable
 from magnetar.managed_log.errors import LogReleased, Released
 from magnetar.managed_log.owned_shard import OwnedShard, Retry
-from magnetar.metadata.records import LedgerPurpose, LedgerRecord, ShardRecord
-from magnetar.metadata.shards import ShardChange
+from magnetar.metadata.cluster.shards import ShardChange
+from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, ShardRecord
 
 ProducerSnapshot = Callable[[], tuple[Iterable[bytes], int]]
 

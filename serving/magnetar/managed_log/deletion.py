@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from magnetar.managed_log.chain import TRIM_SEGMENTS_MAX, drop_oldest
-from magnetar.metadata.records import LedgerPurpose, LedgerRecord, LedgerState, Segment, ShardRecord, ShardState
-from magnetar.metadata.shards import ShardChange, ShardMetadata
+from magnetar.managed_log.segments.chain import TRIM_SEGMENTS_MAX, drop_oldest
+from magnetar.metadata.cluster.shards import ShardChange, ShardMetadata
+from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, LedgerState, Segment, ShardRecord, ShardState
 from magnetar.metadata.store import OPERATIONS_MAX
 
 OPERATIONS_BESIDE = 4

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from magnetar.metadata.records import Owner
+from magnetar.metadata.model.records import Owner
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,12 +18,12 @@ from types import MappingProxyType
 from magnetar.ledger.client import LedgerOwnership
 from magnetar.ledger.writer_task import WriterTask
 from magnetar.managed_log.appender import AppendedEntry, Appender, PendingBatch
-from magnetar.managed_log.cache import ReadCache, StoredEntry
-from magnetar.managed_log.chain import Chain
 from magnetar.managed_log.closing import CLOSED
 from magnetar.managed_log.closing_task import ClosingTask
-from magnetar.managed_log.cursor import RANGE_MESSAGES_MAX, AckBeyondEnd, Cursor, InvalidAck
 from magnetar.managed_log.cursor_ledger import CursorLedger, ProducerSnapshot
+from magnetar.managed_log.cursors.cursor import RANGE_MESSAGES_MAX, AckBeyondEnd, Cursor, InvalidAck
+from magnetar.managed_log.cursors.redeliveries import CursorReturned, Range
+from magnetar.managed_log.cursors.schedule_outbox import OutgoingList
 from magnetar.managed_log.deletion import delete_shard
 from magnetar.managed_log.errors import (
     LogReleased,
@@ -32,15 +32,16 @@ from magnetar.managed_log.errors import (
     ReadFailed,
     Released,
 )
-from magnetar.managed_log.keeping import ClosedLog, KeepingRules, look_again_us, offset_within
-from magnetar.managed_log.outgoing import OutgoingList
 from magnetar.managed_log.owned_shard import LogParts, OwnedShard
+from magnetar.managed_log.recovery import Inheritance, TakenOver, end_ledgers, inherit, take_over
 from magnetar.managed_log.replay import ReplayLimit
-from magnetar.managed_log.returned import CursorReturned, Range
 from magnetar.managed_log.segment_reads import SegmentReads
-from magnetar.managed_log.takeover import Inheritance, TakenOver, end_ledgers, inherit, take_over
+from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
+from magnetar.managed_log.segments.chain import Chain
+from magnetar.managed_log.segments.retention import ClosedLog, KeepingRules, look_again_us, offset_within
 from magnetar.managed_log.trimming import Trimmer
-from magnetar.metadata.records import (
+from magnetar.metadata.cluster.shards import OutcomeUnknown, OwnershipLost, ShardMetadata
+from magnetar.metadata.model.records import (
     VACANT,
     LedgerRecord,
     LedgerState,
@@ -49,9 +50,8 @@ from magnetar.metadata.records import (
     ShardRecord,
     SubscriptionType,
 )
-from magnetar.metadata.shard_txns import ShardChange, ShardTxn
-from magnetar.metadata.shards import OutcomeUnknown, OwnershipLost, ShardMetadata
 from magnetar.metadata.store import MetadataUnavailable
+from magnetar.metadata.txns.shards import ShardChange, ShardTxn
 from magnetar.wire.entry import EntryBatch
 
 STANDING_S = 2.0

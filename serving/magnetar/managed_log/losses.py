@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from magnetar.managed_log.cursor_codec import NO_CHANGES
-from magnetar.metadata.records import LedgerPurpose, LedgerRecord, Segment
+from magnetar.managed_log.cursors.codec import NO_CHANGES
+from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, Segment
 from magnetar.wire.entry import encode_control, encode_lost, peek_entry
 
 UNKNOWN_OFFSET = -1

@@ -22,15 +22,15 @@ from magnetar.ledger.fragments import Unreplicated, copies_to_make
 from magnetar.ledger.loss_task import Substitute
 from magnetar.ledger.writer import CommitOutcome
 from magnetar.ledger.writer_task import WriterTask
-from magnetar.managed_log.cache import ReadCache
 from magnetar.managed_log.errors import LogReleased, Released
+from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.settings import LogSettings
-from magnetar.metadata.ids import IdBlocks
-from magnetar.metadata.keyspace import COUNTER_LEDGER
-from magnetar.metadata.records import LedgerPurpose, LedgerRecord, LedgerState, Owner, ShardRecord
-from magnetar.metadata.shard_txns import ShardTxn
-from magnetar.metadata.shards import OwnershipLost, SessionEnded, ShardChange, ShardMetadata
+from magnetar.metadata.cluster.ids import IdBlocks
+from magnetar.metadata.cluster.shards import OwnershipLost, SessionEnded, ShardChange, ShardMetadata
+from magnetar.metadata.model.keyspace import COUNTER_LEDGER
+from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, LedgerState, Owner, ShardRecord
 from magnetar.metadata.store import MetadataUnavailable
+from magnetar.metadata.txns.shards import ShardTxn
 
 log = structlog.get_logger(__name__)
 

@@ -12,13 +12,13 @@ from collections.abc import Callable
 
 from magnetar.ledger.errors import ReadError
 from magnetar.ledger.reader_task import Entry, ReaderTask
-from magnetar.managed_log.cache import ReadCache, StoredEntry
-from magnetar.managed_log.chain import Chain, PageNeeded
-from magnetar.managed_log.entry_index import EntryIndex
 from magnetar.managed_log.errors import OffsetTrimmed, ReadFailed, Released
 from magnetar.managed_log.owned_shard import OwnedShard
-from magnetar.metadata.records import LedgerRecord, Segment
-from magnetar.metadata.shards import PageNotFound
+from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
+from magnetar.managed_log.segments.chain import Chain, PageNeeded
+from magnetar.managed_log.segments.entry_index import EntryIndex
+from magnetar.metadata.cluster.shards import PageNotFound
+from magnetar.metadata.model.records import LedgerRecord, Segment
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.wire.entry import EntryInfo, MalformedEntry, peek_entry, split_entry
 

@@ -1,7 +1,7 @@
 """Trimming a shard's log: segments that no subscription needs are unlinked and deleted, oldest first.
 
-1. `keeping.py` says up to where the log may be dropped: what all subscriptions have durably acknowledged, and was kept
-   as long as the topic's policy says.
+1. `segments/retention.py` says up to where the log may be dropped: what all subscriptions have durably acknowledged,
+   and was kept as long as the topic's policy says.
 2. No segment is deleted that the last durable snapshot of the producers' table does not cover: the next owner rebuilds
    the table from it and the messages after it. If only this prevents a deletion, a snapshot is written first. A sealed
    shard has no such table.
@@ -19,15 +19,15 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from magnetar.managed_log.appender import Appender
-from magnetar.managed_log.chain import Chain, PageNeeded, Trimmed, drop_oldest, trimmable_below
 from magnetar.managed_log.cursor_ledger import CursorLedger
 from magnetar.managed_log.deletion import fitting
 from magnetar.managed_log.errors import ReadFailed
-from magnetar.managed_log.keeping import DEFAULT_RULES, KeepingRules, OldestSegments, droppable_below
 from magnetar.managed_log.owned_shard import OwnedShard
 from magnetar.managed_log.segment_reads import SegmentReads
-from magnetar.metadata.records import LedgerRecord, Segment, ShardRecord, ShardState
-from magnetar.metadata.shards import ShardChange
+from magnetar.managed_log.segments.chain import Chain, PageNeeded, Trimmed, drop_oldest, trimmable_below
+from magnetar.managed_log.segments.retention import DEFAULT_RULES, KeepingRules, OldestSegments, droppable_below
+from magnetar.metadata.cluster.shards import ShardChange
+from magnetar.metadata.model.records import LedgerRecord, Segment, ShardRecord, ShardState
 from magnetar.metadata.store import MetadataUnavailable
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from magnetar.node.gate import PortKind
+from magnetar.node.authorization import PortKind
 from magnetar.placement.cluster_view import ClusterView, Reachable, address_at, is_at
 from magnetar.rpc.channel import CHANNEL_OPTIONS, Channel, ChannelTls, open_channel
 from magnetar.rpc.renewed_channel import RenewedChannel

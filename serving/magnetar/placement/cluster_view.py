@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from magnetar.metadata.codec import decode_broker
-from magnetar.metadata.follow import Follower
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.records import Owner
+from magnetar.metadata.model.codec import decode_broker
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import Owner
 from magnetar.metadata.store import Change, KeyValue, MetadataStore
-from magnetar.node.gate import PortKind
+from magnetar.metadata.watch_prefix import Follower
+from magnetar.node.authorization import PortKind
 
 
 class Reachable(Protocol):

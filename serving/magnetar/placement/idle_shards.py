@@ -1,7 +1,7 @@
 """Idle shards: closed when they are unused, kept, and opened again when there may be something to trim.
 
 An idle shard stays this broker's, has no open ledger and costs next to nothing. Either it was unused here for a while,
-or it was claimed from a broker that is gone (`takeovers.py`). A request opens it by a claim.
+or it was claimed from a broker that is gone (`transfer/failover.py`). A request opens it by a claim.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from contextlib import suppress
 
 import structlog
 
-from magnetar.managed_log.keeping import DEFAULT_RULES, ClosedLog, look_again_us
+from magnetar.catalog.errors import refusal_of
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.owned_shard import LogParts
-from magnetar.metadata.records import ShardRecord, ShardState
-from magnetar.metadata.shards import ShardMetadata, ShardNotFound
+from magnetar.managed_log.segments.retention import DEFAULT_RULES, ClosedLog, look_again_us
+from magnetar.metadata.cluster.shards import ShardMetadata, ShardNotFound
+from magnetar.metadata.model.records import ShardRecord, ShardState
 from magnetar.metadata.store import MetadataError
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import CLOSE_ERRORS, CLOSE_S, ServedShards
 from magnetar.placement.shard_table import NEVER_US, ServingState
 from magnetar.shard.metrics import BrokerMetrics
-from magnetar.shard.refusals import refusal_of
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.names import SCHEDULE_SUFFIX
 

@@ -19,16 +19,16 @@ from dataclasses import replace
 
 import structlog
 
-from magnetar.metadata.codec import DamagedRecord, decode_broker, encode_broker
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.records import BrokerRegistration, Owner, ShardRecord
-from magnetar.metadata.shard_txns import ShardTxn
-from magnetar.metadata.shards import ClaimLost, ShardMetadata, ShardSnapshot, read_shards
+from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner
+from magnetar.metadata.cluster.shards import ClaimLost, ShardMetadata, ShardSnapshot, read_shards
+from magnetar.metadata.model.codec import DamagedRecord, decode_broker, encode_broker
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import BrokerRegistration, Owner, ShardRecord
 from magnetar.metadata.store import MetadataError, MetadataStore
+from magnetar.metadata.txns.shards import ShardTxn
 from magnetar.node.registration import Registration
 from magnetar.node.rpc import unavailable
 from magnetar.placement.cluster_view import ClusterView, LiveBroker
-from magnetar.shard.refusals import RETRY_AFTER_MS, not_owner
 
 CLAIM_ATTEMPTS = 8
 """How often a claim is tried again because the record changed under it."""

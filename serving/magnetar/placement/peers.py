@@ -11,9 +11,9 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
+from magnetar.catalog.errors import RETRY_AFTER_MS
 from magnetar.node.rpc import Refused, as_registered, unavailable
 from magnetar.rpc.channel import Channel, error_of, is_cancelled, open_channel
-from magnetar.shard.refusals import RETRY_AFTER_MS
 from magnetar.v1 import admin_pb2, common_pb2
 
 ADMIN_SERVICE = f"/{admin_pb2.DESCRIPTOR.services_by_name['AdminService'].full_name}/"

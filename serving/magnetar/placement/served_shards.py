@@ -15,16 +15,17 @@ from dataclasses import dataclass
 
 import structlog
 
+from magnetar.catalog.errors import RETRY_AFTER_MS, refusal_of
+from magnetar.catalog.layout import shard_of
+from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.client import LedgerError, LedgerOwnership
 from magnetar.ledger.errors import NotEnoughBookies
 from magnetar.managed_log.deletion import delete_shard
 from magnetar.managed_log.errors import LogError, LogReleased, Released
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.owned_shard import LogParts
-from magnetar.managed_log.takeover import Inheritance
-from magnetar.metadata.keyspace import COUNTER_LEDGER
-from magnetar.metadata.records import LedgerPurpose, LedgerRecord, Owner, TopicRecord
-from magnetar.metadata.shards import (
+from magnetar.managed_log.recovery import Inheritance
+from magnetar.metadata.cluster.shards import (
     OutcomeUnknown,
     OwnershipLost,
     SessionEnded,
@@ -32,19 +33,18 @@ from magnetar.metadata.shards import (
     ShardNotFound,
     StaleChange,
 )
+from magnetar.metadata.model.keyspace import COUNTER_LEDGER
+from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, Owner, TopicRecord
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import Refused, unavailable
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.shard_table import ServingState, ShardTable
-from magnetar.shard.budget import ByteBudget
-from magnetar.shard.dedup import ProducerTable
-from magnetar.shard.layout import shard_of
 from magnetar.shard.metrics import BrokerMetrics
-from magnetar.shard.producer_table import DamagedProducerTable
-from magnetar.shard.refusals import RETRY_AFTER_MS, refusal_of
+from magnetar.shard.producers.budget import ByteBudget
+from magnetar.shard.producers.dedup import ProducerTable
+from magnetar.shard.producers.snapshot import DamagedProducerTable
 from magnetar.shard.shard import ServedShard, rebuild_producers
-from magnetar.shard.subscribed_shard import Consumers
-from magnetar.shard.topics import TopicCatalog
+from magnetar.shard.subscriptions.shard_subscriptions import Consumers
 from magnetar.v1 import common_pb2
 
 OPENINGS_MAX = 64

@@ -41,7 +41,7 @@ from collections.abc import Coroutine, Iterable, Iterator
 from dataclasses import dataclass, replace
 from enum import Enum
 
-from magnetar.managed_log.keeping import DEFAULT_RULES, KeepingRules
+from magnetar.managed_log.segments.retention import DEFAULT_RULES, KeepingRules
 from magnetar.shard.shard import ServedShard
 
 

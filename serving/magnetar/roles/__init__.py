@@ -1,7 +1,7 @@
 """How each process of Magnetar starts: its parts are put together here, run until a signal, and stopped in order.
 
-A broker, for example: `magnetar broker` (`cli/broker.py`) calls `run_broker` in `broker.py`. That one joins the cluster
-in the metadata store, connects to the bookies, and starts `magnetar.broker.broker.Broker`.
+A broker, for example: `magnetar broker` (`cli/servers/broker.py`) calls `run_broker` in `broker.py`. That one joins the
+cluster in the metadata store, connects to the bookies, and starts `magnetar.broker.broker.Broker`.
 
 - `metadata.py`, `bookie.py`, `broker.py`: a role each, with the function that runs it.
 - `standalone.py`: all of them in one process.

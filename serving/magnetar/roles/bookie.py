@@ -8,14 +8,14 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.bookie.cookies import BookieRefusal, repair_identity
-from magnetar.bookie.failure_file import check_no_failure, noting
 from magnetar.bookie.group_commit import die
-from magnetar.ledger.bookie_directory import BookieDirectory
-from magnetar.metadata.access_mode import FollowedMode
-from magnetar.metadata.keyspace import Keyspace
+from magnetar.bookie.storage.cookies import BookieRefusal, repair_identity
+from magnetar.bookie.storage.failure_file import check_no_failure, noting
+from magnetar.ledger.transport.bookie_directory import BookieDirectory
+from magnetar.metadata.cluster.access_mode import FollowedMode
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.gate import Gate, certificates_only
+from magnetar.node.authorization import Gate, certificates_only
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BookieSettings
 from magnetar.node.telemetry import new_registry

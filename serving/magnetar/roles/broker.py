@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from magnetar.broker.broker import Broker
-from magnetar.broker.schemas.rest import SchemaRest
-from magnetar.metadata.access_records import AccessMode
+from magnetar.http_api.schemas import SchemaRest
+from magnetar.metadata.model.access_records import AccessMode
 from magnetar.node.audit import AuditFileRefused
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BrokerSettings

@@ -9,8 +9,8 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
+from magnetar.node.authorization import principal_of_certificate
 from magnetar.node.certificates import KeyPair, facts_of, issue, new_authority
-from magnetar.node.gate import principal_of_certificate
 from magnetar.node.tls import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 
 CA_KEY_FILE = "ca.key"

@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from magnetar.ledger.bookie_directory import BookieDirectory
-from magnetar.ledger.bookie_rpc import BookieRpc
-from magnetar.ledger.grpc_bookie import GrpcBookie
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.records import BookieRegistration
+from magnetar.ledger.transport.bookie_directory import BookieDirectory
+from magnetar.ledger.transport.bookie_rpc import BookieRpc
+from magnetar.ledger.transport.grpc_bookie import GrpcBookie
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import BookieRegistration
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.lifecycle import Stack
 from magnetar.rpc.channel import ChannelTls

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from prometheus_client import CollectorRegistry
 
-from magnetar.node.gate import Authenticate
+from magnetar.node.authorization import Authenticate
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BrokerSettings
 from magnetar.roles.process import RoleRefused

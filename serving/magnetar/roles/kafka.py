@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry
 
-from magnetar.metadata.keyspace import Keyspace
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.settings import BrokerSettings
 
 if TYPE_CHECKING:
-    from magnetar.kafka.door import KafkaDoor
+    from magnetar.kafka.server import KafkaDoor
     from magnetar.node.tls import ServerCertificate
 
 
@@ -25,6 +25,6 @@ def kafka_door(
     if not settings.kafka_listen:
         return None
     # Imported here: other brokers need no memory for it.
-    from magnetar.kafka.door import KafkaDoor
+    from magnetar.kafka.server import KafkaDoor
 
     return KafkaDoor(store, keyspace, registry, None if certificate is None else certificate.context)

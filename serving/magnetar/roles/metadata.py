@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from magnetar.metadata.server.server import MetadataServer
-from magnetar.node.gate import certificates_only
+from magnetar.node.authorization import certificates_only
 from magnetar.node.lifecycle import Stack
 from magnetar.node.server import InternalPort
 from magnetar.node.settings import MetadataSettings

@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from magnetar.metadata import backup_task
-from magnetar.metadata.backup import BackupUnusable
-from magnetar.metadata.backup_task import Backup, BackupRefused
-from magnetar.metadata.etcd import EtcdMetadata
+from magnetar.metadata.backends.etcd import EtcdMetadata
+from magnetar.metadata.cluster import backup_task
+from magnetar.metadata.cluster.backup import BackupUnusable
+from magnetar.metadata.cluster.backup_task import Backup, BackupRefused
 from magnetar.metadata.store import MetadataError
 from magnetar.node.settings import NAME_PATTERN
 from magnetar.node.telemetry import configure_logging

@@ -13,13 +13,13 @@ from typing import Any, TypeVar
 import structlog
 from prometheus_client import CollectorRegistry
 
-from magnetar.metadata.access_mode import read_mode
-from magnetar.metadata.access_records import AccessMode
-from magnetar.metadata.codec import DamagedRecord
-from magnetar.metadata.etcd import EtcdMetadata
-from magnetar.metadata.etcd_channel import NoMetadataStore
-from magnetar.metadata.instance import join_cluster
-from magnetar.metadata.keyspace import Keyspace
+from magnetar.metadata.backends.etcd import EtcdMetadata
+from magnetar.metadata.backends.etcd_channel import NoMetadataStore
+from magnetar.metadata.cluster.access_mode import read_mode
+from magnetar.metadata.cluster.instance import join_cluster
+from magnetar.metadata.model.access_records import AccessMode
+from magnetar.metadata.model.codec import DamagedRecord
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataError, MetadataStore, MetadataUnavailable
 from magnetar.node import lifecycle
 from magnetar.node.http_api import HttpApi

@@ -13,17 +13,17 @@ from datetime import UTC, datetime, timedelta
 
 import structlog
 
+from magnetar.client._producer.receipts import Receipt
+from magnetar.client._transport.broker_error import BrokerRefusal, unavailable
+from magnetar.client._transport.rpc import GrpcRpc
 from magnetar.client.client import Client
 from magnetar.client.errors import InvalidArgument, MagnetarError, MessageTooLarge, ProducerFenced
 from magnetar.client.producer import Producer
-from magnetar.client.receipts import Receipt
-from magnetar.client.refusal import BrokerRefusal, unavailable
-from magnetar.client.rpc import GrpcRpc
 from magnetar.placement.broker_links import BrokerLinks
 from magnetar.rpc.channel import Channel
 from magnetar.runtime.backoff import ExponentialBackoff
-from magnetar.shard.scheduler import ScheduledMessage
-from magnetar.shard.scheduler_task import PublisherReplaced
+from magnetar.shard.scheduling.scheduler import ScheduledMessage
+from magnetar.shard.scheduling.scheduler_task import PublisherReplaced
 
 TIMEOUT_S = 10.0
 CLOSE_S = 1.0

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from importlib import import_module
 
 from magnetar.placement.broker_links import BrokerLinks
-from magnetar.shard.scheduler import ScheduledMessage
-from magnetar.shard.scheduler_task import ScheduleTarget
+from magnetar.shard.scheduling.scheduler import ScheduledMessage
+from magnetar.shard.scheduling.scheduler_task import ScheduleTarget
 
 
 class LateScheduleTarget:

@@ -14,17 +14,17 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.bookie.cookies import BookieRefusal, repair_identity
+from magnetar.bookie.storage.cookies import BookieRefusal, repair_identity
 from magnetar.broker.broker import Broker
-from magnetar.broker.schemas.rest import SchemaRest
-from magnetar.ledger.bookie_directory import BookieDirectory
-from magnetar.ledger.bookie_rpc import BookieRpc
-from magnetar.metadata.cluster_level import raise_level
-from magnetar.metadata.codec import DamagedRecord
-from magnetar.metadata.keyspace import Keyspace
-from magnetar.metadata.levels import NEWEST_LEVEL
-from magnetar.metadata.records import BookieRegistration
-from magnetar.metadata.sqlite import SqliteStore
+from magnetar.http_api.schemas import SchemaRest
+from magnetar.ledger.transport.bookie_directory import BookieDirectory
+from magnetar.ledger.transport.bookie_rpc import BookieRpc
+from magnetar.metadata.backends.sqlite import SqliteStore
+from magnetar.metadata.cluster.feature_level import raise_level
+from magnetar.metadata.model.codec import DamagedRecord
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import NEWEST_LEVEL
+from magnetar.metadata.model.records import BookieRegistration
 from magnetar.metadata.store import MetadataError
 from magnetar.node import lifecycle
 from magnetar.node.registration import IdInUse

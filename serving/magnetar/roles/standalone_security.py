@@ -22,9 +22,11 @@ from pathlib import Path
 import structlog
 from prometheus_client import CollectorRegistry
 
-from magnetar.metadata.access_codec import decode_token, encode_grant, encode_mode, encode_token
-from magnetar.metadata.access_records import AccessMode, Action, GrantRecord
-from magnetar.metadata.keyspace import Keyspace
+from magnetar.auth.grants import ALL_TOPICS
+from magnetar.auth.static_tokens import new_token, presented
+from magnetar.metadata.model.access_codec import decode_token, encode_grant, encode_mode, encode_token
+from magnetar.metadata.model.access_records import AccessMode, Action, GrantRecord
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataError, MetadataStore, Put
 from magnetar.node.certificates import facts_of, names
 from magnetar.node.lifecycle import Stack
@@ -37,8 +39,6 @@ from magnetar.roles.certificates import (
     write_files,
 )
 from magnetar.roles.errors import StandaloneRefused
-from magnetar.shard.access import ALL_TOPICS
-from magnetar.shard.static_tokens import new_token, presented
 
 TOKEN_FILE = "admin.token"
 CONTEXT_FILE = "client.toml"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from magnetar.metadata.levels import NEWEST_LEVEL
+from magnetar.metadata.model.levels import NEWEST_LEVEL
 
 
 def level_obstacle(level: int) -> list[str]:

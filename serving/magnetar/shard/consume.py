@@ -24,20 +24,20 @@ from typing import Any, Protocol
 
 import structlog
 
+from magnetar.catalog.errors import checked_name, not_owner, refusal_of, subscription_not_found, topic_name
 from magnetar.managed_log.errors import LogReleased
-from magnetar.metadata.codec import start_position_from_message
-from magnetar.metadata.levels import DELIVERY, KAFKA
-from magnetar.metadata.records import SubscriptionType
-from magnetar.node.gate import Resource, Rule
+from magnetar.metadata.model.codec import start_position_from_message
+from magnetar.metadata.model.levels import DELIVERY, KAFKA
+from magnetar.metadata.model.records import SubscriptionType
+from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, Refused, ServerStream, invalid_argument, parse, unavailable
-from magnetar.shard.dispatch import Deliver
+from magnetar.shard.dispatch.dispatcher import Deliver
+from magnetar.shard.dispatch.redelivery import GivenBack
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.outbox import Outbox
 from magnetar.shard.reader import ShardReader
-from magnetar.shard.refusals import checked_name, not_owner, refusal_of, subscription_not_found, topic_name
-from magnetar.shard.returned_messages import GivenBack
 from magnetar.shard.shard import ServedShard
-from magnetar.shard.subscription import Attached, Subscription
+from magnetar.shard.subscriptions.subscription import Attached, Subscription
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import kafka_records_of
 

@@ -17,8 +17,8 @@ from collections.abc import Callable
 from enum import IntEnum
 
 from magnetar.node.rpc import Refused
-from magnetar.shard.dispatch import Deliver
-from magnetar.shard.flow import Watermarks
+from magnetar.shard.dispatch.dispatcher import Deliver
+from magnetar.shard.dispatch.flow import Watermarks
 from magnetar.v1 import broker_pb2
 from magnetar.wire.framing import Pieces, bytes_fields, message_field
 

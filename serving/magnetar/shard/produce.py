@@ -21,15 +21,15 @@ from typing import Protocol
 
 import structlog
 
-from magnetar.metadata.levels import ELASTIC
-from magnetar.node.gate import Resource, Rule
+from magnetar.catalog.errors import checked_name, refusal_of, topic_name
+from magnetar.catalog.producer_names import named_producer_id
+from magnetar.metadata.model.levels import ELASTIC
+from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, Refused, ServerStream, invalid_argument, malformed, parse
 from magnetar.rpc.wakeup import Wakeup
-from magnetar.shard.budget import ByteBudget
-from magnetar.shard.dedup import NO_SEQUENCE, PRODUCER_ID_BYTES, LastStored, Verdict
 from magnetar.shard.metrics import BrokerMetrics
-from magnetar.shard.producer_names import named_producer_id
-from magnetar.shard.refusals import checked_name, refusal_of, topic_name
+from magnetar.shard.producers.budget import ByteBudget
+from magnetar.shard.producers.dedup import NO_SEQUENCE, PRODUCER_ID_BYTES, LastStored, Verdict
 from magnetar.shard.shard import ServedShard, fenced, superseded
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import BODY_BYTES_MAX, BatchHeader, MalformedBatch, kafka_records_of, parse_header

@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import asyncio
 
+from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
-from magnetar.metadata.records import StartPosition
+from magnetar.metadata.model.records import StartPosition
 from magnetar.node.rpc import Refused, invalid_argument, unavailable
-from magnetar.shard.dispatch import CaughtUp, Deliver, EndReached, Notice
-from magnetar.shard.dispatch_task import DispatchTask
-from magnetar.shard.flow import CreditRefused
-from magnetar.shard.refusals import RETRY_AFTER_MS, not_owner
+from magnetar.shard.dispatch.dispatcher import CaughtUp, Deliver, EndReached, Notice
+from magnetar.shard.dispatch.dispatcher_task import DispatchTask
+from magnetar.shard.dispatch.flow import CreditRefused
+from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.shard import ServedShard
-from magnetar.shard.stream_dispatch import StreamDispatch
-from magnetar.shard.subscription import Attached, ConsumerPort, offset_of
+from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, offset_of
 from magnetar.v1 import common_pb2
 from magnetar.wire.selection import ALL
 

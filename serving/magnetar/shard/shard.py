@@ -1,4 +1,5 @@
-"""A shard while this broker serves it: its log, the table of its producers, its subscriptions (`subscribed_shard.py`).
+"""A shard while this broker serves it: its log, the table of its producers, its subscriptions
+(`subscriptions/shard_subscriptions.py`).
 
 This connects the three and decides nothing. The table is rebuilt from the log when the shard is opened, and follows it:
 a group of batches that became durable is added to the table first, and then reported to its producers.
@@ -14,22 +15,22 @@ from typing import NamedTuple, Protocol
 
 import structlog
 
+from magnetar.catalog.errors import not_owner, shard_sealed
+from magnetar.catalog.policy import policy_of
+from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.appender import PendingBatch
 from magnetar.managed_log.errors import LogReleased
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.takeover import Inheritance
-from magnetar.metadata.records import LedgerRecord, Owner, ShardState
+from magnetar.managed_log.recovery import Inheritance
+from magnetar.metadata.model.records import LedgerRecord, Owner, ShardState
 from magnetar.node.rpc import Refused
-from magnetar.shard.budget import ByteBudget
-from magnetar.shard.dedup import ChainLink, LastStored, PersistedBatch, ProducerTable, StaleOpening
 from magnetar.shard.metrics import BrokerMetrics
-from magnetar.shard.policy import policy_of
-from magnetar.shard.producer_table import decode_states, encoded_chunks
-from magnetar.shard.refusals import not_owner, shard_sealed
-from magnetar.shard.scheduler_task import SchedulerTask
-from magnetar.shard.slot_sample import SlotSample
-from magnetar.shard.subscribed_shard import SubscribedShard
-from magnetar.shard.topics import TopicCatalog
+from magnetar.shard.producers.budget import ByteBudget
+from magnetar.shard.producers.dedup import ChainLink, LastStored, PersistedBatch, ProducerTable, StaleOpening
+from magnetar.shard.producers.slot_sample import SlotSample
+from magnetar.shard.producers.snapshot import decode_states, encoded_chunks
+from magnetar.shard.scheduling.scheduler_task import SchedulerTask
+from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 from magnetar.v1 import common_pb2
 from magnetar.wire.batch import parse_header, slots
 

@@ -15,7 +15,7 @@ from docs.manual import ROOT, blocks_of
 
 from magnetar.client import LATEST
 from magnetar.pipelines import Pipeline
-from magnetar.pipelines.runner import PipelineRun
+from magnetar.pipelines._runtime.runner import PipelineRun
 from testing.connect_worker import ConnectWorker, connect_worker, until
 from testing.killed_standalone import KilledStandalone
 from testing.ports import free_port
@@ -100,7 +100,9 @@ async def test_changes_of_a_table_arrive_once_also_past_a_restart(bootstrap, top
 
 async def test_a_pipeline_sees_the_rows_that_a_table_has_now(bootstrap, native, topic, tmp_path):
     """As the manual says: with their newest values, and without the deleted ones."""
-    [block] = [block.text for block in blocks_of(ROOT / "docs/debezium.md") if "ExtractNewRecordState" in block.text]
+    [block] = [
+        block.text for block in blocks_of(ROOT / "docs/pipelines/debezium.md") if "ExtractNewRecordState" in block.text
+    ]
     shown = json.loads(block[block.index("{") : block.rindex("}") + 1])
     flat = {name: value for name, value in shown.items() if name.startswith(("transforms", "key.", "value."))}
     port = free_port()

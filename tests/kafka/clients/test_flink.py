@@ -9,13 +9,13 @@ import fetching
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from docs.manual import ROOT, blocks_of
 
-from magnetar.pipelines.engine_columns import columns_of, flink_table
-from magnetar.pipelines.rows import first_rows
+from magnetar.pipelines._runtime.rows import first_rows
+from magnetar.pipelines._tools.engine_columns import columns_of, flink_table
 from testing.killed_engine import NUMBERS, copy_through_kills, payloads
 from testing.killed_standalone import KilledStandalone
 from testing.programs import run
 
-PROGRAM = Path(__file__).parent / "programs/flink_copy.py"
+PROGRAM = Path(__file__).parent / "kafka/clients/programs/flink_copy.py"
 RUN_S = 400.0
 SQL = (
     "org.apache.flink:flink-table-planner-loader:2.2.0",
@@ -45,7 +45,7 @@ async def test_copies_each_record_and_goes_on_where_it_committed(bootstrap, topi
 
 
 async def test_the_query_of_the_manual_reads_the_table_that_is_printed_for_it(bootstrap, native, tmp_path):
-    texts = [block.text for block in blocks_of(ROOT / "docs/engines.md")]
+    texts = [block.text for block in blocks_of(ROOT / "docs/pipelines/spark-flink.md")]
     [rows] = [text for text in texts if "magnetar produce visits" in text]
     [query] = [text.partition("<<'END'\n")[2].partition("END\n")[0] for text in texts if "TUMBLE" in text]
     async with native.producer("visits") as producer:

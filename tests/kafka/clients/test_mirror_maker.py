@@ -36,7 +36,7 @@ def wait_until_copied(bootstrap: str, topic: str) -> None:
 
 
 async def test_a_group_goes_on_here_where_it_was_in_kafka(bootstrap, topic, tmp_path):
-    [block] = [block.text for block in blocks_of(ROOT / "docs/kafka.md") if "mirror-maker" in block.text]
+    [block] = [block.text for block in blocks_of(ROOT / "docs/clients/kafka.md") if "mirror-maker" in block.text]
     shown = block.partition("<<'END'\n")[2].partition("END\n")[0]
     with servers.kafka(tmp_path, fsync=False, nodes=1) as old:
         async with AIOKafkaProducer(bootstrap_servers=old) as producer:

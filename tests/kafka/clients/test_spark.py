@@ -21,7 +21,7 @@ from testing.killed_engine import NUMBERS, copy_through_kills, payloads
 from testing.killed_standalone import KilledStandalone
 from testing.programs import run
 
-PROGRAM = Path(__file__).parent / "programs/spark_copy.py"
+PROGRAM = Path(__file__).parent / "kafka/clients/programs/spark_copy.py"
 SPARK = "pyspark==4.3.0"
 CONNECTOR = "org.apache.spark:spark-sql-kafka-0-10_2.13:4.3.0"
 RUN_S = 400.0
@@ -83,7 +83,7 @@ async def test_starts_at_a_time_and_stops_at_deleted_records_unless_it_may_pass_
 
 async def test_the_program_of_the_manual_counts_each_row_once_past_a_kill(broker, bootstrap, native, tmp_path):
     python = fetching.python("spark", (SPARK,))
-    blocks = blocks_of(ROOT / "docs/engines.md")
+    blocks = blocks_of(ROOT / "docs/pipelines/spark-flink.md")
     [rows] = [block.text for block in blocks if "magnetar produce visits" in block.text]
     [program, commands, shown] = [block.text for block in blocks if not block.is_run]
     assert {SPARK, CONNECTOR} <= set(commands.split())

@@ -17,10 +17,10 @@ from grpc_health.v1 import health_pb2
 from prometheus_client import CollectorRegistry, generate_latest
 
 from magnetar.etcd import etcd_pb2 as pb
+from magnetar.metadata.backends.sqlite_tables import Tables
 from magnetar.metadata.server import evaluation
 from magnetar.metadata.server.retention import COMPACT_REVISIONS_MIN, Retention
 from magnetar.metadata.server.server import MetadataServer
-from magnetar.metadata.sqlite_tables import Tables
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import ListenError
 from testing.metadata_process import MetadataProcess

@@ -9,10 +9,10 @@ import random
 import pytest
 
 from magnetar.etcd import etcd_pb2 as pb
+from magnetar.metadata.backends.sqlite_tables import KeyChange, Revision
 from magnetar.metadata.server import watches
-from magnetar.metadata.server.refusals import Refusal
+from magnetar.metadata.server.errors import Refusal
 from magnetar.metadata.server.watch_stream import WatchStream
-from magnetar.metadata.sqlite_tables import KeyChange, Revision
 
 REVISIONS = 5
 PROGRESS = pb.WatchRequest(progress=pb.WatchProgressRequest())

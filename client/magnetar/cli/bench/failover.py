@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from magnetar.cli.bench.load import Load, ReadyLoad, Tally
+from magnetar.cli.bench.local_cluster import ClusterSize
 from magnetar.cli.bench.payloads import Payloads, generated
 from magnetar.cli.bench.schedule import Schedule, call_when_due, in_flight_at_a_rate
 from magnetar.cli.bench.tail import ratio
 from magnetar.cli.bench.target import Target
 from magnetar.cli.bench.topics import new_topics
 from magnetar.cli.bench.verb import RATE_MAX, SizeOption, verb
-from magnetar.cli.command import EXIT_USAGE, CommandFailed
-from magnetar.cli.local_cluster import ClusterSize
+from magnetar.cli.framework.command import EXIT_USAGE, CommandFailed
 
 if TYPE_CHECKING:
     from magnetar.client import Client, Producer

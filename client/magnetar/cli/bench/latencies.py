@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from magnetar.cli.command import CommandFailed
-from magnetar.cli.installation import server_missing
+from magnetar.cli.framework.command import CommandFailed
+from magnetar.cli.servers.installation import server_missing
 
 LATENCY_US_MAX = 3600 * 10**6
 DIGITS = 3

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from magnetar.cli.bench.latencies import Latencies
+from magnetar.cli.bench.local_cluster import ClusterSize
 from magnetar.cli.bench.target import Target
-from magnetar.cli.local_cluster import ClusterSize
 
 if TYPE_CHECKING:
     from magnetar.client import Client

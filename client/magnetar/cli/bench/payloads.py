@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from magnetar.cli.command import EXIT_USAGE, CommandFailed
+from magnetar.cli.framework.command import EXIT_USAGE, CommandFailed
 
 DISTINCT_MAX = 4096
 DISTINCT_BYTES = 64 << 20

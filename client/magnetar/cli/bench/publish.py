@@ -22,8 +22,8 @@ from magnetar.cli.bench.schedule import IN_FLIGHT_MAX, Schedule, call_when_due, 
 from magnetar.cli.bench.target import Target
 from magnetar.cli.bench.topics import TOPICS_MAX, in_groups, new_producers, new_topics
 from magnetar.cli.bench.verb import RateOption, SizeOption, verb
-from magnetar.cli.command import EXIT_USAGE, CommandFailed
-from magnetar.cli.produce import Compression
+from magnetar.cli.data.produce import Compression
+from magnetar.cli.framework.command import EXIT_USAGE, CommandFailed
 
 if TYPE_CHECKING:
     from magnetar.client import Client, Producer, Receipt

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from magnetar.cli.output import emit_table, note
+from magnetar.cli.framework.output import emit_table, note
 
 FACTS = {
     "pause_s": "longest pause after the fault",

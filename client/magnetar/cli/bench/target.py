@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from magnetar.cli.command import CommandFailed
-from magnetar.cli.local_cluster import ClusterProcess, ClusterSize, local_cluster
+from magnetar.cli.bench.local_cluster import ClusterProcess, ClusterSize, local_cluster
+from magnetar.cli.framework.command import CommandFailed
 
 FOLDER_PREFIX = "magnetar-bench-"
 MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")

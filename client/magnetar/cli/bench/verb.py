@@ -11,8 +11,9 @@ from typing import Annotated, Any
 import typer
 
 from magnetar.cli.bench.load import Load
+from magnetar.cli.bench.local_cluster import parse_local
 from magnetar.cli.bench.target import target
-from magnetar.cli.command import (
+from magnetar.cli.framework.command import (
     DEFAULT_TIMEOUT_S,
     EXIT_USAGE,
     CommandFailed,
@@ -24,8 +25,7 @@ from magnetar.cli.command import (
     find_server,
     run,
 )
-from magnetar.cli.local_cluster import parse_local
-from magnetar.cli.output import emit_json, note, number_of
+from magnetar.cli.framework.output import emit_json, note, number_of
 
 RUNS_MAX = 100
 SECONDS_MAX = 86_400.0

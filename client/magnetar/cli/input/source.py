@@ -8,12 +8,12 @@ import stat
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
-from magnetar.cli.command import EXIT_ERROR, EXIT_USAGE, CommandFailed
+from magnetar.cli.framework.command import EXIT_ERROR, EXIT_USAGE, CommandFailed
+from magnetar.cli.framework.output import note
+from magnetar.cli.framework.progress import progress_bar
 from magnetar.cli.input.errors import MalformedInput, NoSuchColumn
 from magnetar.cli.input.rows import Format, Group
 from magnetar.cli.input.text_input import Reading, TextInput
-from magnetar.cli.output import note
-from magnetar.cli.progress import progress_bar
 
 STDIN = 0
 READ_BYTES = 1 << 20

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from magnetar.cli.framework.output import number_of
 from magnetar.cli.input.compression import GZIP, OTHERS, ZSTD, Unpacker
 from magnetar.cli.input.encoding import MARKS, Decoder, LineEnds, NotInEncoding
 from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.rows import ONE_OBJECT_A_LINE, ROW_BYTES_MAX, Format, Group, Rows, SentAs
-from magnetar.cli.output import number_of
 
 SEPARATOR_NAMES = {b",": "commas", b";": "semicolons", b"\t": "tabs", b"|": "bars"}
 

@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
-from magnetar.console.page import Figure, Page, Remark, command, remark, subscription_path, topic_path
-from magnetar.console.views.answered import ASKING, missing
 from magnetar.console.views.servers import bookies_section, brokers_section, disks_last, fullest_disk, stored_bytes
-from magnetar.console.wording import human_bytes, number_of
+from magnetar.console.views.staleness import ASKING, missing
+from magnetar.console.widgets.page import Figure, Page, Remark, command, remark, subscription_path, topic_path
+from magnetar.text.format import human_bytes, number_of
 
 if TYPE_CHECKING:
     from magnetar.client import BookieDescription, BrokerDescription, ClusterHealth, HealthFinding
-    from magnetar.console.answers import Seen
+    from magnetar.console.data.query_cache import Seen
 
 REMARKS_MAX = 7
 """Shown of each kind; the command has all."""

@@ -7,9 +7,10 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
-from magnetar.console.decoding import DECODINGS, Decoding, decoded, decoded_key, is_binary
-from magnetar.console.form import FormField, PageForm, Values
-from magnetar.console.page import (
+from magnetar.console.data.decoding import DECODINGS, Decoding, decoded, decoded_key, is_binary
+from magnetar.console.data.search import DOWNLOADED_MAX
+from magnetar.console.widgets.form import FormField, PageForm, Values
+from magnetar.console.widgets.page import (
     Cell,
     Page,
     Remark,
@@ -23,13 +24,12 @@ from magnetar.console.page import (
     subscription_path,
     topic_path,
 )
-from magnetar.console.position import HINT
-from magnetar.console.search import DOWNLOADED_MAX
-from magnetar.console.wording import human_bytes, number_of
+from magnetar.text.format import human_bytes, number_of
+from magnetar.text.position import HINT
 
 if TYPE_CHECKING:
     from magnetar.client import Message, MessageLocation, MessagePlace
-    from magnetar.console.search import FoundMessage, Search
+    from magnetar.console.data.search import FoundMessage, Search
 
 LINE_LENGTH = 300
 """Characters of a payload in the list."""

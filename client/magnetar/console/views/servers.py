@@ -6,14 +6,25 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from magnetar.console.page import Cell, Figure, Page, Section, Tone, change_path, command, measured, number, remark
-from magnetar.console.views.answered import empty, missing
+from magnetar.console.views.staleness import empty, missing
 from magnetar.console.views.traffic import kept_section
-from magnetar.console.wording import human_bytes, human_seconds, number_of, rough_period
+from magnetar.console.widgets.page import (
+    Cell,
+    Figure,
+    Page,
+    Section,
+    Tone,
+    change_path,
+    command,
+    measured,
+    number,
+    remark,
+)
+from magnetar.text.format import human_bytes, human_seconds, number_of, rough_period
 
 if TYPE_CHECKING:
     from magnetar.client import BookieDescription, BrokerDescription, ClusterTraffic, RebalanceOperation, RepairStatus
-    from magnetar.console.answers import Seen
+    from magnetar.console.data.query_cache import Seen
 
 OPERATIONS_MAX = 5
 """Rebalancings that are shown."""

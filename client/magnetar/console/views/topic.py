@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from magnetar.console.chart import Chart
-from magnetar.console.page import (
+from magnetar.console.views.staleness import empty, missing
+from magnetar.console.views.topic_list import topic_bytes, waiting
+from magnetar.console.widgets.chart import Chart
+from magnetar.console.widgets.page import (
     Cell,
     Figure,
     Page,
@@ -24,10 +26,8 @@ from magnetar.console.page import (
     subscription_path,
     topic_path,
 )
-from magnetar.console.shard_map import shard_map
-from magnetar.console.views.answered import empty, missing
-from magnetar.console.views.topic_list import topic_bytes, waiting
-from magnetar.console.wording import human_bytes, human_seconds, number_of
+from magnetar.console.widgets.shard_map import shard_map
+from magnetar.text.format import human_bytes, human_seconds, number_of
 
 if TYPE_CHECKING:
     from magnetar.client import (
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
         SubscriptionSummary,
         TopicDescription,
     )
-    from magnetar.console.answers import Seen
+    from magnetar.console.data.query_cache import Seen
 
 ROWS_MAX = 200
 """Shards or consumers; the command has all."""

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
-from magnetar.console.page import Cell, Page, Section, command, measured, number, short, topic_path
-from magnetar.console.quantities import human_rate
-from magnetar.console.views.answered import empty, missing
-from magnetar.console.wording import human_bytes, number_of
+from magnetar.console.views.staleness import empty, missing
+from magnetar.console.widgets.page import Cell, Page, Section, command, measured, number, short, topic_path
+from magnetar.text.format import human_bytes, number_of
+from magnetar.text.quantities import human_rate
 
 if TYPE_CHECKING:
     from magnetar.client import ClusterTraffic, SubscriptionSummary, TopicDescription, TopicTraffic
-    from magnetar.console.answers import Seen
+    from magnetar.console.data.query_cache import Seen
 
 ROWS_MAX = 25
 """For each row the cluster is asked twice."""

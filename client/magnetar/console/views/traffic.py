@@ -8,9 +8,10 @@ from itertools import islice
 from math import isnan
 from typing import TYPE_CHECKING
 
-from magnetar.console.chart import Chart, chart
-from magnetar.console.history import CLUSTER, FINE, RESOLUTIONS, Event, Resolution, TrafficHistory
-from magnetar.console.page import (
+from magnetar.console.data.history import CLUSTER, FINE, RESOLUTIONS, Event, Resolution, TrafficHistory
+from magnetar.console.views.staleness import empty, missing
+from magnetar.console.widgets.chart import Chart, chart
+from magnetar.console.widgets.page import (
     Cell,
     Figure,
     Page,
@@ -23,13 +24,12 @@ from magnetar.console.page import (
     subscription_path,
     topic_path,
 )
-from magnetar.console.quantities import human_rate
-from magnetar.console.views.answered import empty, missing
-from magnetar.console.wording import human_bytes, human_seconds, rough_period
+from magnetar.text.format import human_bytes, human_seconds, rough_period
+from magnetar.text.quantities import human_rate
 
 if TYPE_CHECKING:
     from magnetar.client import ClusterTraffic, SubscriptionBehind
-    from magnetar.console.answers import Seen
+    from magnetar.console.data.query_cache import Seen
 
 ROWS_MAX = 7
 EVENTS_SHOWN = 10

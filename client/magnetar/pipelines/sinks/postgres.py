@@ -15,8 +15,8 @@ from urllib.parse import urlsplit
 
 import pyarrow as pa
 
+from magnetar.client._core.names import checked_name
 from magnetar.client.errors import InvalidArgument
-from magnetar.client.names import checked_name
 from magnetar.pipelines.sinks import JSON_TYPE, Conflict, SinkAway, SinkRefused
 from magnetar.pipelines.sinks.fitting import in_utc, newest, one_line, quoted, quoted_table
 

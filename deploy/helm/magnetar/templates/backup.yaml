@@ -42,7 +42,7 @@ spec:
               image: {{ include "magnetar.image" . }}
               imagePullPolicy: {{ .Values.image.pullPolicy }}
               # Named by the time of day: each replaces that of yesterday. RESTORE names the one to restore, or `newest`:
-              # see docs/kubernetes.md.
+              # see docs/operations/kubernetes.md.
               command:
                 - sh
                 - -ec

@@ -6,8 +6,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 
 from magnetar.etcd.etcd_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
-from magnetar.metadata.server.refusals import EtcdReason, Refusal
-from magnetar.metadata.sqlite_tables import Span, span_of_key
+from magnetar.metadata.backends.sqlite_tables import Span, span_of_key
+from magnetar.metadata.server.errors import EtcdReason, Refusal
 
 REQUEST_BYTES_MAX = 1536 << 10
 TXN_OPERATIONS_MAX = 128

@@ -26,9 +26,9 @@ from magnetar.etcd.etcd_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from magnetar.metadata.backends.sqlite_tables import Tables, Version
 from magnetar.metadata.server.checks import span_of
-from magnetar.metadata.server.refusals import EtcdReason, Refusal
-from magnetar.metadata.sqlite_tables import Tables, Version
+from magnetar.metadata.server.errors import EtcdReason, Refusal
 
 ANSWER_BYTES_MAX = 64 << 20
 VERSION_OVERHEAD_BYTES = 64

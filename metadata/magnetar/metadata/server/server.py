@@ -21,17 +21,17 @@ from google.protobuf.message import Message
 from prometheus_client import CollectorRegistry
 
 from magnetar.etcd import etcd_pb2 as pb
+from magnetar.metadata.backends.sqlite_engine import DiskFull, SqliteEngine
+from magnetar.metadata.backends.sqlite_tables import Revision, Tables
 from magnetar.metadata.server import checks
+from magnetar.metadata.server.errors import EtcdReason, Refusal
 from magnetar.metadata.server.evaluation import run_compact, run_delete, run_put, run_range, run_txn
 from magnetar.metadata.server.metrics import ServerMetrics
-from magnetar.metadata.server.refusals import EtcdReason, Refusal
 from magnetar.metadata.server.retention import Retention
 from magnetar.metadata.server.watch_stream import WatchStream
 from magnetar.metadata.server.watches import Watches, cut_page
-from magnetar.metadata.sqlite_engine import DiskFull, SqliteEngine
-from magnetar.metadata.sqlite_tables import Revision, Tables
 from magnetar.metadata.store import LeaseExpired, MetadataError, MetadataUnavailable
-from magnetar.node.gate import Gate, Rule
+from magnetar.node.authorization import Gate, Rule
 from magnetar.node.rpc import Context, ServerStream, Service, parse
 from magnetar.node.server import InternalPort, RunningServer, check_free, serve
 

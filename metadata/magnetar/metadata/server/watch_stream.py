@@ -18,9 +18,9 @@ from magnetar.etcd.etcd_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from magnetar.metadata.server.refusals import EtcdReason, Refusal
+from magnetar.metadata.backends.sqlite_tables import Revision
+from magnetar.metadata.server.errors import EtcdReason, Refusal
 from magnetar.metadata.server.watches import WATCHES_MAX, ServedWatch, Watches, watch_of
-from magnetar.metadata.sqlite_tables import Revision
 from magnetar.node.rpc import ServerStream, parse
 
 WATCHES_PER_STREAM_MAX = 10_000

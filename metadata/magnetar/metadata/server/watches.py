@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from itertools import islice
 
 from magnetar.etcd.etcd_pb2 import Event, KeyValue, WatchCreateRequest
+from magnetar.metadata.backends.sqlite_tables import KeyChange, Revision, Span, span_of_key
 from magnetar.metadata.server.checks import span_of
 from magnetar.metadata.server.evaluation import to_key_value
-from magnetar.metadata.sqlite_tables import KeyChange, Revision, Span, span_of_key
 
 WATCHES_MAX = 100_000
 WINDOW_CHANGES_MAX = 10_000

@@ -1,0 +1,1 @@
+"""Encodes and decodes Kafka's requests and responses. Start with `codec.py`; `tables.py` is generated."""

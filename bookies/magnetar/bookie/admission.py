@@ -1,0 +1,436 @@
+"""Decides what a bookie answers and writes, given the state of its ledgers. Pure.
+
+A group is judged when it is built, in the order of its items, after the group before it became durable and with nothing
+else being written. That makes a fence final: an add that waited in the queue while the fence was written is judged
+against it.
+
+Order of the checks of an add, and why:
+
+1. A ledger whose mark cannot be read accepts nothing: IO_ERROR.
+2. While the collector decides about a ledger, nothing is added to it, copies of repair included: BUSY.
+3. The token identifies the ledger: WRONG_TOKEN comes before any statement about it.
+4. FENCED comes before all reasons that only mean a failed bookie, because it means that the writer lost its ledger.
+5. STALE_EPOCH applies to recovery and repair, too.
+6. A tombstone and the floor refuse ordinary adds. `storage/disk.py` says what a nearly full disk refuses.
+7. Different bytes under a stored id: CONFLICT. The same bytes: OK with this group's fsync.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from magnetar.bookie.storage.entry_store import ITEM_OVERHEAD_BYTES, Damaged, GroupWrites, LedgerMark, LedgerStatus
+from magnetar.ledger.transport.bookie_rpc import (
+    DELETED_HERE,
+    STORED,
+    AddGroup,
+    AddResult,
+    AddStatus,
+    EntryAnswer,
+    EntryOutcome,
+    LacResult,
+    ReadResult,
+)
+from magnetar.metadata.model.records import NO_ENTRY
+from magnetar.wire.envelope import HEADER_SIZE, DamagedEnvelope, Envelope, verify
+
+_CHECKSUM_OFFSET = HEADER_SIZE - 4
+
+
+class Add(NamedTuple):
+    """Entries to store, their envelopes verified, ids ascending. `size_bytes`: what they hold in memory."""
+
+    ledger_id: int
+    group: AddGroup
+    envelopes: Sequence[Envelope]
+    size_bytes: int
+
+
+class MalformedAdd(NamedTuple):
+    """Replaces an add that could not be parsed: it is answered in its turn, and changes nothing."""
+
+    result: AddResult
+    ledger_id: int = 0
+    """0 is not a ledger: ids start at 1."""
+    size_bytes: int = ITEM_OVERHEAD_BYTES
+
+
+@dataclass(frozen=True, slots=True)
+class Fence:
+    ledger_id: int
+    epoch: int
+    token: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Remove:
+    """The collector found no record that names this bookie: deletes the entries, leaves a tombstone."""
+
+    ledger_id: int
+    now_us: int
+
+
+@dataclass(frozen=True, slots=True)
+class Forget:
+    """Deletes a tombstone that is old enough, unless the ledger has entries again."""
+
+    ledger_id: int
+
+
+@dataclass(frozen=True, slots=True)
+class SetRecord:
+    """Stores a record about the bookie itself, of no ledger."""
+
+    name: str
+    value: bytes
+    ledger_id: int = 0
+
+
+Control = Fence | Remove | Forget | SetRecord
+Item = Add | MalformedAdd | Control
+
+
+@dataclass(frozen=True, slots=True)
+class Done:
+    """The answer to everything but an add. With `refusal` set, nothing was changed."""
+
+    refusal: str = ""
+
+
+Verdict = AddResult | Done
+
+
+class Conditions(NamedTuple):
+    """The state of the bookie while a group is judged.
+
+    floor       the store is incomplete for ids below it: fences may be missing, so ordinary adds are refused
+    collecting  ledgers about which the collector is deciding
+    read_only   only what may use the reserve is accepted, and copies
+    full        nothing is accepted
+    low         half of the reserve is used: no copies
+    """
+
+    floor: int = 0
+    read_only: bool = False
+    full: bool = False
+    collecting: Set[int] = frozenset()
+    low: bool = False
+
+
+@dataclass(slots=True)
+class Judgement:
+    """Verdicts in the order of the items; the writes that must be durable before they are sent; the new states."""
+
+    verdicts: list[Verdict] = field(default_factory=list)
+    writes: GroupWrites = field(default_factory=GroupWrites)
+    states: dict[int, LedgerStatus] = field(default_factory=dict)
+    needs_sync: bool = False
+
+
+def needed_lookups(items: Sequence[Item], states: Mapping[int, LedgerStatus]) -> list[tuple[int, int]]:
+    """The stored entries that `judge` must see. Appends need none: their ids are above all that is stored."""
+    keys: list[tuple[int, int]] = []
+    for item in items:
+        if isinstance(item, Add):
+            _, last_entry, _, tail_damage = states[item.ledger_id]
+            for ledger_id, entry_id, _, _ in item.envelopes:
+                if entry_id <= last_entry or tail_damage:
+                    keys.append((ledger_id, entry_id))
+    return keys
+
+
+def judge(
+    items: Sequence[Item],
+    states: Mapping[int, LedgerStatus],
+    stored: Mapping[tuple[int, int], bytes | Damaged | None],
+    conditions: Conditions,
+) -> Judgement:
+    """Judges one group. `states` holds every ledger of the items, `stored` what `needed_lookups` asked for."""
+    return _Judge(states, stored, conditions).judge(items)
+
+
+class _Ledger:
+    """A ledger while its group is judged: its state after the items so far."""
+
+    __slots__ = ("added", "lac", "last_entry", "mark", "tail_damage")
+
+    def __init__(self, state: LedgerStatus) -> None:
+        self.mark, self.last_entry, self.lac, self.tail_damage = state
+        self.added: dict[int, bytes] = {}
+
+
+class _Judge:
+    def __init__(
+        self,
+        states: Mapping[int, LedgerStatus],
+        stored: Mapping[tuple[int, int], bytes | Damaged | None],
+        conditions: Conditions,
+    ) -> None:
+        self._states = states
+        self._stored = stored
+        self._conditions = conditions
+        self._ledgers: dict[int, _Ledger] = {}
+        self._result = Judgement()
+
+    def judge(self, items: Sequence[Item]) -> Judgement:
+        result = self._result
+        result.verdicts = [
+            self._add(item, self._ledger(item.ledger_id)) if isinstance(item, Add) else self._judge_control(item)
+            for item in items
+        ]
+        writes = result.writes
+        changed = writes.marks or writes.forgotten or writes.deleted or writes.meta
+        result.needs_sync = bool(changed) or STORED in result.verdicts
+        result.states = {
+            ledger_id: LedgerStatus(ledger.mark, ledger.last_entry, ledger.lac, ledger.tail_damage)
+            for ledger_id, ledger in self._ledgers.items()
+        }
+        return result
+
+    def _judge_control(self, item: MalformedAdd | Control) -> Verdict:
+        match item:
+            case MalformedAdd():
+                return item.result
+            case Fence():
+                return self._fence(item, self._ledger(item.ledger_id))
+            case Remove():
+                return self._remove(item, self._ledger(item.ledger_id))
+            case Forget():
+                return self._forget(item, self._ledger(item.ledger_id))
+            case SetRecord():
+                self._result.writes.meta[item.name] = item.value
+                return Done()
+
+    def _ledger(self, ledger_id: int) -> _Ledger:
+        ledger = self._ledgers.get(ledger_id)
+        if ledger is None:
+            ledger = self._ledgers[ledger_id] = _Ledger(self._states[ledger_id])
+        return ledger
+
+    def _set_mark(self, ledger_id: int, ledger: _Ledger, mark: LedgerMark) -> None:
+        if mark != ledger.mark:
+            ledger.mark = mark
+            self._result.writes.marks[ledger_id] = mark
+
+    def _add(self, add: Add, ledger: _Ledger) -> AddResult:
+        group = add.group
+        refusal = self._refusal(group, ledger.mark)
+        if refusal is not None:
+            return refusal
+        fresh: list[tuple[Envelope, bytes]] = []
+        for envelope, data in zip(add.envelopes, group.entries, strict=True):
+            if envelope.entry_id > ledger.last_entry and not ledger.tail_damage:
+                fresh.append((envelope, data))
+                continue
+            known = self._known(ledger, envelope)
+            if known is None or (isinstance(known, Damaged) and group.recovery):
+                fresh.append((envelope, data))
+            elif isinstance(known, Damaged):
+                return AddResult(AddStatus.IO_ERROR, known.message)
+            elif known != data:
+                return AddResult(AddStatus.CONFLICT, _conflict(envelope, known, data))
+        self._accept(group, ledger, fresh)
+        return STORED
+
+    def _accept(self, group: AddGroup, ledger: _Ledger, fresh: list[tuple[Envelope, bytes]]) -> None:
+        mark = ledger.mark
+        assert not isinstance(mark, Damaged)
+        if mark is None:
+            self._set_mark(group.ledger_id, ledger, LedgerMark(group.token, group.epoch, stored=True))
+        elif not mark.stored or group.epoch > mark.epoch:
+            self._set_mark(group.ledger_id, ledger, replace(mark, stored=True, epoch=max(mark.epoch, group.epoch)))
+        write = self._result.writes.entries.append
+        for (ledger_id, entry_id, lac, _), data in fresh:
+            ledger.added[entry_id] = data
+            if entry_id > ledger.last_entry:
+                ledger.last_entry = entry_id
+            if lac > ledger.lac:
+                ledger.lac = lac
+            write((ledger_id, entry_id, data))
+
+    def _refusal(self, group: AddGroup, mark: LedgerMark | Damaged | None) -> AddResult | None:
+        conditions = self._conditions
+        ledger_id = group.ledger_id
+        ordinary = not group.recovery
+        if isinstance(mark, Damaged):
+            return AddResult(AddStatus.IO_ERROR, mark.message)
+        if ledger_id in conditions.collecting:
+            return AddResult(AddStatus.BUSY, f"the ledger is being collected: ledger=`{ledger_id}`")
+        if mark is not None:
+            if mark.token != group.token:
+                return AddResult(AddStatus.WRONG_TOKEN, f"the ledger has another token: ledger=`{ledger_id}`")
+            if mark.fenced and ordinary:
+                return AddResult(AddStatus.FENCED, f"the ledger is fenced: ledger=`{ledger_id}` epoch=`{mark.epoch}`")
+            if group.epoch < mark.epoch:
+                return AddResult(
+                    AddStatus.STALE_EPOCH,
+                    f"the epoch is stale: ledger=`{ledger_id}` seen=`{mark.epoch}` sent=`{group.epoch}`",
+                )
+            if mark.deleted_us and ordinary:
+                return AddResult(AddStatus.REFUSED, f"the ledger was deleted here: ledger=`{ledger_id}`")
+        if ledger_id < conditions.floor and ordinary:
+            return AddResult(
+                AddStatus.REFUSED,
+                f"the store is incomplete for this ledger: ledger=`{ledger_id}` floor=`{conditions.floor}`",
+            )
+        if conditions.full:
+            return AddResult(AddStatus.READ_ONLY, "the disk is full")
+        if conditions.read_only and not group.reserve and (ordinary or conditions.low):
+            return AddResult(AddStatus.READ_ONLY, "the bookie is read-only: its disk is nearly full")
+        return None
+
+    def _known(self, ledger: _Ledger, envelope: Envelope) -> bytes | Damaged | None:
+        """The stored or just added entry with the envelope's id; Damaged if it does not verify."""
+        added = ledger.added.get(envelope.entry_id)
+        if added is not None:
+            return added
+        known = self._stored.get((envelope.ledger_id, envelope.entry_id))
+        return verified(known, envelope.ledger_id, envelope.entry_id)
+
+    def _fence(self, fence: Fence, ledger: _Ledger) -> Done:
+        mark = ledger.mark
+        if isinstance(mark, Damaged):
+            return Done(mark.message)
+        if mark is None:
+            self._set_mark(fence.ledger_id, ledger, LedgerMark(fence.token, fence.epoch, fenced=True))
+            return Done()
+        if mark.token != fence.token:
+            return Done(f"the ledger has another token: ledger=`{fence.ledger_id}`")
+        if fence.epoch < mark.epoch:
+            return Done(f"the epoch is stale: ledger=`{fence.ledger_id}` seen=`{mark.epoch}` sent=`{fence.epoch}`")
+        self._set_mark(fence.ledger_id, ledger, replace(mark, fenced=True, epoch=fence.epoch))
+        return Done()
+
+    def _remove(self, remove: Remove, ledger: _Ledger) -> Done:
+        mark = ledger.mark
+        if isinstance(mark, Damaged):
+            return Done(mark.message)
+        if mark is None:
+            return Done(f"the ledger is not stored here: ledger=`{remove.ledger_id}`")
+        assert not ledger.added, "a ledger that is being collected accepts no adds"
+        self._result.writes.deleted.append(remove.ledger_id)
+        self._set_mark(remove.ledger_id, ledger, replace(mark, stored=False, deleted_us=remove.now_us))
+        ledger.last_entry = ledger.lac = NO_ENTRY
+        ledger.tail_damage = ""
+        return Done()
+
+    def _forget(self, forget: Forget, ledger: _Ledger) -> Done:
+        mark = ledger.mark
+        if not isinstance(mark, LedgerMark) or mark.stored or not mark.deleted_us:
+            return Done(f"the ledger has no tombstone: ledger=`{forget.ledger_id}`")
+        self._result.writes.forgotten.append(forget.ledger_id)
+        self._result.writes.marks.pop(forget.ledger_id, None)
+        ledger.mark = None
+        return Done()
+
+
+def verified(value: bytes | Damaged | None, ledger_id: int, entry_id: int) -> bytes | Damaged | None:
+    """The value as it is, or Damaged if it is not the envelope of this entry."""
+    if isinstance(value, bytes):
+        try:
+            verify(value, ledger_id, entry_id)
+        except DamagedEnvelope as damage:
+            return Damaged(str(damage))
+    return value
+
+
+def _conflict(envelope: Envelope, known: bytes, sent: bytes) -> str:
+    return (
+        f"different bytes are stored under this id: ledger=`{envelope.ledger_id}` entry=`{envelope.entry_id}` "
+        f"stored_crc32c=`{_checksum(known)}` sent_crc32c=`{_checksum(sent)}`"
+    )
+
+
+def _checksum(data: bytes) -> str:
+    return data[_CHECKSUM_OFFSET:HEADER_SIZE].hex()
+
+
+# Reads. Recovery acts on a denial, so a bookie denies an entry only if it is certain to see everything that it ever
+# acknowledged of the ledger.
+
+
+@dataclass(frozen=True, slots=True)
+class ReadConditions:
+    """`incomplete`: entries of this ledger may be missing. `collecting`: they are being deleted, or were just."""
+
+    incomplete: bool = False
+    collecting: bool = False
+
+
+BEING_COLLECTED = "the ledger is being collected"
+
+_UNKNOWN = EntryAnswer(EntryOutcome.UNKNOWN)
+_PROVABLY_NOT = EntryAnswer(EntryOutcome.PROVABLY_NOT)
+
+
+def unknown_read(message: str) -> ReadResult:
+    return ReadResult((_UNKNOWN,), message)
+
+
+def unknown_lac(message: str) -> LacResult:
+    return LacResult(EntryOutcome.UNKNOWN, message=message)
+
+
+def judge_read(
+    token: bytes,
+    values: Sequence[bytes | Damaged | None],
+    mark: LedgerMark | Damaged | None,
+    conditions: ReadConditions,
+) -> ReadResult:
+    """Answers for `values`, verified by `verified`."""
+    if isinstance(mark, Damaged):
+        return unknown_read(mark.message)
+    if mark is not None and mark.token != token:
+        return unknown_read("the ledger has another token")
+    if conditions.collecting:
+        return unknown_read(BEING_COLLECTED)
+    reason = _why_unknown(mark, conditions)
+    absent = _UNKNOWN if reason else _PROVABLY_NOT
+    answers: list[EntryAnswer] = []
+    message = ""
+    for value in values:
+        if isinstance(value, bytes):
+            answers.append(EntryAnswer(EntryOutcome.HAVE, value))
+        elif value is None:
+            answers.append(absent)
+            message = message or reason
+        else:
+            answers.append(_UNKNOWN)
+            message = value.message
+    return ReadResult(tuple(answers), message)
+
+
+def headers_of(result: ReadResult) -> ReadResult:
+    """The same answers with only the headers of their envelopes."""
+    answers = tuple(
+        answer if answer.entry is None else EntryAnswer(answer.outcome, answer.entry[:HEADER_SIZE])
+        for answer in result.answers
+    )
+    return ReadResult(answers, result.message)
+
+
+def judge_lac(token: bytes, state: LedgerStatus, conditions: ReadConditions) -> LacResult:
+    mark = state.mark
+    if isinstance(mark, Damaged):
+        return unknown_lac(mark.message)
+    if mark is not None and mark.token != token:
+        return unknown_lac("the ledger has another token")
+    fenced = mark is not None and mark.fenced
+    epoch = 0 if mark is None else mark.epoch
+    reason = _why_unknown(mark, conditions) or state.tail_damage
+    if reason:
+        return LacResult(EntryOutcome.UNKNOWN, fenced=fenced, epoch=epoch, message=reason)
+    if state.last_entry == NO_ENTRY:
+        return LacResult(EntryOutcome.PROVABLY_NOT, fenced=fenced, epoch=epoch)
+    return LacResult(EntryOutcome.HAVE, state.lac, state.last_entry, fenced, epoch)
+
+
+def _why_unknown(mark: LedgerMark | None, conditions: ReadConditions) -> str:
+    """Why an absent entry may have been acknowledged here; empty = it never was."""
+    if conditions.incomplete:
+        return "the store is incomplete for this ledger"
+    if conditions.collecting:
+        return BEING_COLLECTED
+    return DELETED_HERE if mark is not None and mark.deleted_us else ""

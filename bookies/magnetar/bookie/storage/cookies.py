@@ -1,0 +1,196 @@
+"""The identity of a bookie: a cookie in the metadata store, and the same one in the data directory.
+
+A bookie with a known id and an empty directory would answer "no such entry" for entries that it acknowledged, and a
+recovery would drop them. So a bookie starts only if both cookies agree:
+
+| in the metadata store | in the directory | the bookie |
+|---|---|---|
+| none | none, and empty | is new: writes its cookie to the directory, then to the metadata store |
+| none | a pending cookie | continues: the process died between the two writes |
+| none | a cookie | refuses: it was decommissioned, or the directory belongs to another cluster |
+| a cookie | none | refuses: the disk was lost or swapped |
+| repaired | none, and empty | starts with an incomplete store |
+| a cookie | the same | starts |
+| a cookie | another one | refuses |
+| repaired | a cookie | refuses: the directory was abandoned |
+
+Restored metadata lacks the cookies of bookies that joined after the backup, or has those of disks that they lost since.
+Their directories may have the only copies of messages, so these bookies start, and their cookies are written again. No
+record says whether a directory is the newest; so they have incomplete stores. Once the operator has given up what the
+metadata does not know, only those start that the restore got by name (JOINED_LATER): topics wait for them.
+
+An incomplete store may lack durable entries and fences of every ledger id below a floor: the cluster's ledger counter
+when the loss was found. The bookie answers UNKNOWN instead of "no such entry" for these ledgers, and refuses ordinary
+adds to them. The floor stays when the copies are restored, because fences may still be missing. A second record says up
+to which floor every gap is known.
+"""
+
+from __future__ import annotations
+
+import uuid
+from dataclasses import dataclass
+
+from magnetar.bookie.storage.entry_store import EntryStore, GroupWrites
+from magnetar.metadata.cluster.instance import cluster_instance
+from magnetar.metadata.cluster.linearizable import compare_with_present
+from magnetar.metadata.model.codec import DamagedRecord, decode_cookie, decode_counter, encode_cookie, encode_counter
+from magnetar.metadata.model.keyspace import COUNTER_LEDGER, Keyspace
+from magnetar.metadata.model.records import JOINED_LATER, REPAIRED, Cookie
+from magnetar.metadata.store import KeyValue, MetadataStore, Put, absent, unchanged
+
+_COOKIE = "cookie"
+_STAMPED = "stamped"
+_INCOMPLETE_BELOW = "limbo_floor"
+GAPS_KNOWN_BELOW = "gaps_known_below"
+"""Keys of the store's meta records."""
+
+
+class BookieRefusal(Exception):
+    """The bookie does not start; the message has cause and remedy in one line."""
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """incomplete_below   entries of ledgers with lower ids may be missing here; 0 = none are
+    gaps_known         each entry that is missing has a copy task
+    """
+
+    cookie: Cookie
+    incomplete_below: int
+    gaps_known: bool
+
+
+async def establish_identity(
+    entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str
+) -> Identity:
+    """Compares the cookies, and writes those of a new bookie. Returns when identity and floor are durable.
+
+    Raises BookieRefusal, and MetadataUnavailable: then the next start continues where this one stopped.
+    """
+    try:
+        return await _establish(entries, metadata, keyspace, bookie_id)
+    except DamagedRecord as damage:
+        raise BookieRefusal(
+            f"the bookie's cookie or the ledger counter is damaged: {damage}; restore the metadata store"
+        ) from damage
+
+
+async def _establish(entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> Identity:
+    instance_id = await cluster_instance(metadata, keyspace)
+    known = await metadata.get(keyspace.cookie(bookie_id))
+    registered = None if known is None else decode_cookie(known.value)
+    local = decode_cookie(entries.meta[_COOKIE]) if _COOKIE in entries.meta else None
+    _check_instance(instance_id, local, registered)
+    meta: dict[str, bytes] = {}
+    repaired = False
+    if local is None:
+        repaired = _check_unstamped(entries, registered, bookie_id)
+        local = Cookie(bookie_id, instance_id, keyspace.cluster, uuid.uuid4().hex)
+        meta[_COOKIE] = encode_cookie(local)
+    pending = _STAMPED not in entries.meta
+    is_outdated = registered is None or registered.directory_id not in (REPAIRED, local.directory_id)
+    is_expected = registered is not None and registered.directory_id == JOINED_LATER
+    may_rejoin = is_outdated and not pending
+    rejoins = may_rejoin and (is_expected or await metadata.get(keyspace.restored()) is not None)
+    if repaired or rejoins or entries.incomplete:
+        floor = max(_stored_floor(entries), await _ledger_counter(metadata, keyspace))
+        meta[_INCOMPLETE_BELOW] = encode_counter(floor)
+        meta[GAPS_KNOWN_BELOW] = b""
+    _check_pair(local, None if rejoins else registered, pending or rejoins, bookie_id)
+    if meta:
+        await entries.commit(GroupWrites(meta=meta))
+    if pending or rejoins:
+        await _stamp_metadata(metadata, keyspace, local, known)
+        await entries.commit(GroupWrites(meta={_STAMPED: b"1"}))
+    floor = _stored_floor(entries)
+    return Identity(local, floor, gaps_known=floor == _stored_floor(entries, GAPS_KNOWN_BELOW))
+
+
+def _check_instance(instance_id: str, local: Cookie | None, registered: Cookie | None) -> None:
+    for source, cookie in (("data directory", local), ("metadata store", registered)):
+        if cookie is not None and cookie.instance_id != instance_id:
+            raise BookieRefusal(
+                f"the cookie in the {source} belongs to another cluster: cookie=`{cookie.instance_id}` "
+                f"cluster=`{instance_id}`; use the metadata store and the data directory of one cluster"
+            )
+
+
+def _check_unstamped(entries: EntryStore, registered: Cookie | None, bookie_id: str) -> bool:
+    """True for a repaired identity with an empty directory, False for a new bookie. Raises BookieRefusal."""
+    if not entries.empty:
+        raise BookieRefusal(
+            "the data directory has a store without a cookie: it is damaged, or not this bookie's; "
+            f"use another directory: id=`{bookie_id}`"
+        )
+    if registered is not None and registered.directory_id != REPAIRED:
+        raise BookieRefusal(
+            f"the data directory is empty, but bookie `{bookie_id}` has another one, or its disk was lost or swapped; "
+            f"restore the directory, start empty with --repair-bookie {bookie_id} if other bookies have the data, "
+            "or choose another id for a new bookie"
+        )
+    return registered is not None
+
+
+def _check_pair(local: Cookie, registered: Cookie | None, pending: bool, bookie_id: str) -> None:
+    if local.bookie_id != bookie_id:
+        raise BookieRefusal(
+            f"the data directory belongs to bookie `{local.bookie_id}`, not to `{bookie_id}`; use its own directory"
+        )
+    if registered is None and not pending:
+        raise BookieRefusal(
+            f"the data directory has a cookie, but the metadata store knows no bookie `{bookie_id}`: the store was "
+            "replaced, or restored from an older backup; start the bookie with an empty directory"
+        )
+    if registered is not None and registered.directory_id == REPAIRED and not pending:
+        raise BookieRefusal(
+            f"the identity of bookie `{bookie_id}` was repaired, which abandoned this data directory; "
+            "start it with an empty one"
+        )
+    if registered is not None and registered != local and not (pending and registered.directory_id == REPAIRED):
+        raise BookieRefusal(
+            f"bookie `{bookie_id}` has another data directory: expected=`{registered.directory_id}` "
+            f"found=`{local.directory_id}`; use its own directory or another id"
+        )
+
+
+async def _stamp_metadata(metadata: MetadataStore, keyspace: Keyspace, cookie: Cookie, known: KeyValue | None) -> None:
+    key = keyspace.cookie(cookie.bookie_id)
+    compare = absent(key) if known is None else unchanged(key, known.mod_revision)
+    wanted = encode_cookie(cookie)
+    result = await metadata.txn([compare], [Put(key, wanted)])
+    if not result.succeeded:
+        found = await metadata.get(key)
+        if found is None or found.value != wanted:
+            raise BookieRefusal(
+                f"another process registered bookie `{cookie.bookie_id}` at the same time; use another id"
+            )
+
+
+async def repair_identity(metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> bool:
+    """Abandons the bookie's directory: the next empty one that starts with this id replaces it, as an incomplete store.
+
+    Returns False if there is no such bookie.
+    """
+    key = keyspace.cookie(bookie_id)
+    while (found := await metadata.get(key)) is not None:
+        cookie = decode_cookie(found.value)
+        repaired = Cookie(cookie.bookie_id, cookie.instance_id, cookie.cluster, REPAIRED)
+        result = await metadata.txn([unchanged(key, found.mod_revision)], [Put(key, encode_cookie(repaired))])
+        if result.succeeded:
+            return True
+    return False
+
+
+async def _ledger_counter(metadata: MetadataStore, keyspace: Keyspace) -> int:
+    """The current value: with a stale one as floor, the bookie would deny entries of ledgers that it has lost."""
+    key = keyspace.counter(COUNTER_LEDGER)
+    while True:
+        found = await metadata.get(key)
+        as_read = unchanged(key, 0 if found is None else found.mod_revision)
+        if (await compare_with_present(metadata, keyspace, as_read)).succeeded:
+            return 1 if found is None else decode_counter(found.value)
+
+
+def _stored_floor(entries: EntryStore, name: str = _INCOMPLETE_BELOW) -> int:
+    stored = entries.meta.get(name)
+    return decode_counter(stored) if stored else 0

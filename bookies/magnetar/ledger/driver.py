@@ -1,0 +1,79 @@
+"""What the shells of the cores share: an alarm, answers that never raise, and the logging of reports."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TypeVar
+
+import structlog
+
+from magnetar.ledger.effects import Report, ReportKind
+from magnetar.ledger.metrics import LedgerMetrics
+from magnetar.ledger.transport.bookie_rpc import (
+    AddResult,
+    AddStatus,
+    EntryAnswer,
+    EntryOutcome,
+    LacResult,
+    PendingResult,
+    ReadResult,
+)
+
+T = TypeVar("T")
+
+NO_ADD_ANSWER = AddResult(AddStatus.NO_ANSWER, "the call was cancelled")
+NO_READ_ANSWER = ReadResult((EntryAnswer(EntryOutcome.UNKNOWN),), "the call was cancelled")
+NO_LAC_ANSWER = LacResult(EntryOutcome.UNKNOWN, message="the call was cancelled")
+
+_VIOLATIONS = frozenset({ReportKind.CONFLICT, ReportKind.WRONG_TOKEN, ReportKind.DAMAGED_ENTRY})
+_NEWS = frozenset({ReportKind.ENSEMBLE_CHANGED, ReportKind.MEMBER_BACK})
+
+log = structlog.get_logger("magnetar.ledger")
+
+
+def answer_of(answer: PendingResult[T], instead: T) -> T:
+    """The answer; `instead` if there is none, because the process stops or the transport is defective."""
+    try:
+        return answer.result()
+    except asyncio.CancelledError:
+        return instead
+    except Exception as error:
+        log.error("a bookie call raised", error=repr(error))
+        return instead
+
+
+def log_report(report: Report, metrics: LedgerMetrics) -> None:
+    """Logs and counts the report. Events that must never happen are logged as errors."""
+    metrics.count(report)
+    level = log.error if report.kind in _VIOLATIONS else log.info if report.kind in _NEWS else log.warning
+    level(report.kind.value, bookie=report.bookie, detail=report.detail)
+
+
+class Alarm:
+    """Calls back once, at the earliest of the times that it was set to."""
+
+    __slots__ = ("_at", "_call", "_loop", "_ring")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, ring: Callable[[], None]) -> None:
+        self._loop = loop
+        self._ring = ring
+        self._at = 0.0
+        self._call: asyncio.TimerHandle | None = None
+
+    def set(self, at: float) -> None:
+        if self._call is not None:
+            if self._at <= at:
+                return
+            self._call.cancel()
+        self._at = at
+        self._call = self._loop.call_at(at, self._fire)
+
+    def cancel(self) -> None:
+        if self._call is not None:
+            self._call.cancel()
+            self._call = None
+
+    def _fire(self) -> None:
+        self._call = None
+        self._ring()

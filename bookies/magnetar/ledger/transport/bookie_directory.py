@@ -1,0 +1,259 @@
+"""The bookies that are registered in the metadata store, and a connection to each.
+
+The directory is a hint for placing ledgers and reaching bookies. It proves nothing about a ledger. While the metadata
+store does not answer, it stays as it was.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import OrderedDict
+from collections.abc import Callable, Mapping, Sequence
+from types import TracebackType
+from typing import Self, TypeVar
+
+import structlog
+
+from magnetar.ledger.transport.bookie_rpc import (
+    AddGroup,
+    AddResult,
+    AddStatus,
+    BookieRpc,
+    EntryAnswer,
+    EntryOutcome,
+    LacQuery,
+    LacResult,
+    ReadGroup,
+    ReadResult,
+)
+from magnetar.metadata.model.codec import DamagedRecord, decode_bookie
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import BookieRegistration
+from magnetar.metadata.store import Changes, KeyValue, MetadataError, MetadataStore, MetadataUnavailable
+from magnetar.metadata.watch_prefix import LISTED_AGAIN_S
+from magnetar.runtime.backoff import ExponentialBackoff
+
+LOST_CONNECTIONS_MAX = 64
+"""Connections kept to bookies without a session: such a bookie may still answer."""
+
+FREE_SPACE_CHANGE = 0.1
+"""Writers learn by how much the free space of a bookie has changed when it is this part of it: bookies report it each
+minute, and it only decides how often one is chosen."""
+
+NOTIFIED_AT_ONCE = 256
+"""Writers, before others run. A broker has one or two for each of its shards."""
+
+log = structlog.get_logger("magnetar.ledger")
+
+T = TypeVar("T")
+
+
+class BookieDirectory:
+    """See `bookie_rpc.Bookies`. `start` it before use; `stop` ends its task and its connections.
+
+    connect      opens the connection to a bookie; must not block
+    disconnect   closes a connection when the bookie has a new session, or when the directory stops
+    """
+
+    def __init__(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        connect: Callable[[BookieRegistration], BookieRpc],
+        *,
+        disconnect: Callable[[BookieRpc], None] | None = None,
+        rng: random.Random | None = None,
+    ) -> None:
+        self._store = store
+        self._keyspace = keyspace
+        self._connect = connect
+        self._disconnect = disconnect
+        self._rng = rng or random.Random()
+        self._registered: dict[str, tuple[BookieRegistration, int]] = {}
+        self._connections: dict[str, BookieRpc] = {}
+        self._lost: OrderedDict[str, None] = OrderedDict()
+        self._callbacks: dict[object, Callable[[], None]] = {}
+        self._notified: dict[str, tuple[BookieRegistration, int]] = {}
+        """What the callbacks have seen."""
+        self._task: asyncio.Task[None] | None = None
+        self._listed = asyncio.Event()
+
+    async def start(self) -> None:
+        """Returns when the bookies have been listed once."""
+        self._task = asyncio.create_task(self._follow(), name="bookie directory")
+        listed = asyncio.create_task(self._listed.wait())
+        try:
+            await asyncio.wait({self._task, listed}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            listed.cancel()
+        if self._task.done():
+            self._task.result()
+
+    async def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait({self._task})
+            self._task = None
+        for bookie_id in list(self._connections):
+            self._drop_connection(bookie_id)
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self.stop()
+
+    # Bookies.
+
+    def registered(self) -> Sequence[BookieRegistration]:
+        return [registration for registration, _ in self._registered.values()]
+
+    def rpc(self, bookie_id: str) -> BookieRpc:
+        connection = self._connections.get(bookie_id)
+        if connection is None:
+            registered = self._registered.get(bookie_id)
+            if registered is None:
+                return Unreachable(bookie_id)
+            connection = self._connections[bookie_id] = self._connect(registered[0])
+        return connection
+
+    def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
+        key = object()
+        self._callbacks[key] = callback
+
+        def forget() -> None:
+            self._callbacks.pop(key, None)
+
+        return forget
+
+    # Following the store.
+
+    async def _follow(self) -> None:
+        """Lists and watches, and starts again at each gap. Only a defect ends it, or a refusal of the first listing."""
+        backoff = ExponentialBackoff(self._rng.random)
+        prefix = self._keyspace.bookies_prefix()
+        while True:
+            try:
+                found = await self._store.range(prefix)
+                await self._replace_all(found.items)
+                self._listed.set()
+                backoff = ExponentialBackoff(self._rng.random)
+                await self._watch(prefix, found.revision + 1)
+            except MetadataError as error:
+                # A refusal is only lasting at the start: later, an operator is changing the users of etcd.
+                if not (self._listed.is_set() or isinstance(error, MetadataUnavailable)):
+                    raise
+                await asyncio.sleep(backoff.next_s())
+            except Exception:
+                log.exception("the directory of bookies failed, restart this process")
+                raise
+
+    async def _watch(self, prefix: str, from_revision: int) -> None:
+        """Returns at a gap, when the watch ends, or when it is time to list again."""
+        watch = self._store.watch(prefix, from_revision=from_revision)
+        try:
+            async with asyncio.timeout(LISTED_AGAIN_S):
+                async for event in watch:
+                    if not isinstance(event, Changes):
+                        return
+                    for change in event.changes:
+                        self._apply(change.key, change.current)
+                    await self._notify()
+        except TimeoutError:
+            return
+        finally:
+            await watch.close()
+
+    async def _replace_all(self, items: Sequence[KeyValue]) -> None:
+        listed = {item.key for item in items}
+        for bookie_id in list(self._registered):
+            if self._keyspace.bookie(bookie_id) not in listed:
+                self._apply(self._keyspace.bookie(bookie_id), None)
+        for item in items:
+            self._apply(item.key, item)
+        await self._notify()
+
+    def _apply(self, key: str, current: KeyValue | None) -> None:
+        bookie_id = self._keyspace.parse_bookie(key)
+        registration = None if current is None else _decode(current)
+        if current is None or registration is None:
+            if self._registered.pop(bookie_id, None) is not None:
+                self._lost[bookie_id] = None
+        else:
+            before, session = self._registered.get(bookie_id, (None, 0))
+            if before is None or (before.address, session) != (registration.address, current.create_revision):
+                self._drop_connection(bookie_id)
+            self._registered[bookie_id] = (registration, current.create_revision)
+            self._lost.pop(bookie_id, None)
+        while len(self._lost) > LOST_CONNECTIONS_MAX:
+            self._drop_connection(self._lost.popitem(last=False)[0])
+
+    async def _notify(self) -> None:
+        """If it is cancelled, the next call notifies all of them again."""
+        if _matters(self._notified, self._registered):
+            news = dict(self._registered)
+            for number, key in enumerate(list(self._callbacks), 1):
+                if (callback := self._callbacks.get(key)) is not None:
+                    callback()
+                if number % NOTIFIED_AT_ONCE == 0:
+                    await asyncio.sleep(0)
+            self._notified = news
+
+    def _drop_connection(self, bookie_id: str) -> None:
+        connection = self._connections.pop(bookie_id, None)
+        if connection is not None and self._disconnect is not None:
+            self._disconnect(connection)
+
+
+def _matters(
+    before: Mapping[str, tuple[BookieRegistration, int]], after: Mapping[str, tuple[BookieRegistration, int]]
+) -> bool:
+    """Whether writers would choose or judge a bookie differently."""
+
+    def seen(bookie: BookieRegistration, session: int) -> tuple[object, ...]:
+        return session, bookie.address, bookie.rack, bookie.state, bookie.ledger_floor
+
+    return before.keys() != after.keys() or any(
+        seen(*before[name]) != seen(bookie, session)
+        or abs(bookie.disk_free_bytes - before[name][0].disk_free_bytes)
+        > FREE_SPACE_CHANGE * before[name][0].disk_free_bytes
+        for name, (bookie, session) in after.items()
+    )
+
+
+def _decode(item: KeyValue) -> BookieRegistration | None:
+    try:
+        return decode_bookie(item.value)
+    except DamagedRecord as damage:
+        log.error("cannot decode the registration of a bookie", key=item.key, error=str(damage))
+        return None
+
+
+class Unreachable:
+    """A bookie that is not registered: all its calls complete at once, without an answer."""
+
+    def __init__(self, bookie_id: str) -> None:
+        self._bookie_id = bookie_id
+
+    @property
+    def bookie_id(self) -> str:
+        return self._bookie_id
+
+    def add(self, group: AddGroup) -> asyncio.Future[AddResult]:
+        return _done(AddResult(AddStatus.NO_ANSWER, "bookie is not registered"))
+
+    def read(self, group: ReadGroup) -> asyncio.Future[ReadResult]:
+        return _done(ReadResult((EntryAnswer(EntryOutcome.UNKNOWN),), "bookie is not registered"))
+
+    def read_lac(self, query: LacQuery) -> asyncio.Future[LacResult]:
+        return _done(LacResult(EntryOutcome.UNKNOWN, message="bookie is not registered"))
+
+
+def _done(result: T) -> asyncio.Future[T]:
+    future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    future.set_result(result)
+    return future

@@ -1,0 +1,232 @@
+"""The wire format of a bookie's calls: pairs of functions between `bookie_rpc` and `magnetar.v1.bookie_pb2`.
+
+Messages are encoded into pieces, so that envelopes are copied once, into their frame. Columns are read as slices: to
+protobuf, the end of an iteration costs as much as ten values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from itertools import chain, repeat
+
+from magnetar.ledger.transport.bookie_rpc import (
+    STORED,
+    AddGroup,
+    AddResult,
+    AddStatus,
+    EntryAnswer,
+    EntryOutcome,
+    LacQuery,
+    LacResult,
+    ReadGroup,
+    ReadResult,
+)
+from magnetar.v1 import bookie_pb2 as pb
+from magnetar.wire.framing import Pieces, bytes_fields, message_field
+
+PROTOCOL_MIN = 2
+PROTOCOL_MAX = 2
+FRAME_BYTES_MAX = 1 << 20
+"""A frame is at most this large, or has exactly one item."""
+GROUPS_PER_FRAME_MAX = 1024
+"""Groups in a frame of adds. A frame could name millions of groups without an entry, and each costs memory."""
+ITEM_OVERHEAD_BYTES = 64
+"""Upper bound for an item without its envelopes, in a frame."""
+_ITEMS_FIELD = 2
+"""The field of reads, queries and their results, in their requests and responses."""
+_ADDED_ENTRIES_FIELD = 8
+_READ_ENTRIES_FIELD = 3
+
+_STATUSES: Mapping[int, AddStatus] = {status.value: status for status in AddStatus if status is not AddStatus.NO_ANSWER}
+_OUTCOMES: Mapping[int, EntryOutcome] = {outcome.value: outcome for outcome in EntryOutcome}
+
+
+class UnexpectedFrame(ValueError):
+    """A request that contradicts itself."""
+
+
+class UnexpectedAnswer(ValueError):
+    """An answer that contradicts itself: all of it is ignored."""
+
+
+def frame_of_items(items: Sequence[Pieces]) -> bytes:
+    """A request or response with these items, encoded by functions of this module."""
+    return b"".join([piece for item in items for piece in message_field(_ITEMS_FIELD, item)])
+
+
+def frame_of_adds(first_request: int, groups: Sequence[AddGroup]) -> bytes:
+    """A request with these groups; their ids count on from the first one's."""
+    first = pb.AddEntriesRequest(request_id=first_request).SerializeToString()
+    columns = [
+        _columns_of_add(ledger_id, epoch, token, len(entries), recovery, reserve)
+        for ledger_id, epoch, token, entries, recovery, reserve in groups
+    ]
+    entries = bytes_fields(_ADDED_ENTRIES_FIELD, [entry for group in groups for entry in group.entries])
+    return b"".join([first, *columns, *entries])
+
+
+@lru_cache(maxsize=4096)
+def _columns_of_add(ledger_id: int, epoch: int, token: bytes, count: int, recovery: bool, reserve: bool) -> bytes:
+    """The columns of one group without its entries: joined messages are read as one, with longer columns.
+
+    Three bookies get the same group, and the next one of its ledger mostly has as many entries.
+    """
+    columns = pb.AddEntriesRequest(
+        ledger_ids=[ledger_id], epochs=[epoch], tokens=[token], recovery=[recovery], counts=[count], reserve=[reserve]
+    )
+    return columns.SerializeToString()
+
+
+def adds_from_frame(frame: pb.AddEntriesRequest) -> list[AddGroup]:
+    """The groups in order. Raises UnexpectedFrame if there are too many, or the columns do not fit together."""
+    ledger_ids = frame.ledger_ids
+    if len(ledger_ids) > GROUPS_PER_FRAME_MAX:
+        raise UnexpectedFrame(f"too many groups in a frame: groups=`{len(ledger_ids)}` max=`{GROUPS_PER_FRAME_MAX}`")
+    entries = tuple(frame.entries[:])
+    recoveries = frame.recovery[:]
+    groups = []
+    end = 0
+    try:
+        for ledger_id, epoch, token, recovery, count, reserve in zip(
+            ledger_ids[:],
+            frame.epochs[:],
+            frame.tokens[:],
+            recoveries,
+            frame.counts[:],
+            frame.reserve[:] or recoveries,
+            strict=True,
+        ):
+            start, end = end, end + count
+            groups.append(AddGroup(ledger_id, epoch, token, entries[start:end], recovery, reserve))
+    except ValueError:
+        raise UnexpectedFrame("the columns of a frame of adds have different lengths") from None
+    if end != len(entries):
+        raise UnexpectedFrame(f"groups and entries of a frame differ: counted=`{end}` entries=`{len(entries)}`")
+    return groups
+
+
+def frame_of_add_results(answers: Iterable[tuple[int, Sequence[AddResult]]]) -> bytes:
+    """A response with the answers to whole frames: the id of each one's first group, and the results in its order."""
+    frame = pb.AddEntriesResponse()
+    stored = []
+    for first_request, results in answers:
+        for request_id, result in enumerate(results, first_request):
+            if result == STORED:
+                stored.append(request_id)
+            else:
+                frame.results.add(request_id=request_id, status=result.status.value, message=result.message)
+    frame.stored.extend(stored)
+    return frame.SerializeToString()
+
+
+def add_results_from_frame(frame: pb.AddEntriesResponse) -> Iterable[tuple[int, AddResult]]:
+    """The answers by request id."""
+    others = [(message.request_id, add_result_from_message(message)) for message in frame.results[:]]
+    return chain(zip(frame.stored[:], repeat(STORED), strict=False), others)
+
+
+def add_result_from_message(message: pb.AddResult) -> AddResult:
+    """An unknown status counts as a failure of the bookie."""
+    return AddResult(_STATUSES.get(message.status, AddStatus.IO_ERROR), message.message)
+
+
+def frame_of_reads(first_request: int, groups: Sequence[ReadGroup]) -> bytes:
+    """A request with these reads; their ids count on from the first one's."""
+    frame = pb.ReadEntriesRequest()
+    for request_id, group in enumerate(groups, first_request):
+        frame.groups.add(
+            request_id=request_id,
+            ledger_id=group.ledger_id,
+            epoch=group.epoch,
+            token=group.token,
+            fence=group.fence,
+            first_entry=group.first_entry,
+            last_entry=group.last_entry,
+            max_bytes=group.max_bytes,
+            headers_only=group.headers_only,
+        )
+    return frame.SerializeToString()
+
+
+def read_from_message(message: pb.ReadGroup) -> ReadGroup:
+    return ReadGroup(
+        message.ledger_id,
+        message.epoch,
+        message.token,
+        message.first_entry,
+        message.last_entry,
+        message.fence,
+        message.max_bytes,
+        message.headers_only,
+    )
+
+
+def encode_read_result(request_id: int, result: ReadResult) -> Pieces:
+    rest = pb.ReadResult(
+        request_id=request_id,
+        outcomes=[answer.outcome.value for answer in result.answers],  # type: ignore[misc]
+        message=result.message,
+    )
+    entries = [answer.entry for answer in result.answers if answer.entry is not None]
+    return [rest.SerializeToString(), *bytes_fields(_READ_ENTRIES_FIELD, entries)]
+
+
+def read_results_from_frame(frame: pb.ReadEntriesResponse) -> Iterator[tuple[int, ReadResult]]:
+    """The answers by request id; one that contradicts itself becomes UNKNOWN."""
+    for message in frame.results:
+        try:
+            yield message.request_id, read_result_from_message(message)
+        except UnexpectedAnswer as unexpected:
+            yield message.request_id, ReadResult((EntryAnswer(EntryOutcome.UNKNOWN),), str(unexpected))
+
+
+def read_result_from_message(message: pb.ReadResult) -> ReadResult:
+    """Raises UnexpectedAnswer if there are no outcomes, or not one entry for each HAVE."""
+    outcomes = [_OUTCOMES.get(outcome, EntryOutcome.UNKNOWN) for outcome in message.outcomes]
+    if not outcomes or outcomes.count(EntryOutcome.HAVE) != len(message.entries):
+        raise UnexpectedAnswer(
+            f"outcomes and entries of an answer differ: outcomes=`{len(outcomes)}` entries=`{len(message.entries)}`"
+        )
+    entries = iter(message.entries)
+    return ReadResult(
+        tuple(EntryAnswer(o, next(entries)) if o is EntryOutcome.HAVE else EntryAnswer(o) for o in outcomes),
+        message.message,
+    )
+
+
+def frame_of_lac_queries(first_request: int, queries: Sequence[LacQuery]) -> bytes:
+    """A request with these queries; their ids count on from the first one's."""
+    frame = pb.ReadLacRequest()
+    for request_id, query in enumerate(queries, first_request):
+        frame.queries.add(
+            request_id=request_id, ledger_id=query.ledger_id, epoch=query.epoch, token=query.token, fence=query.fence
+        )
+    return frame.SerializeToString()
+
+
+def lac_from_message(message: pb.LacQuery) -> LacQuery:
+    return LacQuery(message.ledger_id, message.epoch, message.token, message.fence)
+
+
+def encode_lac_result(request_id: int, result: LacResult) -> Pieces:
+    message = pb.LacResult(
+        request_id=request_id,
+        outcome=result.outcome.value,  # type: ignore[arg-type]
+        lac=result.lac,
+        last_entry=result.last_entry,
+        fenced=result.fenced,
+        epoch=result.epoch,
+        message=result.message,
+    )
+    return [message.SerializeToString()]
+
+
+def lac_results_from_frame(frame: pb.ReadLacResponse) -> Iterator[tuple[int, LacResult]]:
+    """The answers by request id."""
+    return ((message.request_id, lac_result_from_message(message)) for message in frame.results)
+
+
+def lac_result_from_message(message: pb.LacResult) -> LacResult:
+    outcome = _OUTCOMES.get(message.outcome, EntryOutcome.UNKNOWN)
+    return LacResult(outcome, message.lac, message.last_entry, message.fenced, message.epoch, message.message)

@@ -1,0 +1,431 @@
+"""A bookie of another process: three streams, each of which packs all queued calls into as few frames as possible.
+
+A stream is opened when there is something to send, and again after it broke. Then calls that were sent and not answered
+complete without an answer; the others go with the next stream, unless that cannot be opened. Pauses between attempts
+grow.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import Any, Generic, TypeVar
+
+import grpc
+import grpc.aio
+from google.protobuf.message import DecodeError
+
+from magnetar.ledger.transport.bookie_rpc import (
+    AddGroup,
+    AddResult,
+    AddStatus,
+    EntryAnswer,
+    EntryOutcome,
+    LacQuery,
+    LacResult,
+    PendingResult,
+    ReadGroup,
+    ReadResult,
+)
+from magnetar.ledger.transport.bookie_wire import (
+    FRAME_BYTES_MAX,
+    ITEM_OVERHEAD_BYTES,
+    PROTOCOL_MAX,
+    PROTOCOL_MIN,
+    add_results_from_frame,
+    frame_of_adds,
+    frame_of_lac_queries,
+    frame_of_reads,
+    lac_results_from_frame,
+    read_results_from_frame,
+)
+from magnetar.ledger.transport.eager_future import PromptAnswer
+from magnetar.rpc.channel import Channel, open_channel
+from magnetar.rpc.wakeup import Wakeup
+from magnetar.v1 import bookie_pb2 as pb
+from magnetar.v1 import common_pb2
+
+CALL_TIMEOUT_S = 5.0
+PAUSE_FIRST_S = 0.05
+PAUSE_MAX_S = 2.0
+ITEMS_PER_FRAME_MAX = 128
+"""So that the bookie works on some of many small groups while this side encodes others."""
+SMALL_FRAMES_MAX = 2
+"""Unanswered frames of adds: the bookie stores one and has the next. Adds that come meanwhile form one frame."""
+SMALL_FRAME_BYTES = FRAME_BYTES_MAX // 2
+HELD_BYTES_MAX = 64 << 20
+"""Bytes of queued and unanswered calls of a stream: beyond it, calls are refused at once."""
+ANSWER_BYTES = 1024
+"""Counted for an answer in addition to its envelopes."""
+LATE = "the bookie did not answer in time"
+PROGRAM = "magnetar-ledger"
+
+ItemT = TypeVar("ItemT")
+ResultT = TypeVar("ResultT")
+
+
+class StreamLost(Exception):
+    """The stream ended, or cannot be opened; the message has the reason."""
+
+
+class _Call(PromptAnswer[ResultT], Generic[ItemT, ResultT]):
+    """A call from when it is queued until it is answered. It also holds the answer, which saves an object.
+
+    frame_bytes   size of its item in a frame
+    held_bytes    memory for the item and its answer
+    """
+
+    __slots__ = ("frame_bytes", "held_bytes", "item", "since")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, item: ItemT, frame_bytes: int, held_bytes: int) -> None:
+        self._loop, self._listener, self._result = loop, None, None  # As PromptAnswer.__init__, without a call.
+        self.item = item
+        self.frame_bytes = frame_bytes
+        self.held_bytes = held_bytes
+        self.since = 0.0
+
+
+class _AwaitedCall(_Call[ItemT, ResultT]):
+    """A call whose caller awaits a future, and may stop waiting."""
+
+    __slots__ = ("future",)
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, item: ItemT, held_bytes: int) -> None:
+        super().__init__(loop, item, ITEM_OVERHEAD_BYTES, held_bytes)
+        self.future: asyncio.Future[ResultT] = loop.create_future()
+
+    def done(self) -> bool:
+        return self.future.done()
+
+    def set_result(self, result: ResultT) -> None:
+        if not self.future.done():
+            self.future.set_result(result)
+
+
+@dataclass(frozen=True, slots=True)
+class _Kind(Generic[ItemT, ResultT]):
+    """The differences between the three streams."""
+
+    method: str
+    request: Callable[..., Any]
+    response: Callable[[], Any]
+    encode: Callable[[int, Sequence[ItemT]], bytes]
+    """A frame of these items, with consecutive request ids from the given one on."""
+    results: Callable[[Any], Iterable[tuple[int, ResultT]]]
+    lost: Callable[[str], ResultT]
+    refused: Callable[[str], ResultT]
+    small_frames_max: float = inf
+
+
+def _no_add(message: str) -> AddResult:
+    return AddResult(AddStatus.NO_ANSWER, message)
+
+
+def _busy(message: str) -> AddResult:
+    return AddResult(AddStatus.BUSY, message)
+
+
+def _no_read(message: str) -> ReadResult:
+    return ReadResult((EntryAnswer(EntryOutcome.UNKNOWN),), message)
+
+
+def _no_lac(message: str) -> LacResult:
+    return LacResult(EntryOutcome.UNKNOWN, message=message)
+
+
+_ADDS: _Kind[AddGroup, AddResult] = _Kind(
+    method="AddEntries",
+    request=pb.AddEntriesRequest,
+    response=pb.AddEntriesResponse,
+    encode=frame_of_adds,
+    results=add_results_from_frame,
+    lost=_no_add,
+    refused=_busy,
+    small_frames_max=SMALL_FRAMES_MAX,
+)
+_READS: _Kind[ReadGroup, ReadResult] = _Kind(
+    method="ReadEntries",
+    request=pb.ReadEntriesRequest,
+    response=pb.ReadEntriesResponse,
+    encode=frame_of_reads,
+    results=read_results_from_frame,
+    lost=_no_read,
+    refused=_no_read,
+)
+_LACS: _Kind[LacQuery, LacResult] = _Kind(
+    method="ReadLac",
+    request=pb.ReadLacRequest,
+    response=pb.ReadLacResponse,
+    encode=frame_of_lac_queries,
+    results=lac_results_from_frame,
+    lost=_no_lac,
+    refused=_no_lac,
+)
+
+
+class GrpcBookie:
+    """See `bookie_rpc.BookieRpc`. Created and closed on a running event loop; connects at the first call."""
+
+    def __init__(
+        self,
+        bookie_id: str,
+        address: str,
+        *,
+        cluster: str = "",
+        timeout_s: float = CALL_TIMEOUT_S,
+        held_bytes_max: int = HELD_BYTES_MAX,
+        connect: Callable[[str], Channel] = open_channel,
+    ) -> None:
+        """`cluster`: the one that the bookie must belong to; empty = any."""
+        self._loop = asyncio.get_running_loop()
+        self._bookie_id = bookie_id
+        self._channel = connect(address)
+        check = partial(_check_greeting, bookie_id, cluster)
+        self._adds = _Pipe(_ADDS, self._channel, check, timeout_s, held_bytes_max)
+        self._reads = _Pipe(_READS, self._channel, check, timeout_s, held_bytes_max)
+        self._lacs = _Pipe(_LACS, self._channel, check, timeout_s, held_bytes_max)
+
+    @property
+    def bookie_id(self) -> str:
+        return self._bookie_id
+
+    def add(self, group: AddGroup) -> PendingResult[AddResult]:
+        size_bytes = ITEM_OVERHEAD_BYTES
+        for entry in group.entries:
+            size_bytes += len(entry) + ITEM_OVERHEAD_BYTES
+        call: _Call[AddGroup, AddResult] = _Call(self._loop, group, size_bytes, size_bytes)
+        self._adds.submit(call)
+        return call
+
+    def read(self, group: ReadGroup) -> asyncio.Future[ReadResult]:
+        call: _AwaitedCall[ReadGroup, ReadResult] = _AwaitedCall(self._loop, group, ANSWER_BYTES + group.max_bytes)
+        self._reads.submit(call)
+        return call.future
+
+    def read_lac(self, query: LacQuery) -> asyncio.Future[LacResult]:
+        call: _AwaitedCall[LacQuery, LacResult] = _AwaitedCall(self._loop, query, ANSWER_BYTES)
+        self._lacs.submit(call)
+        return call.future
+
+    async def close(self) -> None:
+        """Ends the streams; waiting calls complete without an answer."""
+        for pipe in (self._adds, self._reads, self._lacs):
+            await pipe.close()
+        await self._channel.close()
+
+
+class _Pipe(Generic[ItemT, ResultT]):
+    """One kind of calls to one bookie. A task runs from the first call on, with one stream at a time.
+
+    Calls are queued and sent in their order, so the oldest one is the next to time out.
+    """
+
+    def __init__(
+        self,
+        kind: _Kind[ItemT, ResultT],
+        channel: Channel,
+        check_greeting: Callable[[common_pb2.HelloReply], None],
+        timeout_s: float,
+        held_bytes_max: int,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._kind = kind
+        self._check_greeting = check_greeting
+        self._channel = channel
+        self._timeout_s = timeout_s
+        self._held_bytes_max = held_bytes_max
+        self._queue: deque[_Call[ItemT, ResultT]] = deque()
+        self._sent: dict[int, _Call[ItemT, ResultT]] = {}
+        self._small_frames: deque[int] = deque()
+        """The last request id of each that may be unanswered."""
+        self._answered = Wakeup()
+        self._held_bytes = 0
+        self._next_request = 1
+        self._pause_s = PAUSE_FIRST_S
+        self._work = Wakeup()
+        self._task: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._closed = False
+
+    def submit(self, call: _Call[ItemT, ResultT]) -> None:
+        """The call completes with the bookie's answer, or without one after the timeout or when the stream is lost."""
+        if self._closed:
+            call.set_result(self._kind.lost("the connection is closed"))
+            return
+        held_bytes = self._held_bytes + call.held_bytes
+        if self._held_bytes > 0 and held_bytes > self._held_bytes_max:
+            call.set_result(self._kind.refused("too many calls wait for this bookie"))
+            return
+        if not self._queue:
+            self._work.notify()
+        call.since = self._loop.time()
+        self._queue.append(call)
+        self._held_bytes = held_bytes
+        if self._timer is None:
+            self._timer = self._loop.call_later(self._timeout_s, self._end_late)
+        if self._task is None:
+            self._task = asyncio.create_task(self._run(), name=f"bookie {self._kind.method}")
+
+    async def close(self) -> None:
+        self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._task is not None:
+            self._task.cancel()
+            with suppress(asyncio.CancelledError):
+                await self._task
+        self._lose([*self._sent.values(), *self._queue], "the connection is closed")
+        self._sent.clear()
+        self._queue.clear()
+
+    def _lose(self, waiting: Iterable[_Call[ItemT, ResultT]], reason: str) -> None:
+        for one in waiting:
+            self._held_bytes -= one.held_bytes
+            one.set_result(self._kind.lost(reason))
+
+    def _end_late(self) -> None:
+        """Completes calls that wait longer than the timeout, without an answer."""
+        late = self._loop.time() - self._timeout_s
+        while self._sent and next(iter(self._sent.values())).since <= late:
+            self._lose([self._sent.pop(next(iter(self._sent)))], LATE)
+        while self._queue and self._queue[0].since <= late:
+            self._lose([self._queue.popleft()], LATE)
+        self._answered.notify()
+        oldest = next(iter(self._sent.values()), self._queue[0] if self._queue else None)
+        self._timer = None if oldest is None else self._loop.call_later(oldest.since - late, self._end_late)
+
+    async def _run(self) -> None:
+        while True:
+            while not self._queue:
+                await self._work.wait()
+            try:
+                stream = await self._open()
+            except StreamLost as lost:
+                # A caller may send its next call at once: that one waits for the next attempt.
+                waiting, self._queue = self._queue, deque()
+                self._lose(waiting, str(lost))
+            else:
+                self._pause_s = PAUSE_FIRST_S
+                await self._converse(stream)
+            await asyncio.sleep(self._pause_s)
+            self._pause_s = min(self._pause_s * 2, PAUSE_MAX_S)
+
+    async def _open(self) -> Any:
+        """A stream after the exchange of Hello. Raises StreamLost."""
+        stream = self._channel.stream_stream(f"/magnetar.v1.BookieService/{self._kind.method}")()
+        hello = common_pb2.Hello(protocol_min=PROTOCOL_MIN, protocol_max=PROTOCOL_MAX, name=PROGRAM)
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                await stream.write(self._kind.request(hello=hello).SerializeToString())
+                frame = self._parse(await stream.read())
+                if not frame.HasField("hello"):
+                    raise StreamLost("the bookie did not answer the hello")
+                self._check_greeting(frame.hello)
+                return stream
+        except TimeoutError:
+            stream.cancel()
+            raise StreamLost(LATE) from None
+        except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError) as error:
+            raise StreamLost(_reason(error)) from None
+        except BaseException:
+            stream.cancel()
+            raise
+
+    async def _converse(self, stream: Any) -> None:
+        """Sends and receives until the stream is lost; then unanswered calls complete without an answer."""
+        reason = "the connection was lost"
+        tasks = [asyncio.create_task(self._send(stream)), asyncio.create_task(self._receive(stream))]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            reason = _reason(next(iter(done)).exception())
+        finally:
+            for task in tasks:
+                task.cancel()
+            stream.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            self._lose(list(self._sent.values()), reason)
+            self._sent.clear()
+
+    async def _send(self, stream: Any) -> None:
+        while True:
+            if not self._queue:
+                await self._work.wait()
+            elif (frame := self._next_frame()) is not None:
+                await stream.write(frame)
+                while not self._may_send_small_frame():
+                    await self._answered.wait()
+
+    def _may_send_small_frame(self) -> bool:
+        frames = self._small_frames
+        while frames and frames[0] not in self._sent:
+            frames.popleft()
+        return len(frames) < self._kind.small_frames_max
+
+    def _next_frame(self) -> bytes | None:
+        """All queued calls that fit, without those whose callers have stopped waiting."""
+        items: list[ItemT] = []
+        size_bytes = 0
+        first_request = self._next_request
+        while self._queue and len(items) < ITEMS_PER_FRAME_MAX:
+            one = self._queue[0]
+            size_with_it = size_bytes + one.frame_bytes
+            if items and size_with_it > FRAME_BYTES_MAX:
+                break
+            self._queue.popleft()
+            if one.done():
+                self._held_bytes -= one.held_bytes
+                continue
+            size_bytes = size_with_it
+            items.append(one.item)
+            self._sent[self._next_request] = one
+            self._next_request += 1
+        if not items:
+            return None
+        if len(items) < ITEMS_PER_FRAME_MAX and size_bytes < SMALL_FRAME_BYTES:
+            self._small_frames.append(self._next_request - 1)
+        return self._kind.encode(first_request, items)
+
+    async def _receive(self, stream: Any) -> None:
+        sent = self._sent
+        while True:
+            frame = self._parse(await stream.read())
+            for request_id, result in self._kind.results(frame):
+                one = sent.pop(request_id, None)
+                if one is not None:
+                    self._held_bytes -= one.held_bytes
+                    one.set_result(result)
+            self._answered.notify()
+
+    def _parse(self, data: Any) -> Any:
+        """Raises StreamLost at the end of the stream, for an error frame, and for a malformed one."""
+        if data is grpc.aio.EOF:
+            raise StreamLost("the bookie ended the stream")
+        frame = self._kind.response()
+        try:
+            frame.ParseFromString(data)
+        except DecodeError:
+            raise StreamLost("the bookie sent a malformed frame") from None
+        if frame.HasField("error"):
+            reason = common_pb2.ErrorReason.Name(frame.error.reason)
+            raise StreamLost(f"the bookie ended the stream: reason=`{reason}` message=`{frame.error.message}`")
+        return frame
+
+
+def _check_greeting(bookie_id: str, cluster: str, hello: common_pb2.HelloReply) -> None:
+    """The address may belong to another bookie now, even of another cluster: it must not store these entries."""
+    if hello.node_id != bookie_id or (cluster and hello.cluster != cluster):
+        raise StreamLost(
+            f"another bookie answers at this address: id=`{hello.node_id}` cluster=`{hello.cluster}` "
+            f"expected_id=`{bookie_id}` expected_cluster=`{cluster}`"
+        )
+
+
+def _reason(error: BaseException | None) -> str:
+    if isinstance(error, grpc.aio.AioRpcError):
+        return f"the connection was lost: status=`{error.code().name}` details=`{error.details()}`"
+    return str(error) or type(error).__name__

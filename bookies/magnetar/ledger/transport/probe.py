@@ -1,0 +1,20 @@
+"""Asks a bookie whether it answers. A session in the metadata store does not show that calls reach it."""
+
+from __future__ import annotations
+
+import asyncio
+
+from magnetar.ledger.transport.bookie_rpc import Bookies, EntryOutcome, LacQuery
+
+NO_LEDGER = (1 << 63) - 1
+"""An id that no ledger has: every bookie can deny its entries, also one with an incomplete store."""
+
+
+async def why_silent(bookies: Bookies, bookie_id: str, timeout_s: float) -> str:
+    """Why no answer came; empty if the bookie answers."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            result = await bookies.rpc(bookie_id).read_lac(LacQuery(NO_LEDGER, 0, b"-"))
+    except TimeoutError:
+        return f"no answer in {timeout_s:g} s"
+    return "" if result.outcome is EntryOutcome.PROVABLY_NOT else result.message or "no answer"

@@ -1,0 +1,108 @@
+"""The transactions of rebalancing operations, for operators' requests and for the process that runs them. Pure.
+
+1. One transaction stores an operation with all pages of its moves, so that there is never a part of one. Its id is the
+   next free number: of two operations that are created at once, one finds its id taken, and its moves are checked
+   again against those of the other.
+2. Operators' changes (state, rate) and the progress share one record. Both compare its revision; the one that fails
+   reads the record again.
+3. Transactions that create tasks compare the operation's record: none is created after a pause or a cancellation.
+4. Operations that ended long ago are deleted when new ones are created.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Generic
+
+from magnetar.metadata.model.codec import encode_moves, encode_operation
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import CopyTask, Move, Operation
+from magnetar.metadata.store import COMPARES_MAX, Compare, Delete, DeletePrefix, Put, absent, unchanged
+from magnetar.metadata.store import Operation as StoreOperation
+from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, create_task
+from magnetar.repair.rebalance.progress import OperationT, paged
+
+KEPT_MAX = 50
+"""Ended operations that are kept."""
+ID_PREFIX = "rebalance-"
+TASKS_PER_TXN = (COMPARES_MAX - 2) // 2
+FORGOTTEN_PER_TXN = 10
+
+
+@dataclass(frozen=True, slots=True)
+class StoredOperation(Generic[OperationT]):
+    """An operation as it was read, and the revision of its key."""
+
+    operation: OperationT
+    revision: int
+
+
+def number(stored: StoredOperation[Operation]) -> int:
+    """Orders operations by their creation, which the clocks of several brokers cannot."""
+    return int(stored.operation.operation_id.removeprefix(ID_PREFIX))
+
+
+def next_id(operations: Iterable[StoredOperation[Operation]]) -> str:
+    return f"{ID_PREFIX}{max(map(number, operations), default=0) + 1}"
+
+
+def create_operation(
+    keyspace: Keyspace, operation: Operation, moves: Sequence[Move], known: Sequence[StoredOperation[Operation]]
+) -> CopyTxn:
+    """Stores the operation and its moves, and deletes the oldest of the `known` operations if there are too many."""
+    pages = paged(moves)
+    name = operation.operation_id
+    record = replace(operation, pages=len(pages))
+    operations: list[StoreOperation] = [Put(keyspace.operation(name), encode_operation(record))]
+    operations += (Put(keyspace.moves(name, number), encode_moves(page)) for number, page in enumerate(pages))
+    compares = [absent(keyspace.operation(name))]
+    ended = sorted((one for one in known if one.operation.ended_us), key=number)
+    for one in ended[: max(0, len(ended) - KEPT_MAX)][:FORGOTTEN_PER_TXN]:
+        key = keyspace.operation(one.operation.operation_id)
+        compares.append(unchanged(key, one.revision))
+        operations += [Delete(key), DeletePrefix(keyspace.moves_prefix(one.operation.operation_id))]
+    return CopyTxn(compares, operations)
+
+
+def change_operation(keyspace: Keyspace, old: StoredOperation[Operation], new: Operation) -> CopyTxn:
+    """An operator's change: another state or another rate."""
+    key = keyspace.operation(new.operation_id)
+    return CopyTxn([unchanged(key, old.revision)], [Put(key, encode_operation(new))])
+
+
+def store_progress(
+    keyspace: Keyspace,
+    operation: Operation,
+    revision: int,
+    pages: Mapping[int, Sequence[Move]],
+    revisions: Mapping[int, int],
+    leader: Compare,
+) -> CopyTxn:
+    """Stores the record and the pages that have changed. `revisions`: at which the pages were read."""
+    name = operation.operation_id
+    key = keyspace.operation(name)
+    compares = [leader, unchanged(key, revision)]
+    compares += (unchanged(keyspace.moves(name, number), revisions[number]) for number in pages)
+    operations: list[StoreOperation] = [Put(key, encode_operation(operation))]
+    operations += (Put(keyspace.moves(name, number), encode_moves(page)) for number, page in pages.items())
+    return CopyTxn(compares, operations)
+
+
+def create_tasks(
+    keyspace: Keyspace,
+    operation_id: str,
+    revision: int,
+    tasks: Sequence[tuple[StoredLedger, CopyTask]],
+    leader: Compare,
+) -> list[CopyTxn]:
+    """Creates tasks, provided that the operation was not changed since `revision`."""
+    txns = []
+    for start in range(0, len(tasks), TASKS_PER_TXN):
+        txn = CopyTxn([leader, unchanged(keyspace.operation(operation_id), revision)], [])
+        for ledger, task in tasks[start : start + TASKS_PER_TXN]:
+            made = create_task(keyspace, ledger, task)
+            txn.compares += made.compares
+            txn.operations += made.operations
+        txns.append(txn)
+    return txns

@@ -1,0 +1,273 @@
+"""Decides the next step of a running rebalancing: which copies to start, which to withdraw, and its progress. Pure.
+
+An operation's moves are stored in pages in the metadata store, so that the next elected process can continue it. A move
+becomes a copy task (`copies/<ledger>/<source>`), which the target's replicator handles like any other. The outcome of a
+move is read from the ledger's record, never remembered.
+
+A step, in this order:
+
+1. For each target, examine the first LOOK_MAX moves that are not done, with their tasks and, where there is something
+   to decide, the records of their ledgers.
+2. A move without a task is done if its ledger names the target and not the source. It is skipped, with the reason, if
+   it is impossible: the ledger was trimmed, another task moved the copy, or the target is lost for good.
+3. RUNNING: give each target tasks for the next FEED_S seconds at the operation's rate. Pass over moves that must wait,
+   because their ledger is copied for another reason or their target has no session or no disk space, and report them
+   as problems of the operation.
+4. PAUSED: withdraw tasks that no bookie has claimed; let claimed ones finish.
+5. CANCELLED: withdraw all tasks, with their claims. A move that is done stays done.
+6. The operation has ended when it has no tasks, and no moves left to make or was cancelled.
+
+Tasks are only created for moves that are examined, and a move only leaves that list when it is finished: so every task
+is examined in every step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice
+
+from magnetar.metadata.model.records import (
+    BookieState,
+    CopyMove,
+    CopyOperation,
+    CopyReason,
+    CopyTask,
+    MoveState,
+    OperationState,
+)
+from magnetar.metadata.txns.copies import StoredLedger, StoredTask, is_claim_of
+from magnetar.repair.rebalance.planner import LedgerSnapshot, objection
+from magnetar.repair.rebalance.progress import MoveIndex, OperationProgress
+
+LOOK_MAX = 64
+"""Moves of one target that a step examines, and so the maximum number of its tasks from one operation."""
+FEED_S = 4.0
+"""Each target has tasks for this time, so that it does not run out of work between two steps."""
+FEED_TASKS_MIN = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Observed:
+    """The input of a step. Tasks are read before ledgers.
+
+    snapshot   without ledgers
+    given_up   lost bookies that the auditor has stopped waiting for
+    enabled    whether repair is switched on
+    tasks      all tasks of the cluster
+    ledgers    those of `to_read`, None = it does not exist
+    """
+
+    now_us: int
+    snapshot: LedgerSnapshot
+    given_up: Collection[str]
+    enabled: bool
+    tasks: Sequence[StoredTask]
+    ledgers: Mapping[int, StoredLedger | None]
+
+
+@dataclass(slots=True)
+class OperationStep:
+    """What the shell must do.
+
+    create     tasks to create, each with its ledger as it was read
+    withdraw   tasks to delete, with their claims
+    orphans    tasks to delete because their ledgers do not exist
+    """
+
+    create: list[tuple[StoredLedger, CopyTask]] = field(default_factory=list)
+    withdraw: list[tuple[StoredLedger, StoredTask]] = field(default_factory=list)
+    orphans: list[StoredTask] = field(default_factory=list)
+
+
+class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
+    """One operation that has not ended.
+
+    _pending    the moves of each target that are not done, in order
+    _begun      moves that had a task in the last step: their ledgers must be read
+    """
+
+    def __init__(self, operation: CopyOperation, pages: Iterable[Sequence[CopyMove]]) -> None:
+        super().__init__(operation, pages)
+        self._pending: dict[str, dict[MoveIndex, None]] = {}
+        for index in self.pending():
+            self._pending.setdefault(self.move(index).target, {})[index] = None
+        # The process that ran it before may have begun any of the examined moves.
+        self._begun = {index for indexes in self._examined().values() for index in indexes}
+
+    def to_read(self, observed: Observed) -> list[int]:
+        """The ledgers whose records the next step needs. Ignores `observed.ledgers`."""
+        wanted: list[int] = []
+        mine = self._mine(observed.tasks)
+        for target, indexes in self._examined().items():
+            feed = _TargetTasks(self._feed_bytes())
+            for index in indexes:
+                move = self.move(index)
+                task = mine.get(move.ledger_id)
+                if task is not None:
+                    feed.add(move.size_bytes)
+                    if self.is_running and not _lost_reason(target, observed):
+                        continue
+                elif index not in self._begun:
+                    if not self.is_running or feed.is_full:
+                        continue
+                    feed.add(move.size_bytes)
+                wanted.append(move.ledger_id)
+        return wanted
+
+    def step(self, observed: Observed) -> OperationStep:
+        """Decides a step. The changed `operation` and `pages` must be stored before the step is carried out."""
+        step = OperationStep()
+        mine = self._mine(observed.tasks)
+        others = {one.task.ledger_id for one in observed.tasks} - set(mine)
+        begun: set[MoveIndex] = set()
+        problems: list[str] = []
+        for target, indexes in self._examined().items():
+            problems += self._examine(target, indexes, mine, others, observed, step)
+            begun.update(index for index in indexes if self.move(index).ledger_id in mine)
+        made = {task.ledger_id for _, task in step.create}
+        examined = [index for indexes in self._examined().values() for index in indexes]
+        self._begun = begun.union(index for index in examined if self.move(index).ledger_id in made)
+        self.keep(observed.now_us, problems if self.is_running else [])
+        if not mine and not made and (self.is_cancelled or not any(self._pending.values())):
+            self.end(observed.now_us)
+        return step
+
+    def _examine(
+        self,
+        target: str,
+        indexes: Sequence[MoveIndex],
+        mine: Mapping[int, StoredTask],
+        others: Collection[int],
+        observed: Observed,
+        step: OperationStep,
+    ) -> list[str]:
+        """Decides these moves to one target; returns the problems that stop them."""
+        problems: list[str] = []
+        wait_reason = _wait_reason(target, observed)
+        feed = _TargetTasks(self._feed_bytes())
+        for index in indexes:
+            move = self.move(index)
+            task = mine.get(move.ledger_id)
+            if task is not None:
+                feed.add(move.size_bytes)
+                problems += [f"ledger {move.ledger_id}: {task.task.problem}"] if task.task.problem else []
+                self._examine_task(move, task, observed, step)
+            elif move.ledger_id in observed.ledgers:
+                ledger = observed.ledgers[move.ledger_id]
+                if self._is_finished(index, ledger, observed) or not self.is_running or ledger is None:
+                    continue
+                if move.ledger_id in others or ledger.record.copy is not None:
+                    problems.append(f"ledger {move.ledger_id}: it is being copied for another reason")
+                elif not wait_reason and not feed.is_full:
+                    step.create.append((ledger, self._task(move, observed.now_us)))
+                    feed.add(move.size_bytes)
+        return [wait_reason, *problems] if wait_reason else problems
+
+    def _examine_task(self, move: CopyMove, task: StoredTask, observed: Observed, step: OperationStep) -> None:
+        if move.ledger_id not in observed.ledgers:
+            return
+        ledger = observed.ledgers[move.ledger_id]
+        if ledger is None:
+            step.orphans.append(task)
+        elif (
+            self.is_cancelled
+            or _lost_reason(move.target, observed)
+            or (self.operation.state is OperationState.PAUSED and not is_claim_of(ledger.record, task.task))
+        ):
+            step.withdraw.append((ledger, task))
+
+    def _is_finished(self, index: MoveIndex, ledger: StoredLedger | None, observed: Observed) -> bool:
+        """Whether a move without a task is done, or is impossible and skipped."""
+        move = self.move(index)
+        if ledger is None:
+            return self._finish(index, MoveState.SKIPPED, "the ledger was trimmed or deleted")
+        named = ledger.record.bookies()
+        if move.source not in named:
+            if move.target in named:
+                return self._finish(index, MoveState.DONE, "")
+            reason = f"{move.source} has no copy of it: another task moved or repaired it"
+            return self._finish(index, MoveState.SKIPPED, reason)
+        reason = _lost_reason(move.target, observed)
+        if not reason and ledger.record.copy is None and not _wait_reason(move.target, observed):
+            reason = objection(observed.snapshot, ledger.record, move.source, move.target)
+        return bool(reason) and self._finish(index, MoveState.SKIPPED, reason)
+
+    def _feed_bytes(self) -> float:
+        """The size of the tasks that each target should have at a time."""
+        targets = sum(1 for indexes in self._pending.values() if indexes)
+        return FEED_S * self.operation.bytes_per_s / max(1, targets)
+
+    def _task(self, move: CopyMove, now_us: int) -> CopyTask:
+        return CopyTask(
+            ledger_id=move.ledger_id,
+            replica_slot=move.source,
+            target=move.target,
+            reason=CopyReason.REBALANCE,
+            operation=self.operation.operation_id,
+            created_us=now_us,
+        )
+
+    # The moves.
+
+    def _examined(self) -> dict[str, list[MoveIndex]]:
+        return {target: list(islice(indexes, LOOK_MAX)) for target, indexes in self._pending.items() if indexes}
+
+    def _mine(self, tasks: Iterable[StoredTask]) -> dict[int, StoredTask]:
+        name = self.operation.operation_id
+        return {one.task.ledger_id: one for one in tasks if one.task.operation == name}
+
+    def _finish(self, index: MoveIndex, state: MoveState, reason: str) -> bool:
+        self.finish(index, state, reason)
+        move, operation = self.move(index), self.operation
+        if state is MoveState.DONE:
+            self.operation = replace(operation, bytes_done=operation.bytes_done + move.size_bytes)
+        else:
+            self.operation = replace(operation, bytes_skipped=operation.bytes_skipped + move.size_bytes)
+        del self._pending[move.target][index]
+        return True
+
+    def _done(self) -> int:
+        return self.operation.bytes_done
+
+    def _with_rate(self, done_per_s: int) -> CopyOperation:
+        return replace(self.operation, copied_bytes_per_s=done_per_s)
+
+
+def _lost_reason(target: str, observed: Observed) -> str:
+    """A text if the target will never accept its moves; empty if it may still do so."""
+    bookie = observed.snapshot.bookies.get(target)
+    if bookie is None:
+        return f"{target} is lost" if target in observed.given_up else ""
+    if not observed.snapshot.is_counted(target):
+        return f"{target} is draining"
+    return ""
+
+
+def _wait_reason(target: str, observed: Observed) -> str:
+    """A text if the target cannot start a copy now; empty if it can."""
+    if not observed.enabled:
+        return "repair is switched off, so no copy starts: switch it on with `magnetar cluster repair --on`"
+    bookie = observed.snapshot.bookies.get(target)
+    if bookie is None:
+        return f"{target} has no session: its moves wait until it returns"
+    if bookie.state is BookieState.READ_ONLY:
+        return f"{target} is read-only: its moves wait until its disk has space"
+    return ""
+
+
+class _TargetTasks:
+    """Counts the tasks that one target has or gets in a step."""
+
+    def __init__(self, bytes_max: float) -> None:
+        self._bytes_max = bytes_max
+        self._tasks = 0
+        self._bytes = 0
+
+    def add(self, size_bytes: int) -> None:
+        self._tasks += 1
+        self._bytes += size_bytes
+
+    @property
+    def is_full(self) -> bool:
+        return self._tasks >= FEED_TASKS_MIN and self._bytes >= self._bytes_max

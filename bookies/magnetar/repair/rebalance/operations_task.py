@@ -1,0 +1,99 @@
+"""Runs the rebalancings of bookies, in the process of the elected auditor.
+
+A pass over each operation that has not ended (`operation_loop.py`):
+
+1. Read the bookies and all copy tasks, then the records of the ledgers that the step needs.
+2. Decide the step (`operations.py`).
+3. Store the progress.
+4. Withdraw and create tasks. Each transaction compares the records that it was decided on; if one fails, the next pass
+   decides again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import structlog
+
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import CopyMove, CopyOperation, OperationState
+from magnetar.metadata.store import Compare, MetadataStore
+from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, drop_orphan, give_up
+from magnetar.repair.metrics import RepairMetrics
+from magnetar.repair.rebalance.operation_loop import HeldOperation, OperationLoop
+from magnetar.repair.rebalance.operation_records import BookieListing
+from magnetar.repair.rebalance.operation_txns import StoredOperation, create_tasks
+from magnetar.repair.rebalance.operations import Observed, OperationStep, RunningOperation
+
+PASS_S = 0.5
+PASS_PAUSED_S = 2.0
+READS_AT_ONCE = 16
+
+log = structlog.get_logger("magnetar.repair")
+
+
+class OperationsTask(OperationLoop[CopyOperation, CopyMove, RunningOperation]):
+    """See the module. Call `run` while this process is elected."""
+
+    def __init__(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        metrics: RepairMetrics,
+        *,
+        now_us: Callable[[], int],
+        pass_s: float = PASS_S,
+    ) -> None:
+        super().__init__(store, keyspace, now_us, CopyOperation, CopyMove, RunningOperation)
+        self._metrics = metrics
+        self._pass_s = pass_s
+
+    async def _advance_all(self, live: Sequence[StoredOperation[CopyOperation]], leader: Compare) -> float | None:
+        self._report(live)
+        if not live:
+            return None
+        cluster = await self._operation_records.cluster()
+        for stored in live:
+            await self._advance(stored, cluster, leader)
+        return PASS_PAUSED_S if all(one.operation.state is OperationState.PAUSED for one in live) else self._pass_s
+
+    def _report(self, live: Sequence[StoredOperation[CopyOperation]]) -> None:
+        operations = [one.operation for one in live]
+        remaining = sum(one.size_bytes - one.bytes_done - one.bytes_skipped for one in operations)
+        self._metrics.rebalance_remaining.set(remaining)
+        self._metrics.rebalance_problems.set(sum(len(one.problems) for one in operations))
+
+    async def _advance(self, stored: StoredOperation[CopyOperation], cluster: BookieListing, leader: Compare) -> None:
+        held = await self._held(stored)
+        seen = Observed(
+            self._now_us(), cluster.snapshot(), cluster.given_up, cluster.settings.enabled, cluster.tasks, {}
+        )
+        before = held.core.operation
+        ledger_ids = held.core.to_read(seen)
+        found = await self._read(ledger_ids)
+        step = held.core.step(replace(seen, ledgers=dict(zip(ledger_ids, found, strict=True))))
+        if held.core.operation == before or await self._store_progress(held, leader):
+            await self._carry_out(held, step, leader)
+
+    async def _read(self, ledger_ids: Sequence[int]) -> list[StoredLedger | None]:
+        found: list[StoredLedger | None] = []
+        for start in range(0, len(ledger_ids), READS_AT_ONCE):
+            part = ledger_ids[start : start + READS_AT_ONCE]
+            found += await asyncio.gather(*(self._records.closed_ledger(ledger_id) for ledger_id in part))
+        return found
+
+    async def _carry_out(self, held: HeldOperation[RunningOperation], step: OperationStep, leader: Compare) -> None:
+        name = held.core.operation.operation_id
+        txns = [give_up(self._keyspace, ledger, task, None) for ledger, task in step.withdraw]
+        txns += [drop_orphan(self._keyspace, task) for task in step.orphans]
+        txns += create_tasks(self._keyspace, name, held.revision, step.create, leader)
+        for txn in txns:
+            await self._send(txn)
+
+    async def _send(self, txn: CopyTxn) -> None:
+        """A failed comparison means that a record has changed: the next pass decides again."""
+        result = await self._store.txn(txn.compares, txn.operations)
+        if not result.succeeded:
+            log.info("a step of a rebalancing met a concurrent change: it is repeated")

@@ -1,0 +1,161 @@
+"""`magnetar subscriptions peek`, `locate` and `skip`: the messages that subscriptions have before them."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    EXIT_USAGE,
+    CommandFailed,
+    DryRunOption,
+    Output,
+    OutputOption,
+    ServerOption,
+    SubscriptionArgument,
+    TimeoutOption,
+    TopicArgument,
+    run_with_client,
+)
+from magnetar.cli.framework.output import emit_json, emit_table, note, number_of, plain
+from magnetar.cli.framework.position import parse_position
+from magnetar.text.message_json import described
+
+if TYPE_CHECKING:
+    from magnetar.client import Client, MessageLocation, PeekedMessage
+    from magnetar.client._admin.peek import MessageState
+
+SHOWN_MAX = 60
+"""Characters of a payload in the table."""
+
+
+class State(enum.StrEnum):
+    waiting = "waiting"
+    pending = "pending"
+    delayed = "delayed"
+
+
+def peek(
+    topic: TopicArgument,
+    subscription: SubscriptionArgument,
+    state: Annotated[
+        State | None,
+        typer.Option(help="waiting: no consumer has it. pending: a consumer has it. delayed: it comes again later."),
+    ] = None,
+    count: Annotated[int, typer.Option("--count", "-n", "-c", min=1, help="How many to show.")] = 10,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows messages that a subscription has not acknowledged, and where they are; changes nothing."""
+
+    async def body(client: Client) -> Sequence[PeekedMessage]:
+        wanted: MessageState | None = None if state is None else state.value
+        return await client.admin.subscriptions.peek(topic, subscription, state=wanted, count=count)
+
+    found = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json(
+            [
+                {**described(one.message), "state": one.state, "consumer": one.consumer, "due": plain(one.due)}
+                for one in found
+            ]
+        )
+        return
+    emit_table(
+        ["id", "state", "consumer", "due", "deliveries", "published", "key", "payload"],
+        [
+            (
+                str(one.message.id), one.state, one.consumer, _time(one.due), one.message.redelivery_count,
+                _time(one.message.publish_time), _text(one.message.key), _text(one.message.payload),
+            )
+            for one in found
+        ],
+    )  # fmt: skip
+
+
+def locate(
+    id: Annotated[str, typer.Argument(metavar="ID", help="The message id as programs log it, such as 7:88123.")],
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Finds a message by its id: its topic, and its state in each subscription."""
+
+    async def body(client: Client) -> MessageLocation:
+        from magnetar.client import MessageId
+
+        return await client.admin.subscriptions.locate(MessageId.parse(id))
+
+    found = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({**plain(found), "id": str(found.id)})
+        return
+    print(f"{found.topic}{'' if found.stored else ', deleted: every subscription had acknowledged it'}")
+    emit_table(
+        ["subscription", "state", "consumer", "due", "waiting before it"],
+        [(one.subscription, one.state, one.consumer, _time(one.due), one.before) for one in found.subscriptions],
+    )
+
+
+def _time(time: datetime | None) -> str | None:
+    return None if time is None else time.strftime("%Y-%m-%d %H:%M:%S")
+
+
+def _text(value: str | bytes | None) -> str | None:
+    """The beginning as text; bytes that are not text as Python writes them."""
+    if value is None:
+        return None
+    shown = value[: 4 * SHOWN_MAX]
+    if isinstance(shown, bytes):
+        try:
+            shown = shown.decode() if len(shown) == len(value) else shown.decode(errors="ignore")
+        except UnicodeDecodeError:
+            shown = repr(shown)
+    return shown if len(shown) <= SHOWN_MAX else shown[: SHOWN_MAX - 3] + "..."
+
+
+def skip(
+    topic: TopicArgument,
+    subscription: SubscriptionArgument,
+    count: Annotated[
+        int | None, typer.Option("--count", "-n", "-c", min=1, help="Skip this number of messages, the oldest first.")
+    ] = None,
+    until: Annotated[str | None, typer.Option(help="Skip messages published before this ISO 8601 time.")] = None,
+    id: Annotated[str | None, typer.Option("--id", help="One message, by its id: see `peek`.")] = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Acknowledges messages that no consumer has to handle; a consumer that has some of them may still do so."""
+    if [count, until, id].count(None) != 2:
+        raise CommandFailed("name the messages by one of --count, --until and --id", EXIT_USAGE)
+    time = None if until is None else _parse_time(until)
+
+    async def body(client: Client) -> int:
+        from magnetar.client import MessageId
+
+        message_id = None if id is None else MessageId.parse(id)
+        return await client.admin.subscriptions.skip(
+            topic, subscription, count=count, until=time, id=message_id, dry_run=dry_run
+        )
+
+    messages = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({"topic": topic, "subscription": subscription, "messages": messages, "dry_run": dry_run})
+    else:
+        note(f"{'would skip' if dry_run else 'skipped'} {number_of(messages, 'message')} of {subscription}")
+
+
+def _parse_time(text: str) -> datetime:
+    position = parse_position(text, message_ids=False)
+    if not isinstance(position, datetime):
+        raise CommandFailed(f"--until needs a time such as 2013-01-31T12:00:00Z: {text!r}", EXIT_USAGE)
+    return position

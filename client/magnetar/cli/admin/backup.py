@@ -1,0 +1,105 @@
+"""`magnetar cluster backup` and `restore`: copies of a cluster's metadata. They talk to the metadata store itself."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magnetar.cli.framework.command import EXIT_ERROR, DryRunOption, Output, OutputOption, fail
+from magnetar.cli.framework.output import Size, emit_facts, emit_json, note
+from magnetar.cli.servers.role_process import needs_server
+
+if TYPE_CHECKING:
+    from magnetar.roles.metadata_backup import Backup
+
+FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The backup, compressed.")]
+MetadataOption = Annotated[
+    str, typer.Option("--metadata", metavar="URL", help="The metadata store, as in the settings of servers.")
+]
+TlsOption = Annotated[
+    str, typer.Option("--tls-dir", metavar="DIR", help="For etcds://: directory with tls.crt, tls.key and ca.crt.")
+]
+KEEP_DELETED_S_MIN = 60
+"""Backups are hardly made more often."""
+DEFAULT_METADATA = "etcd://127.0.0.1:2379"
+
+
+def backup(
+    file: FileArgument,
+    metadata: MetadataOption = DEFAULT_METADATA,
+    cluster: Annotated[
+        str, typer.Option("--cluster", help="Name of the cluster, if the metadata store has several.")
+    ] = "",
+    tls_dir: TlsOption = "",
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Check an existing backup, and write nothing.")] = False,
+    output: OutputOption = Output.table,
+) -> None:
+    """Copies the metadata of a cluster into a file while everything runs. Messages are not in it."""
+    with needs_server():
+        from magnetar.roles import metadata_backup as copies
+    try:
+        found = copies.check(file) if dry_run else copies.back_up(file, metadata, tls_dir, cluster)
+    except copies.BackupFailed as failed:
+        fail(str(failed), EXIT_ERROR)
+    _show(found, output)
+    if found.keep_deleted_s is not None and found.keep_deleted_s < KEEP_DELETED_S_MIN:
+        note(
+            f"magnetar: warning: bookies delete data {found.keep_deleted_s} s after it was consumed, and topics cannot "
+            "be restored without it: set keep_deleted_s of all bookies to more than the time between two backups"
+        )
+
+
+def restore(
+    file: FileArgument,
+    metadata: MetadataOption = DEFAULT_METADATA,
+    joined: Annotated[
+        str,
+        typer.Option(
+            "--joined", metavar="IDS", help="Bookies that joined after the backup: topics wait for them, too."
+        ),
+    ] = "",
+    tls_dir: TlsOption = "",
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+) -> None:
+    """Fills an empty metadata store from a backup, while all brokers and bookies are stopped."""
+    with needs_server():
+        from magnetar.roles import metadata_backup as copies
+    names = [name.strip() for name in joined.split(",")] if joined else []
+    try:
+        found = copies.restore(file, metadata, tls_dir, names, dry_run=dry_run)
+    except copies.BackupFailed as failed:
+        fail(str(failed), EXIT_ERROR)
+    _show(found, output)
+    if not dry_run:
+        note(
+            "magnetar: start all bookies, also those that joined after the backup, and then the brokers: any bookie "
+            "can have the last messages of a topic"
+        )
+
+
+def _show(found: Backup, output: Output) -> None:
+    header = found.header
+    if output is Output.json:
+        emit_json(
+            {
+                "cluster": header.cluster,
+                "revision": header.revision,
+                "copied_at": header.copied_us / 1e6,
+                "version": header.version,
+                "records": found.records,
+                "bytes": found.size_bytes,
+            }
+        )
+        return
+    emit_facts(
+        [
+            ("cluster", header.cluster),
+            ("copied at", time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(header.copied_us / 1e6))),
+            ("records", found.records),
+            ("size", Size(found.size_bytes)),
+        ]
+    )

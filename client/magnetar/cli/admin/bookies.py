@@ -1,0 +1,201 @@
+"""`magnetar bookies`: the storage nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    CommandFailed,
+    DryRunOption,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    add_list,
+    run_with_client,
+    until_answered,
+)
+from magnetar.cli.framework.output import Size, emit_json, human_seconds, note, number_of, plain
+
+if TYPE_CHECKING:
+    from magnetar.client import BookieDescription, BookieOrder, Client, RepairStatus
+
+POLL_S = 1.0
+
+BookieArgument = Annotated[str, typer.Argument(help="Id of the bookie.")]
+
+app = typer.Typer(no_args_is_help=True)
+
+
+def _state(bookie: BookieDescription) -> str:
+    return f"{bookie.state}, DRAINING" if bookie.draining and bookie.state != "DRAINING" else bookie.state
+
+
+add_list(
+    app,
+    "Lists all bookies, lost ones too: their state, ledgers, bytes, and copies still to be made.",
+    lambda client: client.admin.bookies.list(),
+    ["bookie", "address", "state", "rack", "ledgers", "copies", "bytes", "disk free", "full in"],
+    lambda one: (
+        one.id, one.address, _state(one), one.rack, one.ledgers, one.copies, Size(one.bytes), Size(one.disk_free_bytes),
+        "" if one.disk_full_in_s is None else human_seconds(one.disk_full_in_s),
+    ),
+)  # fmt: skip
+
+
+@app.command()
+def drain(
+    bookie: BookieArgument,
+    wait: Annotated[bool, typer.Option("--wait", help="Show the progress, and end when the bookie is empty.")] = False,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Empties a bookie while it serves: it gets no new ledgers, and its ledgers move to other bookies.
+
+    Ctrl-C ends the waiting, not the drain. `undrain` ends the drain.
+    """
+
+    async def body(client: Client) -> BookieOrder:
+        order = await client.admin.bookies.drain(bookie, dry_run=dry_run)
+        if order.warning:
+            note(f"warning: {order.warning}")
+        if wait and not dry_run:
+            await _wait_until_empty(client, bookie)
+            order = replace(order, ledgers=0)
+        return order
+
+    order = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({**plain(order), "dry_run": dry_run})
+    elif dry_run:
+        note(f"{number_of(order.ledgers, 'ledger')} would move off {bookie}")
+    elif order.ledgers:
+        note(f"{number_of(order.ledgers, 'ledger')} to move off {bookie}: see `magnetar bookies list`")
+    else:
+        note(f"{bookie} is empty: stop it and run `magnetar bookies decommission {bookie}`, or keep it as a spare")
+
+
+async def _wait_until_empty(client: Client, bookie: str) -> None:
+    """Shows the progress on stderr, and why the bookie is not emptied as soon as that is known."""
+    start, most = time.monotonic(), 0
+    shown = ""
+    while True:
+        known = await until_answered(client.admin.bookies.list)
+        found = next((one for one in known if one.id == bookie), None)
+        left = 0 if found is None else found.ledgers
+        if not left:
+            if sys.stderr.isatty():
+                note("")
+            return
+        if found is not None and not found.draining:
+            raise CommandFailed(
+                f"the drain of {bookie} was ended with {number_of(left, 'ledger')} left: start it again with "
+                f"`magnetar bookies drain {bookie}`"
+            )
+        problem = _problem(bookie, await until_answered(client.admin.cluster.repair))
+        most = max(most, left)
+        shown = _show(shown, _progress(most, left, time.monotonic() - start), problem)
+        await asyncio.sleep(POLL_S)
+
+
+def _problem(bookie: str, repair: RepairStatus) -> str:
+    """Why the bookie's ledgers do not move, as far as that is known."""
+    if not repair.enabled:
+        return "repair is switched off, so nothing is copied: run `magnetar cluster repair --on`"
+    return repair.stalled_bookies.get(bookie, "")
+
+
+def _progress(most: int, left: int, elapsed_s: float) -> str:
+    moved = most - left
+    ending = f", about {human_seconds(elapsed_s / moved * left)} to go" if moved else ""
+    return f"{100 * moved // most} %, {left:,} of {number_of(most, 'ledger')} left{ending}"
+
+
+def _show(shown: str, progress: str, problem: str) -> str:
+    """Overwrites one line on a terminal; elsewhere prints a line when percentage or problem differ from `shown`.
+
+    Returns the new `shown`.
+    """
+    line = f"{progress}; stalled: {problem}" if problem else progress
+    change = f"{progress.partition(',')[0]} {problem}"
+    if sys.stderr.isatty():
+        print(f"\r{line:<100}", end="", file=sys.stderr, flush=True)
+    elif change != shown:
+        note(line)
+    return change
+
+
+@app.command()
+def undrain(
+    bookie: BookieArgument,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Ends a drain: the bookie keeps the ledgers that it still has, and gets new ones again."""
+
+    async def body(client: Client) -> BookieOrder:
+        return await client.admin.bookies.undrain(bookie, dry_run=dry_run)
+
+    order = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({**plain(order), "dry_run": dry_run})
+    elif not order.changed:
+        note(f"{bookie} was not draining")
+    else:
+        note(f"{bookie} {'would keep' if dry_run else 'keeps'} {number_of(order.ledgers, 'ledger')}")
+
+
+@app.command()
+def decommission(
+    bookie: BookieArgument,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Removes a stopped and empty bookie from the cluster; refuses while any ledger is stored on it."""
+
+    async def body(client: Client) -> None:
+        await client.admin.bookies.decommission(bookie, dry_run=dry_run)
+
+    run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({"id": bookie, "removed": not dry_run})
+    else:
+        note(f"{bookie} {'would be' if dry_run else 'is'} removed: you can delete its directory")
+
+
+@app.command("forget-disk")
+def forget_disk(
+    bookie: BookieArgument,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Lets a bookie whose disk is lost for good start once with an empty directory; it copies from others."""
+
+    async def body(client: Client) -> int:
+        return await client.admin.bookies.forget_disk(bookie, dry_run=dry_run)
+
+    ledgers = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({"id": bookie, "ledgers": ledgers, "dry_run": dry_run})
+    else:
+        note(
+            f"{bookie} {'could' if dry_run else 'can'} start with an empty directory, and copies "
+            f"{number_of(ledgers, 'ledger')} from others: until `magnetar cluster health` ends with 0, stop no "
+            "other bookie"
+        )

@@ -1,0 +1,124 @@
+"""`magnetar brokers`: the servers of topics."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    EXIT_TIMEOUT,
+    CommandFailed,
+    DryRunOption,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    add_list,
+    run_with_client,
+    until_answered,
+)
+from magnetar.cli.framework.output import emit_json, note, number_of, plain
+from magnetar.cli.framework.progress import steps_bar
+
+if TYPE_CHECKING:
+    from magnetar.client import BrokerDrain, Client
+
+POLL_S = 0.5
+BrokerArgument = Annotated[str, typer.Argument(help="Id of the broker, as `brokers list` shows it.")]
+
+app = typer.Typer(no_args_is_help=True)
+
+add_list(
+    app,
+    "Lists the running brokers: their state, number of shards, and addresses.",
+    lambda client: client.admin.brokers.list(),
+    ["broker", "state", "shards", "address", "http", "version"],
+    lambda one: (one.id, one.state, one.shards, one.address, one.http_address, one.version),
+)
+
+
+@app.command()
+def drain(
+    broker: BrokerArgument,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait until it has no shards; --timeout limits the time without progress.")
+    ] = False,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Hands a broker's shards off to the others, without errors for clients; it gets none until it is undrained."""
+
+    async def body(client: Client) -> BrokerDrain:
+        drained = await client.admin.brokers.drain(broker, dry_run=dry_run)
+        if wait and not dry_run:
+            await _until_drained(client, drained, timeout)
+        return drained
+
+    drained = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({**plain(drained), "dry_run": dry_run})
+        return
+    to = ", ".join(f"{shards} to {target}" for target, shards in drained.targets.items())
+    to = f": {to}" if to else ""
+    done = "handed off" if wait and not dry_run else "to hand off"
+    shards = number_of(drained.shards, "shard")
+    note(f"{broker} {'would be' if dry_run else 'is'} DRAINING: {shards} {done}{to}")
+
+
+@app.command()
+def undrain(
+    broker: BrokerArgument,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Lets a broker own shards again. Those that it handed off stay where they are until loads or brokers change."""
+
+    async def body(client: Client) -> bool:
+        return await client.admin.brokers.undrain(broker, dry_run=dry_run)
+
+    was_draining = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({"broker": broker, "was_draining": was_draining, "dry_run": dry_run})
+    elif was_draining:
+        note(f"{broker} {'would get' if dry_run else 'gets'} shards again")
+    else:
+        note(f"{broker} was not being drained")
+
+
+async def _until_drained(client: Client, drained: BrokerDrain, timeout: float) -> None:
+    """Returns when the broker has no shards left. Raises CommandFailed when it hands off none for `timeout` seconds."""
+    loop = asyncio.get_running_loop()
+    left, moved_at = drained.shards, loop.time()
+    with steps_bar("shards handed off", drained.shards) as show:
+        while left:
+            await asyncio.sleep(POLL_S)
+            asked_at = loop.time()
+            running = await until_answered(client.admin.brokers.list)
+            moved_at += loop.time() - asked_at  # Time without an answer does not count.
+            found = next((one for one in running if one.id == drained.broker), None)
+            if found is None:
+                raise CommandFailed(
+                    f"{drained.broker} has stopped: the other brokers take over the shards that it had left"
+                )
+            if found.shards and found.state == "SERVING":
+                raise CommandFailed(
+                    f"the drain of {drained.broker} was ended by another command: start it again with "
+                    f"`magnetar brokers drain {drained.broker}` shards=`{found.shards}`"
+                )
+            if found.shards != left:
+                left, moved_at = found.shards, loop.time()
+                show(drained.shards - left)
+            elif loop.time() - moved_at > timeout:
+                raise CommandFailed(
+                    f"{drained.broker} has {number_of(left, 'shard')} left and handed off none for {timeout:g} s: "
+                    "it keeps trying; see its log",
+                    EXIT_TIMEOUT,
+                )

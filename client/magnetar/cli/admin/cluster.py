@@ -1,0 +1,227 @@
+"""`magnetar cluster`: the health, repair and level of the whole cluster."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magnetar.cli.admin import backup, policies
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    EXIT_ERROR,
+    EXIT_TIMEOUT,
+    EXIT_UNHEALTHY,
+    EXIT_USAGE,
+    CommandFailed,
+    DryRunOption,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    ending_with,
+    fail,
+    run_with_client,
+)
+from magnetar.cli.framework.output import Size, emit_facts, emit_json, emit_table, human_seconds, note, plain
+from magnetar.cli.framework.quantities import human_rate, parse_rate
+from magnetar.cli.servers.role_process import needs_server
+
+if TYPE_CHECKING:
+    from magnetar.client import Client, ClusterHealth, ClusterLevel, ClusterTraffic, RepairStatus
+
+app = typer.Typer(no_args_is_help=True)
+
+
+@app.command()
+def health(
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Checks the whole cluster; names each problem with its remedy, and exits with 10 if there is one."""
+
+    async def body(client: Client) -> ClusterHealth:
+        return await client.admin.cluster.health()
+
+    found = run_with_client(server, timeout, body)
+    with ending_with(0 if found.healthy else EXIT_UNHEALTHY):
+        if output is Output.json:
+            emit_json(plain(found))
+        else:
+            emit_facts(
+                [
+                    ("healthy", found.healthy),
+                    ("brokers", found.brokers),
+                    ("bookies", found.bookies),
+                    ("under-replicated ledgers", found.under_replicated_ledgers),
+                    ("unavailable shards", found.unavailable_shards),
+                    *(("problem", problem) for problem in found.problems),
+                    *(("notice", notice) for notice in found.notices),
+                ]
+            )
+
+
+@app.command()
+def repair(
+    on: Annotated[
+        bool | None, typer.Option("--on/--off", help="Off: no new copy is started, such as during maintenance.")
+    ] = None,
+    throttle: Annotated[
+        int | None,
+        typer.Option("--throttle", parser=parse_rate, metavar="RATE", help="Copy rate of each bookie, such as 50MB/s."),
+    ] = None,
+    delay: Annotated[
+        float | None, typer.Option("--delay", min=0, help="Seconds to wait for a single lost bookie to come back.")
+    ] = None,
+    forget_unknown: Annotated[
+        bool,
+        typer.Option("--forget-unknown", help="After a restore: let bookies delete ledgers that the metadata lacks."),
+    ] = False,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows which copies repair still has to make; changes its settings for the whole cluster, at once."""
+
+    async def body(client: Client) -> RepairStatus:
+        return await client.admin.cluster.repair(
+            enabled=on, delay=delay, throttle=throttle, forget_unknown=forget_unknown, dry_run=dry_run
+        )
+
+    found = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({**plain(found), "dry_run": dry_run})
+        return
+    if dry_run:
+        note("after this change:")
+    emit_facts(
+        [
+            ("repair", "on" if found.enabled else "off"),
+            ("throttle", f"{human_rate(found.throttle)} each bookie"),
+            ("delay", human_seconds(found.delay)),
+            *((f"lost {one.id}", "given up" if one.given_up else "waited for") for one in found.lost),
+            *((f"copies, {reason}", copies) for reason, copies in found.copies.items()),
+            ("copies, stalled", found.stalled),
+            *([("copies, unknown", found.unknown_copies)] if found.unknown_copies else []),
+            *(("problem", problem) for problem in found.problems),
+        ]
+    )
+
+
+@app.command("check-rollout")
+def check_rollout(
+    bookies: Annotated[
+        int | None,
+        typer.Option("--bookies", min=1, help="How many stay: those whose ids end with this number or more would go."),
+    ] = None,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Checks whether all servers may restart one by one, as for an upgrade to this version.
+
+    Exits with 1 if not, and with 124 if no broker answers.
+    """
+    with needs_server():
+        from magnetar.roles.versions import level_obstacle
+
+    async def body(client: Client) -> list[str]:
+        found = await client.admin.cluster.check_rollout(bookies=bookies)
+        return [*found, *level_obstacle((await client.admin.cluster.level()).level)]
+
+    try:
+        obstacles = run_with_client(server, timeout, body)
+    except CommandFailed as unreachable:
+        fail(str(unreachable), EXIT_USAGE if unreachable.exit_code == EXIT_USAGE else EXIT_TIMEOUT)
+    with ending_with(EXIT_ERROR if obstacles else 0):
+        if output is Output.json:
+            emit_json({"allowed": not obstacles, "obstacles": obstacles})
+        else:
+            emit_facts([("allowed", not obstacles), *(("obstacle", obstacle) for obstacle in obstacles)])
+
+
+@app.command()
+def traffic(
+    count: Annotated[
+        int, typer.Option("--count", "-n", "-c", min=1, max=1000, help="The most rows in each list.")
+    ] = 20,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows the busiest topics, and the subscriptions that keep most from being deleted."""
+
+    async def body(client: Client) -> ClusterTraffic:
+        return await client.admin.cluster.traffic(count=count)
+
+    found = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json(plain(found))
+        return
+    for broker in found.silent:
+        note(f"broker {broker} does not answer: its shards are missing here")
+    emit_table(
+        ["topic", "messages/s", "in", "out"],
+        [
+            (
+                one.topic,
+                round(one.messages_per_s, 1),
+                human_rate(one.bytes_per_s),
+                human_rate(one.delivered_bytes_per_s),
+            )
+            for one in found.topics
+        ],
+    )
+    print()
+    emit_table(
+        ["topic", "subscription", "keeps", "messages", "oldest", "consumers"],
+        [
+            (
+                one.topic, one.subscription, Size(one.bytes), one.messages, human_seconds(one.oldest_age_s),
+                one.consumers,
+            )
+            for one in found.behind
+        ],
+    )  # fmt: skip
+
+
+@app.command()
+def level(
+    raise_it: Annotated[
+        bool, typer.Option("--raise", help="Use what all brokers know. You cannot go back to an older version then.")
+    ] = False,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows which features of newer versions the cluster uses; raises its level after an upgrade."""
+
+    async def body(client: Client) -> ClusterLevel:
+        cluster = client.admin.cluster
+        return await (cluster.raise_level(dry_run=dry_run) if raise_it else cluster.level())
+
+    found = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({**plain(found), "dry_run": dry_run})
+        return
+    if raise_it and dry_run:
+        note("after this change:")
+    emit_facts(
+        [
+            ("level", found.level),
+            ("possible level", found.possible),
+            ("features", ", ".join(found.features) or "those of the first level"),
+            *(("outdated broker", broker) for broker in found.outdated),
+        ]
+    )
+    if found.possible > found.level:
+        note("raise the level with --raise once you are sure not to go back to the older version")
+
+
+app.command("policy")(policies.of_cluster)
+app.command("backup")(backup.backup)
+app.command("restore")(backup.restore)

@@ -1,0 +1,173 @@
+"""`magnetar ledgers`: the replicated segments under the topics."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magnetar.cli.admin.rebalance_output import compared
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    EXIT_UNHEALTHY,
+    DryRunOption,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    ending_with,
+    run_with_client,
+    show_list,
+)
+from magnetar.cli.framework.output import Size, emit_facts, emit_json, emit_table, note, plain
+
+if TYPE_CHECKING:
+    from magnetar.client import Client, LedgerDescription, LedgerLoss, LedgerVerification
+
+app = typer.Typer(no_args_is_help=True)
+
+
+@app.command("list")
+def list_(
+    topic: Annotated[str | None, typer.Argument(help="List only the ledgers of this topic.")] = None,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Lists ledgers, oldest first."""
+    show_list(
+        lambda client: client.admin.ledgers.list(topic),
+        ["ledger", "topic", "shard", "purpose", "state", "entries", "bytes", "bookies"],
+        lambda one: (
+            str(one.ledger), one.topic, str(one.shard), one.purpose, one.state, one.entries,
+            _bytes(one), _bookies(one.fragments[-1].bookies),
+        ),
+        output, server, timeout,
+    )  # fmt: skip
+
+
+@app.command()
+def describe(
+    ledger: Annotated[int, typer.Argument(min=1, help="Id of the ledger.")],
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows a ledger: its state, quorums, and which bookies store which entries."""
+
+    async def body(client: Client) -> LedgerDescription:
+        return await client.admin.ledgers.describe(ledger)
+
+    one = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json(plain(one))
+        return
+    emit_facts(
+        [
+            ("ledger", str(one.ledger)),
+            ("topic", one.topic),
+            ("shard", str(one.shard)),
+            ("purpose", one.purpose),
+            ("state", one.state),
+            ("epoch", one.epoch),
+            ("quorum", f"{one.ack_quorum} of {one.write_quorum} copies make an entry durable"),
+            ("entries", one.entries),
+            ("bytes", _bytes(one)),
+            ("created", one.created.isoformat(timespec="seconds")),
+        ]
+    )
+    print()
+    emit_table(
+        ["from entry", "bookies"], [(fragment.first_entry, _bookies(fragment.bookies)) for fragment in one.fragments]
+    )
+
+
+@app.command()
+def verify(
+    ledger: Annotated[int, typer.Argument(min=1, help="Id of a closed ledger.")],
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Reads every copy of a closed ledger and compares the checksums; exits with 10 if any is wrong."""
+
+    async def body(client: Client) -> LedgerVerification:
+        return await client.admin.ledgers.verify(ledger)
+
+    found = run_with_client(server, timeout, body)
+    with ending_with(EXIT_UNHEALTHY if found.problems else 0):
+        if output is Output.json:
+            emit_json(plain(found))
+        else:
+            emit_facts(
+                [
+                    ("ledger", str(found.ledger)),
+                    ("compared", compared(found)),
+                    ("bytes", f"{Size(found.bytes)}, of all copies"),
+                    ("bookies", _bookies(found.bookies)),
+                    ("problems", len(found.problems)),
+                    *(("problem", problem) for problem in found.problems),
+                ]
+            )
+
+
+@app.command()
+def recover(
+    ledger: Annotated[int, typer.Argument(min=1, help="Id of the ledger, as `magnetar cluster health` names it.")],
+    accept_loss: Annotated[
+        bool, typer.Option("--accept-loss", help="Go on without the entries that no bookie has. This is final.")
+    ] = False,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows what a ledger has lost for good; with --accept-loss, its topic goes on without that."""
+    accepted = accept_loss and not dry_run
+
+    async def body(client: Client) -> LedgerLoss:
+        return await client.admin.ledgers.recover(ledger, accept_loss=accepted)
+
+    found = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({**plain(found), "dry_run": not accepted})
+        return
+    emit_facts(
+        [
+            ("ledger", str(found.ledger)),
+            ("state", found.state),
+            ("entries", found.entries),
+            ("lost entries", found.lost_entries),
+            ("lost messages", found.lost_messages),
+            *((f"waits for {bookie}", reason) for bookie, reason in sorted(found.waits_for.items())),
+        ]
+    )
+    note(_next_step(found, accepted))
+
+
+def _next_step(found: LedgerLoss, accepted: bool) -> str:
+    if not found.needed:
+        return "nothing to accept: bookies have all entries, or its broker recovers it"
+    if accepted:
+        return "the loss is accepted"
+    if found.waits_for:
+        first = min(found.waits_for)
+        return (
+            "bookies that may have the entries do not answer: start them again; only if a disk is lost for good, start "
+            f"its bookie with an empty directory and --repair-bookie {first}"
+        )
+    if found.state == "CLOSED":
+        return "with --accept-loss, readers and subscriptions pass what is lost"
+    later = "" if found.end_known else "; no broker knows how many messages were published later, they are lost, too"
+    return f"with --accept-loss, the ledger ends after these entries, and subscriptions continue there{later}"
+
+
+def _bytes(ledger: LedgerDescription) -> Size | None:
+    """None while the ledger is open."""
+    return None if ledger.bytes is None else Size(ledger.bytes)
+
+
+def _bookies(names: Sequence[str]) -> str:
+    return ", ".join(name or "(vacant)" for name in names)

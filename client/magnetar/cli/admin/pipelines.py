@@ -1,0 +1,95 @@
+"""`magnetar pipelines`: what pipelines have stored in the cluster."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    DryRunOption,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    add_list,
+    run_with_client,
+)
+from magnetar.cli.framework.output import Size, emit_json, note
+from magnetar.cli.framework.position import parse_position
+
+if TYPE_CHECKING:
+    from magnetar.client import Client
+    from magnetar.pipelines._tools.admin import PipelineSummary
+
+app = typer.Typer(no_args_is_help=True)
+
+PipelineArgument = Annotated[str, typer.Argument(help="Name of the pipeline.")]
+
+
+async def _found(client: Client) -> list[PipelineSummary]:
+    from magnetar.pipelines._tools.admin import list_pipelines
+
+    return await list_pipelines(client)
+
+
+add_list(
+    app,
+    "Lists pipelines: where they run, and how many rows wait for them.",
+    _found,
+    ["pipeline", "state", "host", "reads", "rows waiting", "results pending", "dead letters", "rows missing",
+     "size of state", "windows closed up to", "waiting for"],
+    lambda one: (
+        one.pipeline, one.state, one.host or "", ", ".join(one.topics), one.lag_messages, one.pending_results,
+        one.dead_letters, one.missing_rows, Size(one.state_bytes), one.event_time or "", ", ".join(one.waiting_for),
+    ),
+)  # fmt: skip
+
+
+@app.command()
+def reset(
+    pipeline: PipelineArgument,
+    start: Annotated[str, typer.Option("--from", "-o", help="earliest, latest or an ISO 8601 publish time.")],
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Lets a stopped pipeline read its topics again, with empty state. Its results are published again, too."""
+    position = parse_position(start, message_ids=False)
+
+    async def body(client: Client) -> None:
+        from magnetar.pipelines._tools.admin import check_stopped, reset_pipeline
+
+        await (check_stopped(client, pipeline) if dry_run else reset_pipeline(client, pipeline, position))
+
+    run_with_client(server, timeout, body)
+    _show(pipeline, f"{pipeline} begins again from {start} at its next start", dry_run, output)
+
+
+@app.command()
+def delete(
+    pipeline: PipelineArgument,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Deletes the state and the subscriptions of a stopped pipeline. The topics that it has written stay."""
+
+    async def body(client: Client) -> None:
+        from magnetar.pipelines._tools.admin import check_stopped, delete_pipeline
+
+        await (check_stopped if dry_run else delete_pipeline)(client, pipeline)
+
+    run_with_client(server, timeout, body)
+    _show(pipeline, f"{pipeline} is deleted", dry_run, output)
+
+
+def _show(pipeline: str, text: str, dry_run: bool, output: Output) -> None:
+    if output is Output.json:
+        emit_json({"pipeline": pipeline, "dry_run": dry_run})
+    else:
+        note(f"dry run, nothing was changed: {pipeline} is stopped" if dry_run else text)

@@ -1,0 +1,210 @@
+"""`magnetar topics policy`, `namespaces policy` and `cluster policy`.
+
+Each shows what applies and where it comes from, or changes it. A new value has its line in VALUES.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from enum import Enum, StrEnum
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    EXIT_USAGE,
+    DryRunOption,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    TopicArgument,
+    fail,
+    run_with_client,
+)
+from magnetar.cli.framework.output import emit_json, emit_table, note, plain
+from magnetar.cli.framework.quantities import (
+    human_period,
+    human_rate,
+    human_size,
+    parse_period,
+    parse_size,
+    parse_traffic,
+)
+
+if TYPE_CHECKING:
+    from magnetar.client import Client, PolicyDescription
+
+SHARDS_MAX = 256
+
+
+class Auto(StrEnum):
+    on = "on"
+    off = "off"
+    by_use = "by-use"
+
+
+class AtQuota(StrEnum):
+    wait = "wait"
+    drop_oldest = "drop-oldest"
+
+
+@dataclass(frozen=True, slots=True)
+class Value:
+    """A value of a policy. `option` has the arguments of typer.Option; `zero` says what 0 means."""
+
+    kind: type
+    option: dict[str, Any]
+    shown: Callable[[Any], str] = str
+    zero: str = ""
+
+    def show(self, value: Any) -> str:
+        return self.zero if self.zero and not value else self.shown(value)
+
+
+def _shards(text: str) -> Value:
+    return Value(int, {"min": 1, "max": SHARDS_MAX, "help": text})
+
+
+def _size(text: str, zero: str) -> Value:
+    return Value(int, {"parser": parse_size, "metavar": "SIZE", "help": text}, human_size, zero)
+
+
+def _period(text: str, zero: str) -> Value:
+    return Value(float, {"parser": parse_period, "metavar": "PERIOD", "help": text}, _shown_period, zero)
+
+
+def _shown_period(period: timedelta) -> str:
+    return human_period(period.total_seconds())
+
+
+VALUES = {
+    "auto": Value(Auto, {"help": "Let brokers split and merge shards; by-use: in topics that appeared by use."}),
+    "min_shards": _shards("Brokers leave at least so many shards."),
+    "max_shards": _shards("Brokers make at most so many shards."),
+    "split_above": Value(
+        int,
+        {"parser": parse_traffic, "metavar": "RATE", "help": "Split a shard with more traffic, such as 16MB/s."},
+        human_rate,
+    ),
+    "retention": _period("Keep acknowledged messages for so long after they were published, such as 7d.", "none"),
+    "retention_bytes": _size("Keep at most so much of them in a shard, such as 10GB.", "no limit"),
+    "ttl": _period("Drop messages of this age, also if subscriptions have not acknowledged them.", "never"),
+    "quota_bytes": _size("A subscription may leave so much unacknowledged in a shard.", "no limit"),
+    "quota_action": Value(
+        AtQuota, {"help": "At the quota, let producers wait, or drop the oldest messages of subscriptions."}
+    ),
+    "expire_subscriptions": _period("Delete a subscription without a consumer for so long.", "never"),
+}
+"""The options by their names in PolicyDescription, which are the names of the options, too."""
+
+Field = Enum("Field", {name: name.replace("_", "-") for name in VALUES}, type=str)  # type: ignore[misc]
+UnsetOption = Annotated[
+    list[Field] | None, typer.Option("--unset", help="Remove this value; can be given several times.")
+]
+
+
+def _with_values(command: Callable[..., None]) -> Callable[..., None]:
+    """The command with `--yes`, and an option for each value. It gets these as `values`, and its other arguments."""
+    own = [p for p in inspect.signature(command, eval_str=True).parameters.values() if p.name != "values"]
+    first = [parameter for parameter in own if parameter.default is inspect.Parameter.empty]
+    added = [
+        _option(name, value.kind | None, None, f"--{name.replace('_', '-')}", **value.option)
+        for name, value in VALUES.items()
+    ]
+    added.append(_option("yes", bool, False, "--yes", help="Confirm a change by which messages are lost."))
+
+    def run(**arguments: Any) -> None:
+        given = {name: arguments.pop(name) for name in VALUES}
+        values = {name: value.value if isinstance(value, Enum) else value for name, value in given.items()}
+        is_confirmed = arguments.pop("yes") or arguments["dry_run"]
+        if given["quota_action"] is AtQuota.drop_oldest and not is_confirmed:
+            fail("drop-oldest deletes messages that no consumer has processed: confirm it with --yes", EXIT_USAGE)
+        command(**arguments, values=values)
+
+    parameters = [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in own]
+    run.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
+        [*parameters[: len(first)], *added, *parameters[len(first) :]]
+    )
+    run.__annotations__ = {}
+    run.__doc__ = command.__doc__
+    return run
+
+
+def _option(name: str, kind: Any, default: Any, *flags: str, **arguments: Any) -> inspect.Parameter:
+    annotation = Annotated[kind, typer.Option(*flags, **arguments)]
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
+
+
+@_with_values
+def of_topic(
+    topic: TopicArgument,
+    values: dict[str, Any],
+    unset: UnsetOption = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows or changes when the topic's shards split and merge by themselves, and what it keeps for how long."""
+    changes = _changes(values, unset, dry_run)
+    _run(lambda client: client.admin.topics.policy(topic, **changes), dry_run, output, server, timeout)
+
+
+@_with_values
+def of_namespace(
+    namespace: Annotated[str, typer.Argument(help="tenant/namespace, such as public/default.")],
+    values: dict[str, Any],
+    unset: UnsetOption = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows or changes when shards split and merge, and what is kept, where topics of a namespace have no value."""
+    changes = _changes(values, unset, dry_run)
+    _run(lambda client: client.admin.namespaces.policy(namespace, **changes), dry_run, output, server, timeout)
+
+
+@_with_values
+def of_cluster(
+    values: dict[str, Any],
+    unset: UnsetOption = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows or changes when shards split and merge, and what is kept, where topic and namespace have no value."""
+    changes = _changes(values, unset, dry_run)
+    _run(lambda client: client.admin.cluster.policy(**changes), dry_run, output, server, timeout)
+
+
+def _changes(values: dict[str, Any], unset: list[Any] | None, dry_run: bool) -> dict[str, Any]:
+    return {**values, "unset": [field.name for field in unset or ()], "dry_run": dry_run}
+
+
+def _run(
+    body: Callable[[Client], Awaitable[PolicyDescription]], dry_run: bool, output: Output, server: str, timeout: float
+) -> None:
+    show(run_with_client(server, timeout, body), dry_run, output)
+
+
+def show(policy: PolicyDescription, dry_run: bool, output: Output) -> None:
+    if output is Output.json:
+        emit_json({**plain(policy), "dry_run": dry_run})
+        return
+    if dry_run:
+        note("after this change:")
+    emit_table(
+        ["policy", "value", "from"],
+        [
+            (name.replace("_", "-"), value.show(getattr(policy, name)), policy.sources[name])
+            for name, value in VALUES.items()
+        ],
+    )

@@ -1,0 +1,378 @@
+"""`magnetar rebalance`: moves segments between bookies, or shards between brokers, until each has its even share."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import itertools
+import sys
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from magnetar.cli.admin import rebalance_output as shown
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    EXIT_SOMETHING_TO_DO,
+    EXIT_UNHEALTHY,
+    EXIT_USAGE,
+    CommandFailed,
+    DryRunOption,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    ending_with,
+    run_with_client,
+    until_answered,
+)
+from magnetar.cli.framework.output import emit_json, note, plain
+from magnetar.cli.framework.progress import steps_bar
+from magnetar.cli.framework.quantities import human_rate, parse_rate, parse_size
+
+if TYPE_CHECKING:
+    from magnetar.client import Client, RebalanceOperation, RebalancePlan, RebalanceVerification
+
+app = typer.Typer(no_args_is_help=True)
+
+WATCH_S = 1.0
+PLAN_BYTES_MAX = 64 << 20
+
+
+class GoalChoice(enum.StrEnum):
+    bytes = "bytes"
+    segments = "segments"
+    brokers = "brokers"
+
+
+GoalOption = Annotated[
+    GoalChoice,
+    typer.Option(
+        "--goal", help="What to even out: bytes or segments of bookies, or the load and number of shards of brokers."
+    ),
+]
+MaxBytesOption = Annotated[
+    int | None, typer.Option("--max-bytes", parser=parse_size, metavar="SIZE", help="Most bytes to move, such as 10GB.")
+]
+TopicOption = Annotated[str | None, typer.Option("--topic", help="Move only segments or shards of this topic.")]
+ThrottleOption = Annotated[
+    int | None,
+    typer.Option(
+        "--throttle",
+        parser=parse_rate,
+        metavar="RATE",
+        help="Rate of all copies together; default: that of the saved plan, or 50MB/s.",
+    ),
+]
+OperationArgument = Annotated[str, typer.Argument(help="Id of the operation.")]
+CurrentArgument = Annotated[
+    str | None, typer.Argument(help="Id of the operation; default: the newest unfinished one, else the newest.")
+]
+LiveArgument = Annotated[str | None, typer.Argument(help="Id of the operation; default: the only unfinished one.")]
+
+
+# Plans.
+
+
+@app.command()
+def plan(
+    goal: GoalOption = GoalChoice.bytes,
+    max_bytes: MaxBytesOption = None,
+    topic: TopicOption = None,
+    throttle: ThrottleOption = None,
+    moves: Annotated[bool, typer.Option("--moves", help="Show every move in the table, too.")] = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows which moves would even them out; exits with 3 if there are any. `apply` accepts its JSON."""
+    from magnetar.client._admin.rebalance_results import THROTTLE_DEFAULT
+
+    _check_bytes(goal, throttle, max_bytes)
+    rate = throttle or THROTTLE_DEFAULT
+
+    async def body(client: Client) -> RebalancePlan:
+        return await client.admin.rebalance.plan(goal=goal.value, max_bytes=max_bytes, topic=topic)
+
+    found = run_with_client(server, timeout, body)
+    with ending_with(EXIT_SOMETHING_TO_DO if found.moves else 0):
+        if output is Output.json:
+            emit_json(found.as_json(rate))
+        else:
+            shown.show_plan(found, rate, moves)
+
+
+@app.command()
+def apply(
+    file: Annotated[
+        Path | None, typer.Argument(metavar="[PLAN]", help="A saved plan, or - for stdin; default: a new plan.")
+    ] = None,
+    throttle: ThrottleOption = None,
+    goal: GoalOption = GoalChoice.bytes,
+    max_bytes: MaxBytesOption = None,
+    topic: TopicOption = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Starts an operation that carries out a plan, and prints its id. Refuses a plan that is out of date."""
+    if file is not None and (max_bytes is not None or topic is not None or goal is not GoalChoice.bytes):
+        raise CommandFailed(
+            "a saved plan has its own goal, size and topic: leave out --goal, --max-bytes and --topic", EXIT_USAGE
+        )
+    _check_bytes(goal, throttle, max_bytes)
+    saved = None if file is None else _read_plan(file)
+
+    async def body(client: Client) -> RebalanceOperation | tuple[str, ...]:
+        """The operation; without a move, the notes of the plan."""
+        rebalance = client.admin.rebalance
+        wanted = saved or await rebalance.plan(goal=goal.value, max_bytes=max_bytes, topic=topic)
+        if not wanted.moves:
+            return wanted.notes
+        return await rebalance.apply(wanted, throttle=throttle, dry_run=dry_run)
+
+    started = run_with_client(server, timeout, body)
+    if not isinstance(started, tuple):
+        _show_started(started, dry_run, output)
+    elif output is Output.json:
+        emit_json({"operation": None, "moves": 0, "notes": list(started), "dry_run": dry_run})
+    else:
+        note("; ".join(("there is nothing to move", *started)))
+
+
+def _check_bytes(goal: GoalOption, throttle: int | None, max_bytes: int | None) -> None:
+    if max_bytes == 0:
+        raise CommandFailed("--max-bytes 0 moves nothing: use a size such as 10GB, or leave it out", EXIT_USAGE)
+    if goal is GoalChoice.brokers and not (throttle is None and max_bytes is None):
+        remedy = "leave out --throttle" if max_bytes is None else "use --topic instead of --max-bytes"
+        raise CommandFailed(f"shards move by hand-off, which copies no bytes: {remedy}", EXIT_USAGE)
+
+
+def _read_plan(file: Path) -> RebalancePlan:
+    from magnetar.client import InvalidArgument, RebalancePlan
+
+    try:
+        if str(file) == "-":
+            text = sys.stdin.read(PLAN_BYTES_MAX)
+        else:
+            with file.open(encoding="utf-8-sig") as opened:
+                text = opened.read(PLAN_BYTES_MAX)
+        return RebalancePlan.from_json(text)
+    except UnicodeDecodeError:
+        raise CommandFailed(f"{file} is not a saved plan: it is not text", EXIT_USAGE) from None
+    except InvalidArgument as error:
+        raise CommandFailed(f"{file}: {error}", EXIT_USAGE) from None
+
+
+def _show_started(started: RebalanceOperation, dry_run: bool, output: Output) -> None:
+    if output is Output.json:
+        emit_json({**_as_json(started), "dry_run": dry_run})
+    else:
+        shown.show_started(started, dry_run)
+
+
+def _as_json(found: RebalanceOperation) -> dict[str, Any]:
+    """The documented JSON: the rate has a unit, and skipped moves have the fields of a plan's moves and a reason."""
+    rate = "rate_shards_per_s" if found.of_brokers else "rate_bytes_per_s"
+    skipped = [{**move.as_json(), "reason": move.reason} for move in found.skipped]
+    fields = {**plain(found), "skipped": skipped}
+    return {rate if name == "rate" else name: value for name, value in fields.items()}
+
+
+# Progress.
+
+
+@app.command()
+def status(
+    operation: CurrentArgument = None,
+    watch: Annotated[bool, typer.Option("--watch", help="Follow it until it ends; Ctrl-C only ends watching.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="List every operation that the cluster remembers.")] = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows the progress of an operation: percent, rate, time left, each node, and why it is stalled.
+
+    With --watch it exits with 1 if the operation was cancelled or skipped moves.
+    """
+    if every:
+        if watch or operation is not None:
+            raise CommandFailed("--all lists every operation: leave out the id and --watch", EXIT_USAGE)
+        _list(output, server, timeout)
+        return
+
+    async def body(client: Client) -> RebalanceOperation:
+        found = await client.admin.rebalance.status(operation)
+        return await _follow(client, found, output) if watch else found
+
+    found = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json(_as_json(found))
+    else:
+        shown.show_status(found)
+    if watch and (not_moved := shown.not_moved(found)):
+        raise CommandFailed(not_moved)
+
+
+def _list(output: Output, server: str, timeout: float) -> None:
+    async def body(client: Client) -> list[RebalanceOperation]:
+        return await client.admin.rebalance.list()
+
+    found = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json([_as_json(one) for one in found])
+        return
+    shown.show_operations(found)
+
+
+async def _follow(client: Client, found: RebalanceOperation, output: Output) -> RebalanceOperation:
+    """Returns the operation when it has ended."""
+    with shown.Progress(found) as progress:
+        write = _write_json if output is Output.json else None
+        while found.ended is None:
+            progress.show(found, write)
+            await asyncio.sleep(WATCH_S)
+            found = await until_answered(partial(client.admin.rebalance.status, found.operation))
+        progress.show(found, write)
+    return found
+
+
+def _write_json(found: RebalanceOperation) -> None:
+    emit_json(_as_json(found))
+    sys.stdout.flush()
+
+
+# Orders.
+
+
+@app.command()
+def throttle(
+    rate: Annotated[int, typer.Argument(parser=parse_rate, metavar="RATE", help="Such as 50MB/s.")],
+    operation: LiveArgument = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Changes the rate of all copies of an operation together, at once and until the operation ends."""
+    outcome = f"copies at {human_rate(rate)}"
+
+    async def order(client: Client, name: str) -> RebalanceOperation:
+        return await client.admin.rebalance.throttle(name, rate, dry_run=dry_run)
+
+    _order(order, operation, outcome, dry_run, output, server, timeout)
+
+
+def _add_order(
+    verb: str, outcome: str, text: str, change: Callable[[Client, str, bool], Awaitable[RebalanceOperation]]
+) -> None:
+    """A verb that changes the state of an operation."""
+
+    @app.command(verb, help=text)
+    def order(
+        operation: LiveArgument = None,
+        dry_run: DryRunOption = False,
+        output: OutputOption = Output.table,
+        server: ServerOption = DEFAULT_SERVER,
+        timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+    ) -> None:
+        _order(lambda client, name: change(client, name, dry_run), operation, outcome, dry_run, output, server, timeout)
+
+
+_add_order(
+    "pause",
+    "is paused",
+    "Pauses an operation: copies and hand-offs in progress are completed, no others are started.",
+    lambda client, name, dry_run: client.admin.rebalance.pause(name, dry_run=dry_run),
+)
+_add_order(
+    "resume",
+    "is resumed",
+    "Resumes a paused operation.",
+    lambda client, name, dry_run: client.admin.rebalance.resume(name, dry_run=dry_run),
+)
+_add_order(
+    "cancel",
+    "is cancelled",
+    "Ends an operation and drops its unfinished copies. Finished moves stay; `rollback` reverses them.",
+    lambda client, name, dry_run: client.admin.rebalance.cancel(name, dry_run=dry_run),
+)
+
+
+def _order(
+    order: Callable[[Client, str], Awaitable[RebalanceOperation]],
+    operation: str | None,
+    outcome: str,
+    dry_run: bool,
+    output: Output,
+    server: str,
+    timeout: float,
+) -> None:
+    async def body(client: Client) -> RebalanceOperation:
+        return await order(client, operation or await _live(client))
+
+    changed = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({**_as_json(changed), "dry_run": dry_run})
+    else:
+        note(f"{changed.operation} {'would change: it ' if dry_run else ''}{outcome}")
+
+
+async def _live(client: Client) -> str:
+    """The unfinished operation. Raises CommandFailed unless there is exactly one."""
+    live = [one.operation for one in await client.admin.rebalance.list() if one.ended is None]
+    if len(live) != 1:
+        problem = f"choose one of the unfinished operations {', '.join(live)}" if live else "no operation is unfinished"
+        raise CommandFailed(f"{problem}; see `magnetar rebalance status --all`")
+    return live[0]
+
+
+@app.command()
+def rollback(
+    operation: OperationArgument,
+    throttle: Annotated[
+        int | None,
+        typer.Option("--throttle", parser=parse_rate, metavar="RATE", help="Default: that of the operation."),
+    ] = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Starts an operation that reverses the moves of another one, which must have ended."""
+
+    async def body(client: Client) -> RebalanceOperation:
+        return await client.admin.rebalance.rollback(operation, throttle=throttle, dry_run=dry_run)
+
+    _show_started(run_with_client(server, timeout, body), dry_run, output)
+
+
+# Verification.
+
+
+@app.command()
+def verify(
+    operation: CurrentArgument = None,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Reads every copy of the ledgers that an operation moved and compares checksums; exits with 10 if any is wrong."""
+
+    async def body(client: Client) -> RebalanceVerification:
+        wanted = await client.admin.rebalance.status(operation)
+        compared = itertools.count(1)
+        with steps_bar("ledgers compared", wanted.moves_done) as show:
+            return await client.admin.rebalance.verify(wanted.operation, on_ledger=lambda _: show(next(compared)))
+
+    found = run_with_client(server, timeout, body)
+    with ending_with(EXIT_UNHEALTHY if found.problems else 0):
+        if output is Output.json:
+            emit_json(plain(found))
+        else:
+            shown.show_verification(found)

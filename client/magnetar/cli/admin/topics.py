@@ -1,0 +1,221 @@
+"""`magnetar topics`: topics and their shards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magnetar.cli.admin import policies, redrive, reshard
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    DryRunOption,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    TopicArgument,
+    run_with_client,
+)
+from magnetar.cli.framework.output import Size, emit_facts, emit_json, emit_table, human_bytes, note, plain
+
+if TYPE_CHECKING:
+    from magnetar.client import Client, PastCut, ShardDescription, TopicDeletion, TopicDescription
+
+app = typer.Typer(no_args_is_help=True)
+
+SHARDS_MAX = 64
+"""Shards of a new topic; the servers have the same limit."""
+SLOTS = 65536
+CUTS_SHOWN = 10
+"""The newest ones, in the table. JSON has all that the cluster remembers."""
+
+
+@app.command()
+def create(
+    topic: TopicArgument,
+    shards: Annotated[
+        int | None,
+        typer.Option(
+            "--shards", "-p", min=1, max=SHARDS_MAX, show_default="1", help="Number of shards to divide its keys into."
+        ),
+    ] = None,
+    partitions: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=SHARDS_MAX, help="Instead: number of partitions for Kafka clients, which never split or merge."
+        ),
+    ] = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Creates a topic."""
+
+    async def body(client: Client) -> TopicDescription:
+        return await client.admin.topics.create(topic, shards=shards, partitions=partitions, dry_run=dry_run)
+
+    created = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({**plain(created), "dry_run": dry_run})
+    else:
+        parts = _count(len(created.shards), "partition" if created.partitions else "shard")
+        note(f"{created.topic} {'would be' if dry_run else 'is'} created with {parts}")
+
+
+@app.command("list")
+def list_(
+    prefix: Annotated[str, typer.Argument(help="List only this tenant or tenant/namespace; empty for all.")] = "",
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Lists topics, one name per line."""
+
+    async def body(client: Client) -> Sequence[str]:
+        return await client.admin.topics.list(prefix)
+
+    names = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json(names)
+    else:
+        for name in names:
+            print(name)
+        if not names:
+            note(f"no topic is in {prefix}: name a tenant or tenant/namespace" if prefix else "there is no topic yet")
+
+
+@app.command()
+def describe(
+    topic: TopicArgument,
+    segments: Annotated[bool, typer.Option("--segments", help="Show every segment in the table, too.")] = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Shows a topic's shards: their slots, owners, offsets and bytes, and why publishing is stalled."""
+
+    async def body(client: Client) -> TopicDescription:
+        return await client.admin.topics.describe(topic)
+
+    description = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json(plain(description))
+    else:
+        show(description, segments)
+
+
+def show(description: TopicDescription, segments: bool) -> None:
+    emit_facts(
+        [
+            ("topic", description.topic),
+            ("epoch", description.epoch),
+            ("subscriptions", ", ".join(description.subscriptions)),
+        ]
+    )
+    print()
+    place = "partition" if description.partitions else "lineage"
+    emit_table(
+        ["shard", "slots", "state", "owner", place, "first offset", "end offset", "segments", "bytes"],
+        _shard_rows(description),
+    )
+    if description.cuts:
+        print()
+        emit_table(["time", "change", "reason"], [_cut_row(cut) for cut in description.cuts[-CUTS_SHOWN:]])
+    for shard in description.shards:
+        if shard.stalled_because:
+            print(f"\nshard {shard.shard} stores no messages: {shard.stalled_because}")
+    if segments:
+        print()
+        emit_table(
+            ["shard", "ledger", "state", "first offset", "messages", "bytes", "ensemble"],
+            [
+                (
+                    str(shard.shard), str(segment.ledger), segment.state, segment.first_offset, segment.messages,
+                    Size(segment.bytes), ", ".join(bookie or "(vacant)" for bookie in segment.ensemble),
+                )
+                for shard in description.shards
+                for segment in shard.segments
+            ],
+        )  # fmt: skip
+
+
+def _cut_row(cut: PastCut) -> tuple[object, ...]:
+    verb = "split" if cut.kind == "split" else "merged"
+    parents, children = ([part.shard or 0 for part in parts] for parts in (cut.parents, cut.children))
+    return (cut.time, f"{_listed(parents)} {verb} into {_listed(children)}", cut.reason)
+
+
+def lineage(shard: ShardDescription, shards: Sequence[ShardDescription]) -> str:
+    """Which shards it came from, and which ones replaced it."""
+    children = [other for other in shards if shard.shard in other.parents]
+    words = []
+    if shard.parents:
+        words.append(f"{'split' if len(shard.parents) == 1 else 'merged'} from {_listed(shard.parents)}")
+    if children:
+        became = "split" if len(children[0].parents) == 1 else "merged"
+        words.append(f"{became} into {_listed(child.shard for child in children)}")
+    return ", ".join(words)
+
+
+app.command()(reshard.split)
+app.command()(reshard.merge)
+app.command("policy")(policies.of_topic)
+app.command()(redrive.redrive)
+
+
+@app.command()
+def delete(
+    topic: TopicArgument,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Deletes a topic with all its messages and subscriptions."""
+
+    async def body(client: Client) -> TopicDeletion:
+        return await client.admin.topics.delete(topic, dry_run=dry_run)
+
+    deleted = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({**plain(deleted), "dry_run": dry_run})
+    else:
+        note(
+            f"{deleted.topic} {'would be' if dry_run else 'is'} deleted: {_count(deleted.shards, 'shard')}, "
+            f"{_count(deleted.messages, 'message')}, {human_bytes(deleted.bytes)}"
+        )
+
+
+def _listed(shard_ids: Iterable[int]) -> str:
+    return " + ".join(map(str, shard_ids))
+
+
+def _shard_rows(description: TopicDescription) -> list[tuple[object, ...]]:
+    """Rows by the numbers of partitions, if there are any."""
+    if not description.partitions:
+        return [_shard_row(shard, lineage(shard, description.shards)) for shard in description.shards]
+    shards = {shard.shard: shard for shard in description.shards}
+    return [_shard_row(shards[one], str(i)) for i, one in enumerate(description.partitions) if one in shards]
+
+
+def _shard_row(shard: ShardDescription, place: str) -> tuple[object, ...]:
+    first, last = shard.slots
+    return (
+        str(shard.shard),
+        f"{first}-{last} ({(last - first + 1) / SLOTS:.3g} of all)",
+        shard.state,
+        shard.owner,
+        place,
+        shard.start_offset,
+        shard.end_offset,
+        len(shard.segments),
+        Size(sum(segment.bytes for segment in shard.segments)),
+    )
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}" + ("" if number == 1 else "s")

@@ -1,0 +1,63 @@
+"""`magnetar why`: why messages of a topic are not delivered."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from shlex import quote
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    TopicArgument,
+    run_with_client,
+)
+from magnetar.cli.framework.output import emit_json, plain, printable
+
+if TYPE_CHECKING:
+    from magnetar.client import Cause, Client
+
+
+def why(
+    topic: TopicArgument,
+    subscription: Annotated[
+        str | None, typer.Argument(help="Name of the subscription; without it, all of the topic, and publishing.")
+    ] = None,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Says why messages do not arrive, and what to do about it."""
+
+    async def body(client: Client) -> tuple[Sequence[Cause], list[tuple[str, str | None]]]:
+        found = await client.admin.subscriptions.explain(topic, subscription)
+        if subscription is not None:
+            return found, [(subscription, None)]
+        return found, [(one.subscription, one.type) for one in await client.admin.subscriptions.list(topic)]
+
+    causes, listed = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json(plain(causes))
+    else:
+        print("\n".join(_lines(topic, causes, listed)))
+
+
+def _lines(topic: str, causes: Sequence[Cause], listed: Iterable[tuple[str, str | None]]) -> Iterable[str]:
+    """Causes with their remedies below them, then the subscriptions without a cause. `listed`: names and types."""
+    for cause in causes:
+        yield f"{cause.subscription or 'topic'}: {printable(cause.text)}"
+        if cause.remedy:
+            yield f"    {printable(cause.remedy)}"
+    explained = {cause.subscription for cause in causes}
+    for name, type in listed:
+        if type == "kafka":
+            group = printable(quote(name))
+            yield f"{group}: a group of Kafka clients; `magnetar subscriptions describe {topic} {group}` shows its lag"
+        elif name not in explained:
+            yield f"{name}: messages are being delivered"

@@ -1,0 +1,282 @@
+"""`magnetar consume`: prints the messages of a subscription and acknowledges those that were read."""
+
+from __future__ import annotations
+
+import enum
+import re
+import time
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Protocol
+
+import typer
+
+from magnetar.cli.data.printing import READER_LIVES_S, SHAPE_HELP, Printer, Shape, schema_for
+from magnetar.cli.data.read import print_topic
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    EXIT_TIMEOUT,
+    CommandFailed,
+    CountOption,
+    ServerOption,
+    TimeoutOption,
+    run_with_client,
+)
+from magnetar.cli.framework.output import note
+from magnetar.cli.framework.position import parse_position
+from magnetar.wire.topic_patterns import is_pattern
+
+if TYPE_CHECKING:
+    from magnetar.client import (
+        Client,
+        CursorDescription,
+        Message,
+        Position,
+        QueueConsumer,
+        StreamConsumer,
+        SubscriptionDescription,
+    )
+
+    Consumer = StreamConsumer | QueueConsumer
+
+BATCH_MESSAGES = 1000
+QUEUE_BATCH_MESSAGES = 100
+"""Fewer: while the reader of a pipe stalls, no other consumer gets them, but what is still buffered."""
+WAIT_S = 0.5
+"""How long nothing has to come before --no-wait looks whether anything still does."""
+
+
+class Type(enum.StrEnum):
+    stream = "stream"
+    queue = "queue"
+
+
+@dataclass(frozen=True, slots=True)
+class PrintOptions:
+    """What to print."""
+
+    topic: str
+    subscription: str
+    type: Type
+    start: Position
+    count: int | None
+    no_wait: bool
+    shape: Shape
+    timeout_s: float
+
+
+def consume(
+    topic: Annotated[
+        str,
+        typer.Argument(
+            help="tenant/namespace/topic, or a bare name in public/default. A pattern such as 'metrics-*' needs quotes."
+        ),
+    ],
+    subscription: Annotated[
+        str, typer.Option("--subscription", "-g", help="The durable position to read from and to acknowledge in.")
+    ],
+    type: Annotated[Type, typer.Option(help="stream: in order. queue: each message to one consumer.")] = Type.stream,
+    start: Annotated[
+        str | None,
+        typer.Option(
+            "--from", "-o", help="Where a new subscription begins: latest (default), earliest or an ISO 8601 time."
+        ),
+    ] = None,
+    count: CountOption = None,
+    no_wait: Annotated[bool, typer.Option("--no-wait", "-e", help="End when everything stored was printed.")] = False,
+    output: Annotated[Shape, typer.Option("--output", help=SHAPE_HELP)] = Shape.raw,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Print what the subscription has before it, and change nothing.")
+    ] = False,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Prints messages as they come, until Ctrl-C, --count or --no-wait; acknowledges what was read."""
+    if dry_run and is_pattern(topic):
+        raise typer.BadParameter("--dry-run looks at one topic: name it")
+    position = parse_position(start or "latest", message_ids=False)
+    options = PrintOptions(topic, subscription, type, position, count, no_wait, output, timeout)
+
+    async def body(client: Client) -> None:
+        if not is_pattern(topic):
+            await _report_what_exists(client, options, from_given=start is not None, may_create=not dry_run)
+        await (_look(client, options) if dry_run else _consume(client, options))
+
+    run_with_client(server, timeout, body)
+
+
+async def _report_what_exists(client: Client, options: PrintOptions, *, from_given: bool, may_create: bool) -> None:
+    """Names what a user may not expect: a topic that did not exist, or a subscription that ignores --from."""
+    from magnetar.client import SubscriptionNotFound, TopicNotFound
+
+    try:
+        if (await _describe(client, options)).type == "kafka":
+            return  # A group of Kafka clients has its own positions.
+    except SubscriptionNotFound:
+        if not from_given and may_create:
+            note(
+                f"subscription {options.subscription} is new and gets what comes from now on; `magnetar subscriptions "
+                f"seek {options.topic} {options.subscription} --to earliest` moves it to the first message"
+            )
+        return
+    except TopicNotFound as unknown:
+        meant = re.search(r"did you mean .*?\?", str(unknown))
+        if may_create:
+            note(f"{options.topic} is a new topic" + (f": {meant[0]}" if meant else ""))
+        return
+    if from_given:
+        note(
+            f"subscription {options.subscription} exists and continues where it was: --from is for a new one; "
+            f"`magnetar subscriptions seek {options.topic} {options.subscription} --to ...` moves it"
+        )
+
+
+async def _consume(client: Client, options: PrintOptions) -> None:
+    from magnetar.client.consumer import intake_of
+
+    async with _opened(client, options) as consumer:
+        is_several = is_pattern(options.topic)
+        printer = Printer(options.shape, partial(_ack, consumer, options.type), name_topics=is_several)
+        topics = [(replace(options, topic=part.topic), part) for part in intake_of(consumer).by_topic]
+        if not topics:
+            note(f"no topic matches {options.topic}" + ("" if options.no_wait else " yet: waiting for the first one"))
+        unprinted: list[Unprinted] = []
+        if options.no_wait:
+            unprinted = [Unprinted(one, await _describe(client, one), part) for one, part in topics]
+        left = options.count
+        batch_messages = BATCH_MESSAGES if options.type is Type.stream else QUEUE_BATCH_MESSAGES
+        while left != 0 and not (options.no_wait and all(one.is_empty for one in unprinted)):
+            most = batch_messages if left is None else min(left, batch_messages)
+            messages = await consumer.receive_batch(
+                max_messages=most, timeout=WAIT_S if printer.is_done else READER_LIVES_S
+            )
+            await printer.print(messages)
+            left = None if left is None else left - len(messages)
+            if messages:
+                for one in unprinted:
+                    one.printed(messages)
+            elif over := [one for one in unprinted if not one.is_empty and one.may_be_over]:
+                # The backlog is then what was not printed.
+                await printer.finish()
+                for one in over:
+                    one.check(await _describe(client, one.options))
+        await printer.finish()
+
+
+def _opened(client: Client, options: PrintOptions) -> Consumer:
+    opened = client.stream_consumer if options.type is Type.stream else client.queue_consumer
+    schema = schema_for(options.shape)
+    return opened(options.topic, subscription=options.subscription, start=options.start, schema=schema)
+
+
+async def _describe(client: Client, options: PrintOptions) -> SubscriptionDescription:
+    return await client.admin.subscriptions.describe(options.topic, options.subscription)
+
+
+def _ack(consumer: Consumer, type: Type, messages: Sequence[Message]) -> dict[int, Awaitable[None]]:
+    """Queues the acknowledgements; closing the consumer sends what is queued. Returns the last one of each shard."""
+    if type is Type.stream:
+        # Cumulative: the last one of each shard covers those before it.
+        messages = list({message.id.shard: message for message in messages}.values())
+    return {message.id.shard: consumer.ack(message) for message in messages}
+
+
+class Deliveries(Protocol):
+    """What a consumer knows of its deliveries."""
+
+    consumer_name: str
+
+    def is_caught_up(self, shard_id: int) -> bool:
+        """The shard's broker has nothing more for this consumer now."""
+
+
+class Unprinted:
+    """What --no-wait still has to print: what was stored when the command began, as far as it comes to this consumer.
+
+    A shard is done when its last message of then was printed, or a later one. That message may never come here: another
+    consumer has it, or it is acknowledged already. So when brokers have reported that they have nothing more for this
+    consumer, `check` compares the subscription's description. Their report alone does not end a shard: a broker that
+    was replaced and does not know it yet reports too early, and the report lacks the number of messages that others
+    hold.
+
+    _ends   the end offset of each shard that is not done, as it was when the command began
+    """
+
+    def __init__(self, options: PrintOptions, description: SubscriptionDescription, deliveries: Deliveries) -> None:
+        self.options = options
+        self._deliveries = deliveries
+        self._ends = {cursor.shard: cursor.end_offset for cursor in description.shards if cursor.backlog_messages}
+        self._last_came_at = time.monotonic()
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._ends
+
+    def printed(self, messages: Sequence[Message]) -> None:
+        self._last_came_at = time.monotonic()
+        for message in messages:
+            shard, offset = message.id.shard, message.id.offset
+            if offset is not None and offset >= self._ends.get(shard, offset + 2) - 1:
+                del self._ends[shard]
+
+    @property
+    def may_be_over(self) -> bool:
+        """Nothing more comes now, or nothing came for the whole timeout: `check` it."""
+        return self._is_overdue or all(map(self._deliveries.is_caught_up, self._ends))
+
+    @property
+    def _is_overdue(self) -> bool:
+        return time.monotonic() - self._last_came_at >= self.options.timeout_s
+
+    def check(self, description: SubscriptionDescription) -> None:
+        """Ends shards of which nothing is left for this consumer. Raises CommandFailed if others are overdue."""
+        cursors = {cursor.shard: cursor for cursor in description.shards}
+        elsewhere = 0
+        for shard, end in list(self._ends.items()):
+            cursor = cursors.get(shard)
+            if cursor is None or cursor.floor >= end or not cursor.backlog_messages:
+                del self._ends[shard]
+            elif self._is_elsewhere(cursor, description):
+                elsewhere += cursor.backlog_messages
+                del self._ends[shard]
+        if elsewhere:
+            note(f"magnetar: not printed, because other consumers have them: {elsewhere:,} messages")
+        if self._ends and self._is_overdue:
+            left = sum(cursors[shard].backlog_messages for shard in self._ends)
+            reasons = "; ".join(description.waiting_for) or "the server gives no reason"
+            raise CommandFailed(
+                f"{left:,} messages did not come within {self.options.timeout_s:g} s: {reasons}", EXIT_TIMEOUT
+            )
+
+    def _is_elsewhere(self, cursor: CursorDescription, description: SubscriptionDescription) -> bool:
+        """Whether other consumers have the shard's whole backlog."""
+        attached = {one.consumer: one for one in description.consumers if one.shard == cursor.shard}
+        me = attached.pop(self._deliveries.consumer_name, None)
+        if me is None:
+            return False  # It is being attached again.
+        if self.options.type is Type.stream:
+            # One consumer of a shard is active and gets everything.
+            return not me.active
+        return cursor.backlog_messages <= sum(one.unacked_messages for one in attached.values())
+
+
+async def _look(client: Client, options: PrintOptions) -> None:
+    """Prints through a reader, which leaves no trace, what the subscription has before it.
+
+    What was acknowledged out of order is printed too: only the floors of the cursors are known here.
+    """
+    from magnetar.client import EARLIEST, MessageId, SubscriptionNotFound
+
+    start: Position = options.start
+    floors: dict[int, int] = {}
+    with suppress(SubscriptionNotFound):
+        floors = {cursor.shard: cursor.floor for cursor in (await _describe(client, options)).shards}
+    if floors:
+        start = EARLIEST if len(floors) > 1 else MessageId(*next(iter(floors.items())))
+    await print_topic(
+        client, options.topic, start=start, floors=floors, count=options.count, follow=not options.no_wait,
+        shape=options.shape,
+    )  # fmt: skip

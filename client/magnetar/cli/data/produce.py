@@ -1,0 +1,258 @@
+"""`magnetar produce`: lines, CSV rows or JSON objects from a file or stdin to a topic."""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import enum
+import os
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    EXIT_USAGE,
+    CommandFailed,
+    CountOption,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    TopicArgument,
+    run,
+    run_with_client,
+)
+from magnetar.cli.framework.output import emit_json, note
+from magnetar.cli.framework.position import parse_time
+from magnetar.cli.framework.quantities import parse_period
+from magnetar.cli.input.rows import Format, Group, SentAs
+from magnetar.cli.input.source import InputFailed, read_messages
+from magnetar.cli.input.text_input import Reading
+
+if TYPE_CHECKING:
+    from magnetar.client import Client, Producer
+
+GROUPS_IN_FLIGHT_MAX = 4
+"""Groups that are sent before the first of them is stored."""
+PENDING_BYTES_MAX = 1 << 40
+"""The producer has no limit of its own: if a group had to wait for room in it, the next one would pass it."""
+
+
+class Compression(enum.StrEnum):
+    none = "none"
+    lz4 = "lz4"
+    zstd = "zstd"
+
+
+CompressionOption = Annotated[
+    Compression, typer.Option("--compression", "-z", help="Compress messages as sent and stored.")
+]
+
+AtOption = Annotated[
+    str | None, typer.Option("--at", metavar="TIME", help="Deliver at this time, such as 2027-01-31T12:00:00Z.")
+]
+MessageOption = Annotated[
+    list[str] | None, typer.Option("--message", "-m", help="Send this text; no file is read. Can be repeated.")
+]
+AfterOption = Annotated[
+    float | None,
+    typer.Option("--after", parser=parse_period, metavar="PERIOD", help="Deliver so long after now: 90s, 3d."),
+]
+
+
+def produce(
+    topic: TopicArgument,
+    file: Annotated[str, typer.Argument(help="A file, or - for standard input.")] = "-",
+    message: MessageOption = None,
+    key: Annotated[str | None, typer.Option("--key", "-k", help="The key of --message.")] = None,
+    key_column: Annotated[str | None, typer.Option(help="Column (csv) or field (jsonl) with the key.")] = None,
+    format: Annotated[Format, typer.Option(help="csv: sends the rows, without the header.")] = Format.lines,
+    sent_as: Annotated[
+        SentAs, typer.Option("--as", help="Send a csv row as its text, or as an object with the column names.")
+    ] = SentAs.text,
+    encoding: Annotated[str | None, typer.Option(help="Encoding of the input: cp1252, latin-1, ...")] = None,
+    delimiter: Annotated[str | None, typer.Option(help="Character between csv columns.")] = None,
+    header: Annotated[int | None, typer.Option(min=1, help="Number of the line with the csv column names.")] = None,
+    count: CountOption = None,
+    at: AtOption = None,
+    after: AfterOption = None,
+    compression: CompressionOption = Compression.none,
+    progress: Annotated[bool, typer.Option("--progress", help="Show a progress bar.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Read and check the input, send nothing.")] = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Sends each line, row or JSON object as one message, and ends when all of them are stored."""
+    due = _due_time(at, after)
+    _check_usage(file, message, key, key_column, format, sent_as, delimiter, header)
+    reading = Reading(format, key_column, sent_as, _codec(encoding), _separator(delimiter), header)
+    stored = 0
+
+    def on_stored(messages: int) -> None:
+        nonlocal stored
+        stored += messages
+
+    def messages() -> AsyncIterator[Group]:
+        from magnetar.client._producer.validation import MESSAGE_BYTES_MAX
+
+        if message:
+            return _texts(message, key)
+        return read_messages(file, replace(reading, message_bytes_max=MESSAGE_BYTES_MAX), count, progress)
+
+    async def send(client: Client) -> None:
+        producer = client.producer(topic, compression=compression.value, max_pending_bytes=PENDING_BYTES_MAX)
+        groups = messages()
+        # Read before the producer is opened: input that cannot be read creates no topic.
+        first = await anext(groups, None)
+        if first is not None:
+            async with producer:
+                await _send(producer, first, groups, on_stored, due)
+
+    async def check() -> None:
+        _check_destination(topic, due)
+        async for payloads, _ in messages():
+            on_stored(len(payloads))
+
+    try:
+        if dry_run:
+            run(check())
+        else:
+            run_with_client(server, timeout, send)
+    except InputFailed as failure:
+        if stored and not dry_run:
+            note(f"magnetar: stored {_messages(stored)}, all that came before it; nothing after it")
+        raise failure
+    except (typer.Exit, CommandFailed):
+        if stored and not dry_run:
+            note(f"magnetar: stopped early: stored {_messages(stored)}; later ones may or may not be")
+        raise
+    _show(topic, stored, due, output, dry_run=dry_run)
+
+
+def _check_destination(topic: str, due: datetime | None) -> None:
+    """As sending does. Raises InvalidArgument."""
+    from magnetar.client._core.names import full_topic
+    from magnetar.client._producer.scheduled import due_time_us
+
+    full_topic(topic)
+    if due is not None:
+        due_time_us(due, None)
+
+
+def _show(topic: str, stored: int, due: datetime | None, output: Output, *, dry_run: bool) -> None:
+    if output is Output.json:
+        scheduled = {} if due is None else {"deliver_at": due.isoformat()}
+        emit_json({"topic": topic, "messages": stored, "dry_run": dry_run, **scheduled})
+        return
+    when = "" if due is None else f", to be delivered at {due.isoformat(timespec='seconds')}"
+    note(f"{_messages(stored)} " + (f"would be sent to {topic}" if dry_run else f"stored in {topic}") + when)
+
+
+def _due_time(at: str | None, after: float | None) -> datetime | None:
+    """Raises CommandFailed."""
+    if at is not None and after is not None:
+        raise CommandFailed("--at and --after are two ways to say the same: use one of them", EXIT_USAGE)
+    if at is not None:
+        return parse_time(at)
+    return None if after is None else datetime.now(UTC) + timedelta(seconds=after)
+
+
+def _messages(count: int) -> str:
+    return "1 message" if count == 1 else f"{count:,} messages"
+
+
+def _check_usage(
+    file: str,
+    message: list[str] | None,
+    key: str | None,
+    key_column: str | None,
+    format: Format,
+    sent_as: SentAs,
+    delimiter: str | None,
+    header: int | None,
+) -> None:
+    """Raises CommandFailed for options that do nothing together."""
+    if message and file != "-":
+        raise CommandFailed("--message is the message: leave out the file", EXIT_USAGE)
+    if not message and key is not None:
+        raise CommandFailed("--key belongs to --message; the keys of a file are named by --key-column", EXIT_USAGE)
+    if key_column is not None and format is Format.lines:
+        raise CommandFailed("--key-column needs --format csv or jsonl", EXIT_USAGE)
+    if format is not Format.csv and (sent_as is SentAs.json or delimiter is not None or header is not None):
+        raise CommandFailed("--as, --delimiter and --header need --format csv", EXIT_USAGE)
+
+
+def _codec(encoding: str | None) -> str | None:
+    """The name of a text encoding that Python knows. Raises CommandFailed."""
+    if encoding is None:
+        return None
+    try:
+        "".encode(encoding)
+        return codecs.lookup(encoding).name
+    except LookupError:
+        raise CommandFailed(f"'--encoding': {encoding!r} is not known; try utf-8, utf-16, cp1252", EXIT_USAGE) from None
+
+
+def _separator(delimiter: str | None) -> bytes | None:
+    if delimiter is None:
+        return None
+    character = {"tab": "\t", "\\t": "\t"}.get(delimiter, delimiter)
+    if len(character) != 1 or not character.isascii() or character in '"\r\n ':
+        raise CommandFailed(f"'--delimiter': {delimiter!r} is not one character such as , ; | or tab", EXIT_USAGE)
+    return character.encode()
+
+
+async def _texts(messages: list[str], key: str | None) -> AsyncIterator[Group]:
+    keys = None if key is None else [os.fsencode(key) or None] * len(messages)
+    yield [os.fsencode(message) for message in messages], keys
+
+
+async def _send(
+    producer: Producer,
+    first: Group,
+    groups: AsyncIterator[Group],
+    on_stored: Callable[[int], None],
+    due: datetime | None = None,
+) -> None:
+    """Sends several groups at a time, in order. Raises an ExceptionGroup with the error of the first that failed.
+
+    If the input cannot be read, it raises CommandFailed after the messages before that are stored.
+    """
+    unreadable: CommandFailed | None = None
+    room = asyncio.Semaphore(GROUPS_IN_FLIGHT_MAX)
+
+    async def send_group(
+        before: asyncio.Task[None] | None, payloads: list[bytes], keys: list[bytes | None] | None
+    ) -> None:
+        if due is None:
+            await producer.send_many(payloads, keys=keys)
+        else:
+            pairs = zip(payloads, keys or [None] * len(payloads), strict=True)
+            await asyncio.gather(*(producer.send(payload, key=key, deliver_at=due) for payload, key in pairs))
+        if before is not None:
+            await before  # Only the beginning of the input counts: a user may go on after it.
+        on_stored(len(payloads))
+        room.release()
+
+    async def start(before: asyncio.Task[None] | None, group: Group) -> asyncio.Task[None]:
+        await room.acquire()
+        task = sending.create_task(send_group(before, *group))
+        # The task runs up to its first wait, and so puts its messages in order, before the next group is read.
+        await asyncio.sleep(0)
+        return task
+
+    async with asyncio.TaskGroup() as sending:
+        last = await start(None, first)
+        try:
+            async for group in groups:
+                last = await start(last, group)
+        except CommandFailed as failure:
+            unreadable = failure
+    if unreadable is not None:
+        raise unreadable

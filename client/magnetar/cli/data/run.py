@@ -1,0 +1,216 @@
+"""`magnetar run`: runs the pipeline of a file."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+import json
+import os
+import signal
+import sys
+import traceback
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magnetar.cli.data.run_progress import RunProgress
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT_S,
+    EXIT_USAGE,
+    CommandFailed,
+    DryRunOption,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    run_with_client,
+)
+from magnetar.cli.framework.output import emit_json, emit_table, note, number_of, plain
+from magnetar.cli.framework.position import parse_position
+
+if TYPE_CHECKING:
+    from magnetar.client import Client, Position
+    from magnetar.pipelines import Pipeline
+    from magnetar.pipelines._runtime.runner import PipelineRun
+    from magnetar.pipelines._tools.admin import PipelineSummary
+    from magnetar.pipelines._tools.preview import PipelineColumns
+
+SAMPLE_GROUP_ROWS = 1000
+SAMPLE_S = 30.0
+"""A topic that sends nothing for so long is not read on."""
+
+SIGNALLED = 128
+"""The exit code of a process that a signal has ended, without the number of the signal."""
+
+MODULE = "magnetar_pipeline"
+"""Name of the user's file among the modules of this process: dataclasses look themselves up there."""
+
+
+def run(
+    file: Annotated[Path, typer.Argument(help="Python file with a Pipeline.", dir_okay=False)],
+    start: Annotated[
+        str | None,
+        typer.Option("--from", "-o", help="At the first start: earliest, which is the default, latest or a time."),
+    ] = None,
+    no_wait: Annotated[bool, typer.Option("--no-wait", "-e", help="End when all that is stored is done.")] = False,
+    drop: Annotated[
+        list[str] | None,
+        typer.Option(help="Delete the state of a removed step or topic, or the results that wait for a table."),
+    ] = None,
+    http_port: Annotated[
+        int | None, typer.Option(min=0, max=65535, help="Serve /metrics on this port of 127.0.0.1; 0: a free one.")
+    ] = None,
+    memory: Annotated[
+        str | None, typer.Option(help="For tables and open windows of queries; else a quarter of the machine's.")
+    ] = None,
+    sample: Annotated[int | None, typer.Option(min=1, help="Print the first results, and store nothing.")] = None,
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Runs the pipeline of a file until Ctrl-C. The next start goes on where it stopped, on any machine."""
+    position = None if start is None else parse_position(start, message_ids=False)
+    pipeline = load_pipeline(file)
+    if sample is not None:
+        rows = run_with_client(server, timeout, lambda client: _sample(client, pipeline, position, sample))
+        if output is Output.json:
+            emit_json([json.loads(row) for row in rows])
+        else:
+            sys.stdout.write("".join(f"{row.decode()}\n" for row in rows))
+        return
+    if dry_run:
+        _show_plan(pipeline, *run_with_client(server, timeout, lambda client: _plan(client, pipeline)), output)
+        return
+
+    async def body(client: Client) -> PipelineRun:
+        from magnetar.pipelines._runtime.runner import PipelineRun
+
+        progress = RunProgress()
+        running = PipelineRun(
+            client, pipeline, start=position, drop=drop or (), memory=memory, wait=not no_wait, report=progress.note
+        )
+        if http_port is not None:
+            note(f"metrics: {_serve_metrics(running, http_port)}")
+        _end_on_signals(running)
+        following = None if output is Output.json else asyncio.create_task(progress.follow(running))
+        try:
+            await running.run()
+        finally:
+            if following is not None:
+                following.cancel()
+                await asyncio.wait([following])
+        return running
+
+    ended = run_with_client(server, timeout, body, waits=not no_wait)
+    if output is Output.json:
+        emit_json({"pipeline": pipeline.name, "rows": ended.rows, "results": ended.results})
+    else:
+        later = "; windows are open, and a later run closes them" if ended.statistics.has_open_windows else ""
+        note(f"{pipeline.name}: {number_of(ended.rows, 'row')}, {number_of(ended.results, 'result')}{later}")
+
+
+def _serve_metrics(running: PipelineRun, port: int) -> str:
+    """Returns their address. Raises CommandFailed."""
+    from magnetar.pipelines._runtime.metrics import HOST, serve_metrics
+
+    try:
+        return f"http://{HOST}:{serve_metrics(running, port)}/metrics"
+    except OSError as error:
+        reason = (error.strerror or str(error)).lower()
+        raise CommandFailed(f"cannot serve metrics on port {port}, choose another --http-port: {reason}") from None
+
+
+def _end_on_signals(running: PipelineRun) -> None:
+    """Ends the run at the first one. The second does not wait for the row that is under way: its function may hang."""
+
+    def signalled(number: signal.Signals) -> None:
+        if running.options.stopping:
+            os._exit(SIGNALLED + number)  # As after `kill -9`, the next start goes on from what is stored.
+        running.stop()
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, signalled, number)
+
+
+async def _sample(client: Client, pipeline: Pipeline, start: Position | None, count: int) -> list[bytes]:
+    """The first results of what is stored, if the pipeline began there with empty state."""
+    from magnetar.client import EARLIEST, LATEST, Schema
+    from magnetar.pipelines._runtime.rows import row_of
+    from magnetar.pipelines._runtime.samples import sample_of
+    from magnetar.pipelines._tools.dry_run import Rehearsal
+
+    rehearsal, found = Rehearsal(pipeline), list[bytes]()
+    for topic in rehearsal.without_columns:
+        rehearsal.learn(topic, *await sample_of(client, topic))
+    for topic in rehearsal.topics:
+        first = EARLIEST if start is None or topic in pipeline.tables else start
+        async with client.reader(topic, start=first, stop=LATEST, schema=Schema.any()) as reader:
+            while messages := await reader.receive_batch(SAMPLE_GROUP_ROWS, timeout=SAMPLE_S):
+                rows = [row_of(message) for message in messages]
+                found += [result.payload for _, result in rehearsal.handle(topic, rows)]
+                if len(found) >= count:
+                    return found[:count]
+    found += [result.payload for _, result in rehearsal.close_windows()]
+    return found[:count]
+
+
+async def _plan(client: Client, pipeline: Pipeline) -> tuple[PipelineSummary | None, PipelineColumns]:
+    """What earlier runs have left, if there was one, and what the steps see."""
+    from magnetar.client import InvalidArgument
+    from magnetar.pipelines._tools.admin import describe_pipeline
+    from magnetar.pipelines._tools.preview import find_pipeline_columns
+
+    try:
+        former = await describe_pipeline(client, pipeline.name)
+    except InvalidArgument:
+        former = None
+    return former, await find_pipeline_columns(client, pipeline)
+
+
+def _show_plan(pipeline: Pipeline, former: PipelineSummary | None, columns: PipelineColumns, output: Output) -> None:
+    steps = [{"step": step.name, "reads": ", ".join(step.topics), "writes": step.target} for step in pipeline.steps]
+    if output is Output.json:
+        emit_json({"pipeline": pipeline.name, "steps": steps, "columns": plain(columns), "former": plain(former)})
+        return
+    emit_table(["step", "reads", "writes"], [list(step.values()) for step in steps])
+    found = {**columns.topics, **{f"results of {step}": types for step, types in columns.results.items()}}
+    if rows := [(place, name, type) for place, types in found.items() for name, type in types.items()]:
+        print()
+        emit_table(["rows of", "column", "type"], rows)
+    if unknown := [topic for topic, types in columns.topics.items() if not types]:
+        note(f"no rows yet, so their columns are unknown: {', '.join(unknown)}")
+    if former is None:
+        note(f"{pipeline.name} has never run: it would begin where --from says")
+    else:
+        note(f"{pipeline.name} would go on: {number_of(former.lag_messages, 'row')} to handle")
+
+
+def load_pipeline(file: Path) -> Pipeline:
+    """The pipeline that the file has as a global variable. Raises CommandFailed."""
+    try:
+        import pyarrow  # noqa: F401
+    except ImportError:
+        raise CommandFailed("pipelines need pyarrow: pip install 'magnetar[pipelines]'") from None
+    from magnetar.pipelines import Pipeline
+
+    if not file.is_file():
+        raise CommandFailed(f"no such file: {file}", EXIT_USAGE)
+    source = os.path.abspath(file)
+    spec = importlib.util.spec_from_file_location(MODULE, source)
+    if spec is None or spec.loader is None:
+        raise CommandFailed(f"this is not a Python file: {file}", EXIT_USAGE)
+    module = sys.modules[MODULE] = importlib.util.module_from_spec(spec)
+    sys.path.insert(0, os.path.dirname(source))
+    try:
+        spec.loader.exec_module(module)
+    except Exception as error:
+        lines = [one.lineno for one in traceback.extract_tb(error.__traceback__) if one.filename == source]
+        place = f"{file}:{lines[-1]}" if lines else str(file)
+        raise CommandFailed(f"{place}: {type(error).__name__}: {error}", EXIT_USAGE) from None
+    found = {id(one): one for one in vars(module).values() if isinstance(one, Pipeline)}
+    if len(found) != 1:
+        raise CommandFailed(f"a file has one Pipeline as a global variable, and {file} has {len(found)}", EXIT_USAGE)
+    return next(iter(found.values()))

@@ -1,0 +1,73 @@
+"""How far `magnetar run` is: one line that is rewritten on a terminal, else a line now and then."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sys
+import time
+from typing import TYPE_CHECKING
+
+from magnetar.cli.framework.output import note, number_of
+
+if TYPE_CHECKING:
+    from magnetar.pipelines._runtime.runner import PipelineRun
+
+TERMINAL_S = 1.0
+LINE_S = 60.0
+
+_CLEAR = "\r\x1b[K"
+
+
+class RunProgress:
+    """Writes to stderr, where other lines of the run go, too: these have to come through `note`."""
+
+    def __init__(self) -> None:
+        self._is_terminal = sys.stderr.isatty()
+        self._shown = ""
+        self._rows = 0
+        self._at = time.monotonic()
+
+    def note(self, text: str) -> None:
+        """A line of its own, above the one that is rewritten."""
+        if self._shown:
+            sys.stderr.write(_CLEAR)
+        note(text)
+        sys.stderr.write(self._shown)
+        sys.stderr.flush()
+
+    async def follow(self, running: PipelineRun) -> None:
+        """Until it is cancelled. Without a terminal, a line says what has changed, and nothing if nothing has."""
+        try:
+            while True:
+                await asyncio.sleep(TERMINAL_S if self._is_terminal else LINE_S)
+                if self._is_terminal or running.rows != self._rows:
+                    self._show(self._line(running))
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        if self._shown:
+            self._shown = ""
+            sys.stderr.write(_CLEAR)
+            sys.stderr.flush()
+
+    def _show(self, line: str) -> None:
+        if self._is_terminal:
+            self._shown = line[: shutil.get_terminal_size().columns - 1]  # A second row would stay.
+            sys.stderr.write(_CLEAR + self._shown)
+            sys.stderr.flush()
+        else:
+            note(line)
+
+    def _line(self, running: PipelineRun) -> str:
+        now, rows = time.monotonic(), running.rows
+        rate = (rows - self._rows) / (now - self._at)
+        self._rows, self._at = rows, now
+        lag = "" if running.statistics.behind is None else f", {running.statistics.behind:,} behind"
+        closed = (
+            ""
+            if running.statistics.event_time is None
+            else f", windows closed up to {running.statistics.event_time:%Y-%m-%d %H:%M} UTC"
+        )
+        return f"{number_of(rows, 'row')}{lag}, {rate:,.0f} rows/s, {number_of(running.results, 'result')}{closed}"

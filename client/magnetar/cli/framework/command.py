@@ -1,0 +1,311 @@
+"""How a command runs: shared options, one event loop, and each error as one line and an exit code."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import gc
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar
+
+import typer
+
+from magnetar.cli.framework.output import emit_json, emit_table, note, plain
+from magnetar.rpc.address import split_address
+
+if TYPE_CHECKING:
+    from magnetar.client import Client
+
+EXIT_ERROR = 1
+EXIT_USAGE = 2
+EXIT_SOMETHING_TO_DO = 3
+EXIT_UNHEALTHY = 10
+EXIT_TIMEOUT = 124
+EXIT_INTERRUPTED = 130
+EXIT_TERMINATED = 143
+
+DEFAULT_SERVER = "localhost:7650"
+SERVER_VARIABLE = "MAGNETAR_SERVER"
+DEFAULT_TIMEOUT_S = 30.0
+REFUSED_GRACE_S = 2.0
+"""How long a server may refuse connections, because it restarts, before the command fails."""
+CONNECT_PAUSE_S = 0.1
+UNANSWERED_S = 300.0
+"""How long a command that follows an operation waits for a cluster that does not answer."""
+UNANSWERED_PAUSE_S = 1.0
+UNANSWERED_NOTE_S = 3.0
+"""A command that waits for a server says so after this time."""
+
+GC_THRESHOLDS = (50_000, 20, 20)
+"""Those of brokers and bookies. With thousands of pending sends the garbage collector needs a quarter of the time."""
+
+T = TypeVar("T")
+
+
+class Output(enum.StrEnum):
+    table = "table"
+    json = "json"
+
+
+ServerOption = Annotated[
+    str,
+    typer.Option("--server", "-s", envvar=SERVER_VARIABLE, help="host:port of one or more brokers, comma-separated."),
+]
+OutputOption = Annotated[Output, typer.Option("--output", help="A table for people, or JSON for programs.")]
+TimeoutOption = Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the cluster.")]
+DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and change nothing.")]
+CountOption = Annotated[
+    int | None, typer.Option("--count", "-n", "-c", min=1, help="End after this number of messages.")
+]
+TopicArgument = Annotated[str, typer.Argument(help="tenant/namespace/topic, or a bare name in public/default.")]
+SubscriptionArgument = Annotated[str, typer.Argument(help="Name of the subscription.")]
+
+
+def not_empty(text: str) -> str:
+    """Parses an option for which an empty value is a mistake, such as a variable that is not set."""
+    if not text:
+        raise typer.BadParameter("must not be empty")
+    return text
+
+
+def directory(text: str) -> Path:
+    """Parses an option that names a directory. An empty name would be the current directory."""
+    return Path(not_empty(text))
+
+
+class CommandFailed(Exception):
+    """Ends the command with one line on stderr."""
+
+    def __init__(self, message: str, exit_code: int = EXIT_ERROR) -> None:
+        super().__init__(message)
+        self.exit_code = exit_code
+
+
+def fail(message: str, exit_code: int) -> NoReturn:
+    """Prints one line on stderr and ends the command."""
+    print("magnetar: " + " ".join(message.split()), file=sys.stderr)
+    raise typer.Exit(exit_code)
+
+
+@contextmanager
+def ending_with(exit_code: int) -> Iterator[None]:
+    """Ends the command with this code after the output within, also if the reader of that has gone, as `head` does."""
+    with suppress(BrokenPipeError):
+        yield
+    if exit_code:
+        raise typer.Exit(exit_code)
+
+
+def run(main: Coroutine[Any, Any, T]) -> T:
+    """Runs a command's coroutine; an error becomes one line and an exit code.
+
+    Ctrl-C and SIGTERM cancel the coroutine, so that it can close its producers and consumers.
+    """
+    gc.set_threshold(*GC_THRESHOLDS)
+    try:
+        return asyncio.run(_until_terminated(main))
+    except (CommandFailed, BrokenPipeError):
+        raise
+    except KeyboardInterrupt:
+        raise typer.Exit(EXIT_INTERRUPTED) from None
+    except asyncio.CancelledError:
+        raise typer.Exit(EXIT_TERMINATED) from None
+    except Exception as error:
+        fail_for(error)
+
+
+async def _until_terminated(main: Coroutine[Any, Any, T]) -> T:
+    task = asyncio.current_task()
+    assert task is not None
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    return await main
+
+
+def fail_for(error: BaseException) -> NoReturn:
+    """Ends the command for any error: an expected one in its own words, any other without its traceback."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    if isinstance(error, CommandFailed):
+        fail(str(error), error.exit_code)
+    from magnetar.client.errors import InvalidArgument, MagnetarError, RetriableError
+
+    match error:
+        case InvalidArgument():
+            fail(str(error), EXIT_USAGE)
+        case RetriableError() | TimeoutError():
+            fail(str(error) or "timed out; allow more time with --timeout", EXIT_TIMEOUT)
+        case MagnetarError():
+            fail(str(error), EXIT_ERROR)
+        case OSError(strerror=str(reason)):
+            fail(reason.lower() + (f": {error.filename}" if error.filename else ""), EXIT_ERROR)
+    if os.environ.get("MAGNETAR_LOG") == "debug":
+        raise error
+    fail(
+        f"internal error, please report it: {type(error).__name__}: {error}; MAGNETAR_LOG=debug shows the traceback",
+        EXIT_ERROR,
+    )
+
+
+def run_with_client(server: str, timeout: float, body: Callable[[Client], Awaitable[T]], *, waits: bool = False) -> T:
+    """Connects, runs `body`, closes. waits: until there is a server, instead of failing without one."""
+
+    async def main() -> T:
+        await (wait_for_server(server) if waits else find_server(server, timeout))
+        from magnetar.client import connect
+
+        async with connect(server, timeout=timeout) as client:
+            return await body(client)
+
+    return run(main())
+
+
+async def until_answered(ask: Callable[[], Awaitable[T]]) -> T:
+    """The result of `ask`, which is repeated while the cluster cannot answer, such as during an election.
+
+    Raises CommandFailed after UNANSWERED_S. The operation that the command follows continues in the cluster.
+    """
+    from magnetar.client import RetriableError
+
+    start, shown = time.monotonic(), ""
+    while True:
+        try:
+            return await ask()
+        except RetriableError as error:
+            if time.monotonic() - start >= UNANSWERED_S:
+                raise CommandFailed(
+                    f"the cluster has not answered for {UNANSWERED_S:g} s; the operation continues there, check it "
+                    f"later: {error}",
+                    EXIT_TIMEOUT,
+                ) from None
+            if str(error) != shown:
+                shown = str(error)
+                note(f"waiting for the cluster: {shown}")
+        await asyncio.sleep(UNANSWERED_PAUSE_S)
+
+
+def show_list(
+    found: Callable[[Client], Awaitable[Sequence[T]]],
+    columns: Sequence[str],
+    row: Callable[[T], Sequence[object]],
+    output: Output,
+    server: str,
+    timeout: float,
+) -> None:
+    """Prints what `found` returns: a JSON array, or a table with a row for each item."""
+    ones = run_with_client(server, timeout, found)
+    if output is Output.json:
+        emit_json(plain(ones))
+    else:
+        emit_table(columns, [row(one) for one in ones])
+
+
+def add_list(
+    app: typer.Typer,
+    text: str,
+    found: Callable[[Client], Awaitable[Sequence[T]]],
+    columns: Sequence[str],
+    row: Callable[[T], Sequence[object]],
+) -> None:
+    """The verb `list` of a noun, with `text` as its help."""
+
+    @app.command("list", help=text)
+    def list_(
+        output: OutputOption = Output.table,
+        server: ServerOption = DEFAULT_SERVER,
+        timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+    ) -> None:
+        show_list(found, columns, row, output, server, timeout)
+
+
+async def wait_for_server(server: str) -> None:
+    """Returns when one of the addresses accepts a connection. Says what it waits for. Raises CommandFailed for an
+    invalid address."""
+    shown = ""
+    while True:
+        try:
+            return await find_server(server, UNANSWERED_NOTE_S)
+        except CommandFailed as error:
+            if error.exit_code == EXIT_USAGE:
+                raise
+            if str(error) != shown:
+                shown = str(error)
+                note(f"waiting for the cluster: {shown}")
+        await asyncio.sleep(UNANSWERED_PAUSE_S)
+
+
+async def find_server(server: str, timeout: float) -> None:
+    """Returns when one of the addresses accepts a connection.
+
+    Raises CommandFailed: at once for an invalid address, after REFUSED_GRACE_S when all refuse, after `timeout` without
+    an answer.
+    """
+    source = SERVER_VARIABLE if os.environ.get(SERVER_VARIABLE) == server else "--server"
+    addresses = [parse_address(part, source) for part in server.split(",")]
+    start = time.monotonic()
+    while True:
+        left = timeout - (time.monotonic() - start)
+        problems = await _first_success([_try(host, port, left) for host, port in addresses])
+        if None in problems:
+            return
+        waited = time.monotonic() - start
+        if waited >= timeout or TimeoutError in problems:
+            raise CommandFailed(f"no answer from {server} within {timeout:g} s: check the address", EXIT_TIMEOUT)
+        if ConnectionRefusedError not in problems:
+            raise CommandFailed(f"cannot reach {server}: unknown host, or no route to it; set another with --server")
+        if waited >= REFUSED_GRACE_S:
+            raise CommandFailed(
+                f"nothing listens at {server}: start `magnetar standalone`, or `magnetar broker` in a cluster, or set "
+                "another address with --server"
+            )
+        await asyncio.sleep(min(CONNECT_PAUSE_S, timeout))
+
+
+def parse_address(text: str, source: str = "--server") -> tuple[str, int]:
+    """The host, without brackets, and the port. Raises CommandFailed, which names the source of the text."""
+    try:
+        host, port = split_address(text.strip(), port_min=1)
+    except ValueError as error:
+        raise CommandFailed(f"{source} {error}; got {text!r}", EXIT_USAGE) from None
+    return host.strip("[]"), port
+
+
+Problem = type[BaseException] | None
+"""Why a server does not accept connections; None: it does."""
+
+
+async def _first_success(attempts: list[Coroutine[Any, Any, Problem]]) -> list[Problem]:
+    """The results of the attempts up to the first success; the others are cancelled."""
+    tasks = [asyncio.create_task(attempt) for attempt in attempts]
+    problems: list[Problem] = []
+    for done in asyncio.as_completed(tasks):
+        problems.append(await done)
+        if problems[-1] is None:
+            break
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    return problems
+
+
+async def _try(host: str, port: int, timeout: float) -> Problem:
+    """Opens and closes a connection."""
+    try:
+        async with asyncio.timeout(max(timeout, 0)):
+            _, writer = await asyncio.open_connection(host, port)
+    except TimeoutError:
+        return TimeoutError
+    except socket.gaierror:
+        return socket.gaierror
+    except OSError as error:
+        # After attempts at several address families, a refusal is only in the message of an OSError that combines them.
+        refused = isinstance(error, ConnectionRefusedError) or "Multiple exceptions" in str(error)
+        return ConnectionRefusedError if refused else OSError
+    writer.close()
+    return None

@@ -1,0 +1,110 @@
+"""Options that every verb which connects to a cluster has beside `--server`: whom it trusts, and who it is.
+
+`connect` reads the variables of these options, also in processes that a verb starts. So the verb runs with variables
+that have what its command line says; where that says nothing, what the context says.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+CONTEXT_VARIABLE = "MAGNETAR_CONTEXT"
+
+
+def _file(flag: str, variable: str, text: str) -> Any:
+    return Annotated[str, typer.Option(flag, envvar=variable, metavar="FILE", help=text)]
+
+
+OPTIONS: Mapping[str, Any] = {
+    "context_file": _file("--context", CONTEXT_VARIABLE, "TOML file with server, ca, token_file, certificate."),
+    "ca": _file("--ca", "MAGNETAR_CA", "The certificate of the cluster's CA: uses TLS."),
+    "token_file": _file("--token-file", "MAGNETAR_TOKEN_FILE", "File with a token, which says who you are."),
+    "certificate": Annotated[
+        str,
+        typer.Option(
+            "--certificate", envvar="MAGNETAR_CERTIFICATE", metavar="DIR", help="An operator's tls.crt and tls.key."
+        ),
+    ],
+}
+VARIABLES = {
+    "ca": "MAGNETAR_CA",
+    "token_file": "MAGNETAR_TOKEN_FILE",
+    "certificate": "MAGNETAR_CERTIFICATE",
+}
+
+
+def trusting(verb: Callable[..., Any] | None) -> Callable[..., Any] | None:
+    """The verb with OPTIONS, if it has `--server`."""
+    if verb is None or "server" not in (signature := inspect.signature(verb)).parameters or hasattr(verb, "has_trust"):
+        return verb
+
+    has_context = "context" in signature.parameters
+
+    @functools.wraps(verb)
+    def run(*arguments: Any, context: typer.Context, **options: Any) -> Any:
+        given = {name: options.pop(name) for name in OPTIONS}
+        if has_context:
+            options["context"] = context
+        if given["context_file"]:
+            typed = {name for name in (*VARIABLES, "server") if _is_typed(context, name)}
+            found = _of_context(given["context_file"])
+            options["server"] = options["server"] if "server" in typed else found["server"]
+            given = {name: given[name] if name in typed else found[name] for name in VARIABLES}
+        changes = {variable: given[name] for name, variable in VARIABLES.items()}
+        with _environment({**changes, CONTEXT_VARIABLE: ""}):
+            return verb(*arguments, **options)
+
+    added = [
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default="", annotation=annotation)
+        for name, annotation in OPTIONS.items()
+    ]
+    if not has_context:
+        added.append(inspect.Parameter("context", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context))
+    run.__signature__ = signature.replace(parameters=[*signature.parameters.values(), *added])  # type: ignore[attr-defined]
+    run.__annotations__ = {**verb.__annotations__, **OPTIONS, "context": typer.Context}
+    run.has_trust = True  # type: ignore[attr-defined]
+    return run
+
+
+def _is_typed(context: typer.Context, name: str) -> bool:
+    """On the command line: a variable may belong to another cluster than the context."""
+    source = context.get_parameter_source(name)
+    return source is not None and source.name == "COMMANDLINE"
+
+
+def _of_context(file: str) -> dict[str, str]:
+    """Raises InvalidArgument."""
+    from magnetar.client._transport.contexts import NamedFile, read_context
+    from magnetar.client.client import DEFAULT_SERVER
+
+    found = read_context(NamedFile(Path(file).expanduser(), "--context"))
+    files = {name: getattr(found, name) for name in VARIABLES}
+    paths = {name: "" if one is None else str(one.path) for name, one in files.items()}
+    return {"server": found.server or DEFAULT_SERVER, **paths}
+
+
+@contextmanager
+def _environment(values: Mapping[str, str]) -> Iterator[None]:
+    """With these variables; those that are empty are not set."""
+    before = {name: os.environ.get(name) for name in values}
+
+    def change(wanted: Mapping[str, str | None]) -> None:
+        for name, value in wanted.items():
+            if value:
+                os.environ[name] = value
+            else:
+                os.environ.pop(name, None)
+
+    change(values)
+    try:
+        yield
+    finally:
+        change(before)

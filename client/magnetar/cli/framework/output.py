@@ -1,0 +1,105 @@
+"""The output of commands: data on stdout, as a table or as JSON; everything else on stderr."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Iterable, Sequence
+from dataclasses import fields, is_dataclass
+from datetime import datetime, timedelta
+from typing import Any
+
+from magnetar.text.format import human_bytes as human_bytes
+from magnetar.text.format import human_seconds as human_seconds
+from magnetar.text.format import number_of as number_of
+from magnetar.text.format import printable as printable
+
+WIDTH_WITHOUT_TERMINAL = 160
+
+
+def emit_json(value: Any) -> None:
+    """One JSON document on stdout."""
+    sys.stdout.write(json.dumps(value, indent=2 if sys.stdout.isatty() else None) + "\n")
+
+
+def emit_table(columns: Sequence[str], rows: Sequence[Sequence[object]], *, title: str | None = None) -> None:
+    """A table on stdout; numbers are right-aligned."""
+    from rich.console import Console
+    from rich.table import Table
+    from rich.text import Text
+
+    table = Table(title=title, title_justify="left", box=None, pad_edge=False, header_style="bold")
+    for index, column in enumerate(columns):
+        numeric = bool(rows) and all(row[index] is None or isinstance(row[index], int | float | Size) for row in rows)
+        table.add_column(column, justify="right" if numeric else "left", overflow="fold")
+    for row in rows:
+        table.add_row(*(Text(_cell(value)) for value in row))
+    console = Console(file=sys.stdout, width=None if sys.stdout.isatty() else WIDTH_WITHOUT_TERMINAL)
+    # Rich would end the process itself if the reader of stdout has gone.
+    with console.capture() as capture:
+        console.print(table)
+    sys.stdout.write("\n".join(line.rstrip() for line in capture.get().splitlines()) + "\n")
+
+
+def emit_facts(facts: Iterable[tuple[str, object]]) -> None:
+    """Names and values below each other."""
+    facts = list(facts)
+    width = max(len(name) for name, _ in facts)
+    sys.stdout.write("".join(f"{name:<{width}}  {_cell(value)}\n" for name, value in facts))
+
+
+def emit_text(text: str) -> None:
+    """What a user wrote. A terminal would obey some characters: there they are escapes."""
+    if sys.stdout.isatty():
+        text = "\n".join(printable(line.expandtabs()) for line in text.splitlines())
+    sys.stdout.write(f"{text}\n")
+
+
+def drop_unwritten() -> None:
+    """If stdout cannot be written, such as to a full disk: Python would try again when it ends, and end with a code of
+    its own."""
+    if sys.stdout is None:
+        return
+    try:
+        sys.stdout.flush()
+    except OSError:
+        nowhere = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(nowhere, sys.stdout.fileno())
+        os.close(nowhere)
+
+
+def note(text: str) -> None:
+    """A line for people, on stderr."""
+    print(text, file=sys.stderr)
+
+
+class Size:
+    """Bytes, shown with a unit."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self.size_bytes = size_bytes
+
+    def __str__(self) -> str:
+        return human_bytes(self.size_bytes)
+
+
+def _cell(value: object) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, int):
+        return f"{value:,}"
+    if isinstance(value, float):
+        return f"{value:,.1f}"
+    return "-" if value is None or value == "" else printable(str(value))
+
+
+def plain(value: Any) -> Any:
+    """Converts dataclasses to JSON types: their fields in order, times as ISO 8601, periods in seconds."""
+    if is_dataclass(value) and not isinstance(value, type):
+        return {field.name: plain(getattr(value, field.name)) for field in fields(value)}
+    if isinstance(value, list | tuple):
+        return [plain(one) for one in value]
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    return value.isoformat() if isinstance(value, datetime) else value

@@ -1,0 +1,34 @@
+"""Parses sizes, rates and periods of options, such as 1.5 GiB, 50MB/s, 36h. Each raises typer.BadParameter."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import TypeVar
+
+import typer
+
+from magnetar.text import quantities
+from magnetar.text.quantities import BYTES_MAX as BYTES_MAX
+from magnetar.text.quantities import human_period as human_period
+from magnetar.text.quantities import human_rate as human_rate
+from magnetar.text.quantities import human_size as human_size
+
+NumberT = TypeVar("NumberT", int, float)
+
+
+def _of_option(parse: Callable[[str], NumberT]) -> Callable[[str], NumberT]:
+    @wraps(parse)
+    def parse_option(text: str) -> NumberT:
+        try:
+            return parse(text)
+        except ValueError as error:
+            raise typer.BadParameter(str(error)) from None
+
+    return parse_option
+
+
+parse_rate = _of_option(quantities.parse_rate)
+parse_traffic = _of_option(quantities.parse_traffic)
+parse_size = _of_option(quantities.parse_size)
+parse_period = _of_option(quantities.parse_period)

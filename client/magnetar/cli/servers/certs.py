@@ -1,0 +1,85 @@
+"""`magnetar certs`: certificates for the servers of a cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from magnetar.cli.framework.command import EXIT_ERROR, Output, OutputOption, directory, fail
+from magnetar.cli.framework.output import emit_facts, emit_json, emit_table
+from magnetar.cli.servers.role_process import needs_server
+
+app = typer.Typer(no_args_is_help=True)
+
+CA_DAYS = 3650
+DAYS = 365
+DAYS_MAX = 36500
+
+ClusterOption = Annotated[str, typer.Option("--cluster", help="Name of the cluster, as in its settings.")]
+
+
+@app.command()
+def init(
+    folder: Annotated[Path, typer.Argument(metavar="DIR", parser=directory, help="New directory for the CA.")],
+    cluster: ClusterOption = "magnetar",
+    output: OutputOption = Output.table,
+) -> None:
+    """Creates the CA of a cluster. Its ca.key stays off the servers: who has it can pretend to be any of them."""
+    with needs_server():
+        from magnetar.roles.certificates import CertificatesRefused, create_authority
+    try:
+        made = create_authority(folder, cluster, CA_DAYS)
+    except CertificatesRefused as refused:
+        fail(str(refused), EXIT_ERROR)
+    _show(made, output)
+
+
+@app.command()
+def issue(
+    folder: Annotated[Path, typer.Argument(metavar="DIR", parser=directory, help="The CA's directory.")],
+    role: Annotated[str, typer.Argument(metavar="ROLE", help="broker, bookie, metadata, or operator/NAME.")],
+    host: Annotated[
+        list[str] | None,
+        typer.Option("--host", help="Host name or IP address by which others connect; several with commas."),
+    ] = None,
+    days: Annotated[int, typer.Option("--days", min=1, max=DAYS_MAX, help="Until it ends.")] = DAYS,
+    cluster: ClusterOption = "magnetar",
+    output: OutputOption = Output.table,
+) -> None:
+    """Issues a certificate: DIR/ROLE is a directory for tls_dir. A running server takes a new one by itself."""
+    hosts = [name.strip() for names in host or [] for name in names.split(",") if name.strip()]
+    with needs_server():
+        from magnetar.roles.certificates import CertificatesRefused, issue_certificate
+    try:
+        made = issue_certificate(folder, role, hosts, days, cluster)
+    except CertificatesRefused as refused:
+        fail(str(refused), EXIT_ERROR)
+    _show(made, output)
+
+
+@app.command()
+def show(
+    folder: Annotated[Path, typer.Argument(metavar="DIR", parser=directory, help="Directory with certificates.")],
+    output: OutputOption = Output.table,
+) -> None:
+    """Lists the certificates in a directory and below it: whom each names, and when it ends."""
+    with needs_server():
+        from magnetar.roles.certificates import CertificatesRefused, certificates_in
+    try:
+        found = certificates_in(folder)
+    except CertificatesRefused as refused:
+        fail(str(refused), EXIT_ERROR)
+    if output is Output.json:
+        emit_json(found)
+    else:
+        rows = [(one["file"], ", ".join(one["hosts"]), ", ".join(one["identities"]), one["ends"]) for one in found]
+        emit_table(["file", "hosts", "identity", "ends"], rows)
+
+
+def _show(made: dict[str, str], output: Output) -> None:
+    if output is Output.json:
+        emit_json(made)
+    else:
+        emit_facts(list(made.items()))

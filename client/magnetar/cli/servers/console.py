@@ -1,0 +1,162 @@
+"""`magnetar console`: the cluster in a browser. A standalone has one in its process."""
+
+from __future__ import annotations
+
+import signal
+import sys
+import threading
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from magnetar.cli.framework.command import (
+    DEFAULT_SERVER,
+    EXIT_ERROR,
+    EXIT_USAGE,
+    Output,
+    OutputOption,
+    ServerOption,
+    TimeoutOption,
+    fail,
+)
+from magnetar.cli.framework.output import emit_json, note
+from magnetar.cli.servers.installation import server_missing
+from magnetar.cli.servers.role_process import needs_server
+from magnetar.console.http.permissions import Powers
+from magnetar.console.http.site import site_of
+from magnetar.console.server import ANSWER_S, HOST, PORT, ConsoleServer, Team
+
+LOOK_S = 1.0
+"""Between two looks whether the web server still runs."""
+
+
+LOOPBACK = ("127.0.0.1", "localhost", "::1")
+
+NEEDED = ("jinja2", "starlette", "uvicorn")
+
+
+class ConsoleBeside:
+    """A console in the process of a server, which runs whether or not there can be one."""
+
+    def __init__(self) -> None:
+        self._web: ConsoleServer | None = None
+
+    def start(self, server: str, data_dir: Path) -> None:
+        """Reports its address, or why there is none."""
+        missing = [name for name in NEEDED if find_spec(name) is None]
+        if missing:
+            note(f"magnetar standalone: {server_missing(ModuleNotFoundError(name=missing[0]), 'console')}")
+            return
+        web = ConsoleServer(server, or_any_port=True, tls=False, data_dir=data_dir)
+        try:
+            address = web.start()
+        except OSError as error:
+            note(f"magnetar standalone: no console: {(error.strerror or str(error)).lower()}")
+            return
+        self._web = web
+        note(f"magnetar standalone: console {address}")
+
+    def stop(self) -> None:
+        if self._web is not None:
+            self._web.stop()
+
+
+def console(
+    port: Annotated[int, typer.Option(min=0, max=65535, help="Port to listen on; 0 takes any free one.")] = PORT,
+    url: Annotated[
+        str, typer.Option(help="Where others reach it, such as https://console.example: they log in with their tokens.")
+    ] = "",
+    host: Annotated[str, typer.Option(help="Address to listen on. Another one than 127.0.0.1 needs --url.")] = HOST,
+    tls: Annotated[
+        Path | None,
+        typer.Option("--tls", metavar="DIR", help="Folder with tls.crt and tls.key. Default: a proxy speaks TLS."),
+    ] = None,
+    data_dir: Annotated[
+        Path | None,
+        typer.Option("--data-dir", metavar="DIR", help="Keeps the history of its charts. Default: it is forgotten."),
+    ] = None,
+    changes: Annotated[
+        bool | None, typer.Option("--changes/--read-only", help="Offer changes. Default: only without a token.")
+    ] = None,
+    messages: Annotated[
+        bool | None, typer.Option("--messages/--no-messages", help="Show what messages contain. Default: as --changes.")
+    ] = None,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = ANSWER_S,
+) -> None:
+    """Shows the cluster in a browser, until Ctrl-C or SIGTERM."""
+    with needs_server("console"):
+        import jinja2 as jinja2
+        import uvicorn as uvicorn
+
+        from magnetar.client import connect
+    stop = threading.Event()
+    for sign in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(sign, lambda *_: stop.set())
+    team = team_for(url, host, tls)
+    # In a team each person has the rights of their own token.
+    powers = powers_for(changes, messages) if team is None else Powers(changes is not False, messages is not False)
+    connect(server, timeout=timeout)  # Raises InvalidArgument here, and not in the thread of the web server.
+    if data_dir is not None:
+        data_dir.mkdir(parents=True, exist_ok=True)
+    web = ConsoleServer(server, port, answer_s=timeout, powers=powers, team=team, data_dir=data_dir)
+    try:
+        address = web.start()
+    except OSError as error:
+        reason = (error.strerror or str(error)).lower()
+        fail(f"the console cannot listen on port {port}, choose another --port: {reason}", EXIT_ERROR)
+    if output is Output.json:
+        emit_json({"console": address})
+    else:
+        print(f"magnetar console: open {address}")
+    sys.stdout.flush()
+    while not stop.wait(LOOK_S):
+        if web.wait(0.0):
+            fail("the console has ended; MAGNETAR_LOG=debug shows why", EXIT_ERROR)
+    web.stop()
+
+
+def team_for(url: str, host: str, certificate: Path | None) -> Team | None:
+    """None: only users of this machine reach it. Fails unless a login is safe."""
+    from magnetar.client._transport.contexts import client_context
+    from magnetar.client.errors import InvalidArgument
+    from magnetar.console.http.certificate_renewal import checked_certificate
+
+    if not url:
+        if host != HOST or certificate is not None:
+            fail("a console that others reach has a login: give its address with --url https://HOST", EXIT_USAGE)
+        return None
+    try:
+        site = site_of(url)
+        if certificate is not None:
+            checked_certificate(certificate)
+        found = client_context(None)
+    except (ValueError, InvalidArgument) as error:
+        fail(str(error), EXIT_USAGE)
+    if certificate is not None and site.scheme != "https":
+        fail("--tls needs an address that begins with https://: change --url", EXIT_USAGE)
+    if found.token_file is None or found.certificate is not None:
+        fail(
+            "a console with a login needs a token of its own, with the right to view: give it with --token-file or "
+            "--context, without a certificate",
+            EXIT_USAGE,
+        )
+    if certificate is None and host not in LOOPBACK:
+        note("magnetar console: tokens come from the proxy in plain text: give --tls, too, unless that network is safe")
+    return Team(site, host, certificate)
+
+
+def powers_for(changes: bool | None, messages: bool | None) -> Powers:
+    """The console has no login: with a token, other users of this machine get its rights only if that was asked for."""
+    from magnetar.client._transport.contexts import client_context
+    from magnetar.client.errors import InvalidArgument
+
+    try:
+        found = client_context(None)
+    except InvalidArgument as error:
+        fail(str(error), EXIT_USAGE)
+    has_rights = found.token_file is not None or found.certificate is not None
+    return Powers(not has_rights if changes is None else changes, not has_rights if messages is None else messages)

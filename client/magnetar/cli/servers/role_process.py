@@ -1,0 +1,137 @@
+"""How a verb runs a server process: its settings and their sources, and the line that it prints when it serves."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from magnetar.cli.framework.command import EXIT_ERROR, EXIT_USAGE, Output, fail
+from magnetar.cli.framework.output import drop_unwritten, emit_json, emit_table, note
+from magnetar.cli.servers.installation import server_missing
+from magnetar.roles.child import end_with_parent
+
+if TYPE_CHECKING:
+    from magnetar.roles.process import Ready
+
+ConfigOption = Annotated[
+    Path | None, typer.Option("--config", metavar="FILE", help="TOML file with the settings of this role.")
+]
+SetOption = Annotated[
+    list[str] | None,
+    typer.Option("--set", metavar="KEY=VALUE", help="One setting; overrides environment and file. Repeatable."),
+]
+PrintConfigOption = Annotated[
+    bool, typer.Option("--print-config", help="Print every setting and where it came from, and end.")
+]
+
+Start = Callable[[Any, Callable[["Ready"], None]], None]
+"""Runs a role with these settings until it is stopped; calls the function when the role serves."""
+
+
+def run_role_process(
+    role: str,
+    start: Callable[[], Start],
+    config: Path | None,
+    assignments: list[str] | None,
+    print_config: bool,
+    output: Output,
+) -> None:
+    """Loads the settings of `role` and runs it; `start` imports its code. A refusal is a line and exit code 1 or 2."""
+    end_with_parent()
+    with needs_server():
+        import_log()
+        from magnetar.roles import process
+    try:
+        loaded = process.load(role, assignments or [], config)
+    except process.SettingsError as error:
+        fail(str(error), EXIT_USAGE)
+    if print_config:
+        show_settings(role, loaded.table(), output)
+        return
+    with needs_server():
+        run = start()
+
+    def on_ready(ready: Ready) -> None:
+        with announcing():
+            print_ready(ready, output)
+        warn_of_exposure(process.exposed(loaded.settings, ready.is_enforced))
+
+    try:
+        run(loaded.settings, on_ready)
+    except process.RoleRefused as refused:
+        fail(str(refused), EXIT_ERROR)
+
+
+def import_log() -> None:
+    """Imports structlog without rich, which it would use if it found it: that takes a tenth of the start of a server.
+
+    Call it before the first module of a server is imported.
+    """
+    if "rich" in sys.modules:
+        return
+    sys.modules["rich"] = None  # type: ignore[assignment]  # as if it were not installed
+    try:
+        importlib.import_module("structlog")
+    finally:
+        del sys.modules["rich"]
+
+
+@contextmanager
+def needs_server(extra: str = "server") -> Iterator[None]:
+    """Ends the command with a remedy if an import within finds that the packages of `extra` are not installed."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        fail(server_missing(error, extra), EXIT_ERROR)
+
+
+@contextmanager
+def announcing() -> Iterator[None]:
+    """For what a server prints when it serves: with a full disk under its output, it serves all the same."""
+    try:
+        yield
+        sys.stdout.flush()
+    except BrokenPipeError:
+        raise  # What has started it has ended.
+    except OSError:
+        drop_unwritten()
+
+
+def print_ready(ready: Ready, output: Output) -> None:
+    """One line on stdout that says that the role serves."""
+    if output is Output.json:
+        optional = ("tls_address", "kafka")
+        shown = {name: value for name, value in asdict(ready).items() if value or name not in optional}
+        del shown["is_enforced"]
+        emit_json(shown)
+    else:
+        name = f"{ready.role} {ready.id}".strip()
+        tls = f", with TLS at {ready.tls_address}" if ready.tls_address else ""
+        kafka = f", Kafka clients at {ready.kafka}" if ready.kafka else ""
+        print(f"magnetar {name}: serves at {ready.address}{tls}{kafka}, http://{ready.http}")
+
+
+def warn_of_exposure(addresses: list[str]) -> None:
+    """`addresses`: those of this role that other hosts can reach."""
+    if addresses:
+        where = " and ".join(addresses)
+        note(f"magnetar: warning: listening on {where} without security: any host that reaches it can read and write")
+
+
+def show_settings(role: str, table: list[tuple[str, Any, str]], output: Output) -> None:
+    if output is Output.json:
+        emit_json({"role": role, "settings": {key: {"value": value, "source": source} for key, value, source in table}})
+    else:
+        emit_table(["setting", "value", "from"], [(key, _cell(value), source) for key, value, source in table])
+
+
+def _cell(value: Any) -> str:
+    """As in a settings file, without quotes and separators."""
+    return str(value).lower() if isinstance(value, bool) else str(value)

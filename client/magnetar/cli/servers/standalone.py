@@ -1,0 +1,110 @@
+"""`magnetar standalone`: everything in one process."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from magnetar.cli.framework.command import EXIT_ERROR, Output, OutputOption, directory, fail
+from magnetar.cli.framework.output import emit_json, note, number_of
+from magnetar.cli.servers.console import ConsoleBeside
+from magnetar.cli.servers.role_process import announcing, import_log, needs_server, warn_of_exposure
+from magnetar.roles.child import end_with_parent
+from magnetar.rpc.address import BROKER_PORT, bracketed, split_address
+
+if TYPE_CHECKING:
+    from magnetar.roles.standalone import ReadyStandalone
+
+
+def _host(text: str) -> str:
+    """Parses a host without its port; IPv6 gets its brackets. Raises typer.BadParameter."""
+    try:
+        return split_address(f"{bracketed(text)}:{BROKER_PORT}")[0]
+    except ValueError:
+        raise typer.BadParameter(f"{text!r} is not a host name or IP address; the port has its own option") from None
+
+
+def _address(text: str) -> str:
+    """Checks an address; empty is none. Raises typer.BadParameter."""
+    try:
+        if text:
+            split_address(text, port_min=1)
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+    return text
+
+
+def print_ready(where: ReadyStandalone, output: Output) -> None:
+    if output is Output.json:
+        emit_json({name: value for name, value in asdict(where).items() if value != ""})
+        return
+    bookies = number_of(where.bookies, "bookie")
+    kafka = f"Kafka {where.kafka}, " if where.kafka else ""
+    print(f"magnetar standalone: server {where.server}, {kafka}{where.http}, {bookies}, {where.data_dir}")
+    if where.context:
+        print(f"magnetar standalone: secure; connect with --context {where.context}")
+
+
+def standalone(
+    data_dir: Annotated[Path, typer.Option(parser=directory, metavar="DIR", help="Directory for all data.")] = Path(
+        "magnetar-data"
+    ),
+    host: Annotated[str, typer.Option(parser=_host, metavar="HOST", help="Address to listen on.")] = "127.0.0.1",
+    port: Annotated[int, typer.Option(min=0, max=65535, help="Port for clients; 0 takes any free one.")] = 7650,
+    http_port: Annotated[
+        int | None, typer.Option(min=0, max=65535, help="Port for /metrics, /livez, /readyz; default: port + 1.")
+    ] = None,
+    kafka_port: Annotated[
+        int | None, typer.Option(min=0, max=65535, help="Port for Kafka clients, usually 9092; default: none.")
+    ] = None,
+    bookies: Annotated[
+        int | None, typer.Option(min=1, max=9, help="Storage nodes; default: those of the data directory, or 1.")
+    ] = None,
+    repair_bookie: Annotated[
+        str | None,
+        typer.Option(metavar="ID", help="Start this bookie empty: its directory was lost, the others have its data."),
+    ] = None,
+    advertise: Annotated[
+        str | None,
+        typer.Option(
+            parser=_address, metavar="HOST:PORT", help="Address for clients on other hosts; default: --host and --port."
+        ),
+    ] = None,
+    secure: Annotated[
+        bool, typer.Option("--secure", help="Clients need TLS and a token. The data directory stays secure.")
+    ] = False,
+    console: Annotated[
+        bool | None,
+        typer.Option(help="Show it in a browser of this machine; default: yes, unless it is secure or prints JSON."),
+    ] = None,
+    output: OutputOption = Output.table,
+) -> None:
+    """Runs a whole cluster in one process until Ctrl-C or SIGTERM; the data stays in --data-dir."""
+    end_with_parent()
+    with needs_server():
+        import_log()
+        from magnetar.roles import standalone as roles
+        from magnetar.roles.errors import StandaloneRefused
+
+    beside = ConsoleBeside()
+
+    def ready(where: roles.ReadyStandalone) -> None:
+        with announcing():
+            print_ready(where, output)
+        if where.context and console:
+            note(f"magnetar standalone: no console, it has no login: magnetar console --context {where.context}")
+        elif not where.context and (output is Output.table if console is None else console):
+            beside.start(where.server, Path(where.data_dir))
+        if host not in ("127.0.0.1", "localhost", "[::1]") and not where.context:
+            warn_of_exposure([host])
+
+    settings = roles.Standalone(
+        data_dir, host, port, http_port, bookies, repair_bookie, advertise or "", kafka_port, secure
+    )
+    try:
+        roles.run_standalone(settings, ready, beside.stop)
+    except StandaloneRefused as refused:
+        fail(str(refused), EXIT_ERROR)

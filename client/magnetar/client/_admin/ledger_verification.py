@@ -1,0 +1,50 @@
+"""Comparing the copies of a ledger: ledgers and rebalancing share it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from magnetar.client._transport.admin_calls import AdminCalls
+from magnetar.client.errors import InvalidArgument
+from magnetar.v1 import rebalance_pb2
+
+
+@dataclass(frozen=True, slots=True)
+class LedgerVerification:
+    """The result of comparing the copies of a ledger.
+
+    copies     copies of entries whose checksums agree
+    bytes      approximate size of all copies
+    problems   what is missing, damaged or different, in words
+    """
+
+    ledger: int
+    entries: int
+    copies: int
+    bytes: int
+    bookies: tuple[str, ...]
+    problems: tuple[str, ...]
+
+
+class LedgerVerifier(AdminCalls):
+    """The verification that ledgers and rebalancing share."""
+
+    async def _verify_ledger(self, ledger: int) -> LedgerVerification:
+        if not 0 < ledger < 1 << 64:
+            raise InvalidArgument(f"a ledger id must be a positive number below 2^64: ledger=`{ledger}`")
+        found = LedgerVerification(ledger, 0, 0, 0, (), ())
+        next_entry = 0
+        while True:
+            request = rebalance_pb2.VerifyLedgerRequest(ledger_id=ledger, first_entry=next_entry)
+            part = await self._ask("VerifyLedger", request, rebalance_pb2.VerifyLedgerResponse)
+            found = LedgerVerification(
+                ledger,
+                found.entries + part.entries,
+                found.copies + part.copies,
+                found.bytes + part.bytes,
+                tuple(sorted({*found.bookies, *part.bookies})),
+                (*found.problems, *part.problems),
+            )
+            next_entry = part.next_entry
+            if not next_entry:
+                return found

@@ -1,0 +1,195 @@
+"""Calls that rebalance bookies and brokers, and that verify what was copied."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Literal
+
+from magnetar.client._admin.ledger_verification import LedgerVerification, LedgerVerifier
+from magnetar.client._admin.rebalance_results import (
+    THROTTLE_DEFAULT,
+    RebalanceOperation,
+    RebalancePlan,
+    RebalanceVerification,
+    described_operation,
+    goal_message,
+    operation_of,
+    plan_of,
+)
+from magnetar.client._admin.rebalance_results import BookieShare as BookieShare
+from magnetar.client._admin.rebalance_results import BookieTraffic as BookieTraffic
+from magnetar.client._admin.rebalance_results import BrokerBalance as BrokerBalance
+from magnetar.client._admin.rebalance_results import BrokerTraffic as BrokerTraffic
+from magnetar.client._admin.rebalance_results import RebalanceMove as RebalanceMove
+from magnetar.client._core.names import full_topic
+from magnetar.client.errors import InvalidArgument, LedgerNotFound
+from magnetar.v1 import metadata_pb2, rebalance_pb2
+
+RebalanceGoal = Literal["bytes", "segments", "brokers"]
+
+MOVES_PAGE = 5_000
+MARK_BYTES = 16
+
+
+class Rebalance(LedgerVerifier):
+    """Moves closed segments between bookies, or shards between brokers, until each has its even share.
+
+    The cluster carries operations out, without the client. All calls raise OrderRefused if a change is not possible
+    now.
+    """
+
+    async def plan(
+        self, *, goal: RebalanceGoal = "bytes", max_bytes: int | None = None, topic: str | None = None
+    ) -> RebalancePlan:
+        """Plan moves for the cluster's present state: at most `max_bytes`, and only of `topic`, if these are given.
+
+        The goals bytes and segments balance bookies. `max_bytes` does not apply to the goal brokers.
+        """
+        request = rebalance_pb2.PlanRebalanceRequest(
+            goal=goal_message(goal), max_bytes=max_bytes, topic="" if topic is None else full_topic(topic)
+        )
+        return plan_of(await self._ask("PlanRebalance", request, rebalance_pb2.PlanRebalanceResponse))
+
+    async def apply(
+        self, plan: RebalancePlan, *, throttle: int | None = None, dry_run: bool = False
+    ) -> RebalanceOperation:
+        """Start an operation that carries out a plan. Returns it; the cluster continues without the client.
+
+        throttle   bytes per second; by default that of the plan, or THROTTLE_DEFAULT. Does not apply to shards
+
+        Raises OrderRefused if the cluster has changed too much since the plan was created.
+        """
+        request = rebalance_pb2.ApplyRebalanceRequest(
+            revision=plan.revision,
+            goal=goal_message(plan.goal),
+            moves=[
+                rebalance_pb2.RebalanceMove(
+                    ledger_id=m.ledger, shard_id=m.shard, source=m.source, target=m.target, size_bytes=m.bytes
+                )
+                for m in plan.moves
+            ],
+            bytes_per_s=_throttle(_throttle_of(plan) if throttle is None else throttle),
+            mark=secrets.token_bytes(MARK_BYTES),
+            dry_run=dry_run,
+        )
+        response = await self._call("ApplyRebalance", request, rebalance_pb2.ApplyRebalanceResponse)
+        return replace(described_operation(response.operation), notes=tuple(response.notes))
+
+    async def list(self) -> list[RebalanceOperation]:
+        """All operations that the cluster remembers, oldest first."""
+        response = await self._ask(
+            "ListRebalances", rebalance_pb2.ListRebalancesRequest(), rebalance_pb2.ListRebalancesResponse
+        )
+        return [operation_of(one) for one in response.operations]
+
+    async def status(self, operation: str | None = None) -> RebalanceOperation:
+        """An operation with its progress. Without an id: the newest that has not ended, else the newest."""
+        request = rebalance_pb2.DescribeRebalanceRequest(operation_id=operation or "")
+        response = await self._ask("DescribeRebalance", request, rebalance_pb2.DescribeRebalanceResponse)
+        return described_operation(response.operation)
+
+    async def throttle(self, operation: str, throttle: int, *, dry_run: bool = False) -> RebalanceOperation:
+        """Change the bytes per second of all copies of the operation together."""
+        return await self._change(operation, bytes_per_s=_throttle(throttle), dry_run=dry_run)
+
+    async def pause(self, operation: str, *, dry_run: bool = False) -> RebalanceOperation:
+        """Start no more copies. Those that have started are completed."""
+        return await self._change(operation, metadata_pb2.OPERATION_STATE_PAUSED, dry_run=dry_run)
+
+    async def resume(self, operation: str, *, dry_run: bool = False) -> RebalanceOperation:
+        """Continue after a pause."""
+        return await self._change(operation, metadata_pb2.OPERATION_STATE_RUNNING, dry_run=dry_run)
+
+    async def cancel(self, operation: str, *, dry_run: bool = False) -> RebalanceOperation:
+        """End the operation, and delete unfinished copies. Completed moves stay: see `rollback`."""
+        return await self._change(operation, metadata_pb2.OPERATION_STATE_CANCELLED, dry_run=dry_run)
+
+    async def rollback(
+        self, operation: str, *, throttle: int | None = None, dry_run: bool = False
+    ) -> RebalanceOperation:
+        """Start an operation that reverts the moves of an ended one; by default with its throttle."""
+        request = rebalance_pb2.RollBackRebalanceRequest(
+            operation_id=operation,
+            bytes_per_s=_throttle(throttle),
+            mark=secrets.token_bytes(MARK_BYTES),
+            dry_run=dry_run,
+        )
+        response = await self._call("RollBackRebalance", request, rebalance_pb2.RollBackRebalanceResponse)
+        return replace(described_operation(response.operation), notes=tuple(response.notes))
+
+    async def verify(
+        self, operation: str | None = None, *, on_ledger: Callable[[LedgerVerification], None] | None = None
+    ) -> RebalanceVerification:
+        """Compare all copies of every ledger that the operation moved. `on_ledger` is called with each result.
+
+        Raises InvalidArgument for an operation that moved shards: it copied nothing.
+        """
+        described = await self.status(operation)
+        name = described.operation
+        if described.of_brokers:
+            raise InvalidArgument(
+                f"the operation moved shards and copied nothing, so there is nothing to verify: operation=`{name}`"
+            )
+        found = RebalanceVerification(name, 0, 0, 0, 0, 0, ())
+        skip, more = 0, True
+        while more:
+            request = rebalance_pb2.ListRebalanceMovesRequest(operation_id=name, skip=skip, limit=MOVES_PAGE)
+            page = await self._ask("ListRebalanceMoves", request, rebalance_pb2.ListRebalanceMovesResponse)
+            for move in page.moves:
+                if move.state == metadata_pb2.MOVE_STATE_DONE:
+                    found = await self._verify_one(found, move.ledger_id, on_ledger)
+            skip, more = skip + len(page.moves), page.more and bool(page.moves)
+        return found
+
+    async def _verify_one(
+        self,
+        found: RebalanceVerification,
+        ledger: int,
+        on_ledger: Callable[[LedgerVerification], None] | None,
+    ) -> RebalanceVerification:
+        try:
+            one = await self._verify_ledger(ledger)
+        except LedgerNotFound:
+            return replace(found, trimmed=found.trimmed + 1)
+        if on_ledger is not None:
+            on_ledger(one)
+        return replace(
+            found,
+            ledgers=found.ledgers + 1,
+            entries=found.entries + one.entries,
+            copies=found.copies + one.copies,
+            bytes=found.bytes + one.bytes,
+            problems=(*found.problems, *one.problems),
+        )
+
+    async def _change(
+        self,
+        operation: str,
+        state: metadata_pb2.OperationState = metadata_pb2.OPERATION_STATE_UNSPECIFIED,
+        *,
+        bytes_per_s: int = 0,
+        dry_run: bool,
+    ) -> RebalanceOperation:
+        request = rebalance_pb2.ChangeRebalanceRequest(
+            operation_id=operation, state=state, bytes_per_s=bytes_per_s, dry_run=dry_run
+        )
+        response = await self._call("ChangeRebalance", request, rebalance_pb2.ChangeRebalanceResponse)
+        return operation_of(response.operation)
+
+
+def _throttle(throttle: int | None) -> int:
+    if throttle is None:
+        return 0
+    if throttle <= 0:
+        raise InvalidArgument(
+            f"a throttle must be above zero bytes per second, use pause() to stop an operation: throttle=`{throttle}`"
+        )
+    return throttle
+
+
+def _throttle_of(plan: RebalancePlan) -> int | None:
+    if plan.of_brokers:
+        return None
+    return THROTTLE_DEFAULT if plan.throttle is None else plan.throttle

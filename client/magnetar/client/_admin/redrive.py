@@ -1,0 +1,215 @@
+"""Publishes dead letters again.
+
+1. They are read in order, as a stream, from the subscription that keeps them.
+2. Each goes to the topic where it failed, and only the subscription that failed gets it; with `to`, to another topic.
+3. A producer with a name numbers them by their offsets. So a dead letter is stored once in each target, also if this is
+   interrupted and begun again.
+4. They are acknowledged when they are stored. The first one that fails ends it, and nothing behind it is acknowledged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from hashlib import blake2b
+from typing import NamedTuple, Protocol
+
+from magnetar.client._admin.results import Redriven, RedriveTarget, SubscriptionDescription
+from magnetar.client._core.dead_letters import PROPERTIES, SUBSCRIPTION, TOPIC
+from magnetar.client._core.names import full_topic
+from magnetar.client._producer.receipts import Receipt
+from magnetar.client.consumer import StreamConsumer, intake_of
+from magnetar.client.errors import (
+    ClusterUnavailable,
+    InvalidArgument,
+    MagnetarError,
+    RetriableError,
+    SubscriptionNotFound,
+    TopicNotFound,
+)
+from magnetar.client.message import Message
+from magnetar.client.producer import Producer
+from magnetar.wire.names import REDRIVE
+
+MESSAGES_AT_ONCE = 1000
+WAIT_S = 0.5
+"""How long no dead letter has to come before the subscription is asked whether any is left."""
+
+STANDBY_S_MAX = 30.0
+"""How long another consumer may keep the dead letters."""
+
+
+class RedriveClient(Protocol):
+    """The parts of `Client` that a redrive uses."""
+
+    _timeout_s: float
+
+    def stream_consumer(self, topic: str, *, subscription: str, create: bool) -> StreamConsumer: ...
+    def _redriver(self, topic: str, name: str, subscription: str | None) -> Producer: ...
+    async def _describe_subscription(self, topic: str, subscription: str) -> SubscriptionDescription: ...
+
+
+class _Target(NamedTuple):
+    """subscription   None: all of the topic get the message"""
+
+    topic: str
+    subscription: str | None
+
+
+class Redriving:
+    """One call of `client.admin.topics.redrive`."""
+
+    def __init__(
+        self, client: RedriveClient, dead_topic: str, to: str | None, count: int | None, *, dry_run: bool
+    ) -> None:
+        """Raises InvalidArgument."""
+        if count is not None and (not isinstance(count, int) or count < 1):
+            raise InvalidArgument(f"count must be a number of messages, at least 1: count=`{count}`")
+        self._client = client
+        self._topic = full_topic(dead_topic)
+        self._to = None if to is None else full_topic(to)
+        self._left = count
+        self._dry_run = dry_run
+        self._producers: dict[tuple[_Target, int], Producer] = {}
+        self._sent: Counter[_Target] = Counter()
+        if self._to == self._topic:
+            raise InvalidArgument(f"dead letters cannot go to their own topic: topic=`{self._topic}`")
+
+    async def run(self) -> Redriven:
+        """Handle what is there now. Raises MagnetarError."""
+        ends = await self._unfinished({})
+        came_at = time.monotonic()
+        consumer = self._client.stream_consumer(self._topic, subscription=REDRIVE, create=False)
+        try:
+            async with consumer:
+                while ends and self._left != 0:
+                    most = MESSAGES_AT_ONCE if self._left is None else min(self._left, MESSAGES_AT_ONCE)
+                    messages = await consumer.receive_batch(most, WAIT_S)
+                    if messages:
+                        await self._handle(consumer, messages)
+                        came_at = time.monotonic()
+                        for message in messages:
+                            if (message.id.offset or 0) + 1 >= ends.get(message.id.shard, 1 << 63):
+                                del ends[message.id.shard]
+                    elif self._dry_run and all(map(intake_of(consumer).is_caught_up, ends)):
+                        break
+                    else:
+                        ends = await self._unfinished(ends)
+                        self._check_standby(came_at)
+        finally:
+            for producer in self._producers.values():
+                with suppress(MagnetarError):  # The outcome of each message is known.
+                    await producer.close()
+        targets = tuple(RedriveTarget(*target, messages) for target, messages in self._sent.items())
+        return Redriven(self._topic, self._sent.total(), targets)
+
+    async def _unfinished(self, before: dict[int, int]) -> dict[int, int]:
+        """The end of each shard that has dead letters below it; `before`: of these shards only, with these ends."""
+        described = await self._described()
+        ends = {cursor.shard: cursor.end_offset for cursor in described.shards if cursor.backlog_messages}
+        if not before:
+            return ends
+        floors = {cursor.shard: cursor.floor for cursor in described.shards}
+        return {shard: end for shard, end in before.items() if shard in ends and floors[shard] < end}
+
+    async def _described(self) -> SubscriptionDescription:
+        """The subscription in all its shards. One whose owner does not answer would seem to have no dead letters."""
+        deadline = time.monotonic() + self._client._timeout_s
+        while True:
+            try:
+                described = await self._client._describe_subscription(self._topic, REDRIVE)
+            except SubscriptionNotFound:
+                raise SubscriptionNotFound(
+                    f"the topic has no subscription `{REDRIVE}`, so it is not for dead letters, or the subscription "
+                    f"was deleted: topic=`{self._topic}`"
+                ) from None
+            if not described.uncounted_shards:
+                return described
+            if time.monotonic() >= deadline:
+                raise ClusterUnavailable(
+                    "the owner of a shard does not answer, so dead letters may be left: try again: "
+                    f"topic=`{self._topic}`"
+                )
+            await asyncio.sleep(WAIT_S)
+
+    def _check_standby(self, came_at: float) -> None:
+        if time.monotonic() - came_at > STANDBY_S_MAX:
+            raise RetriableError(
+                f"another consumer has the dead letters: wait until it ends: topic=`{self._topic}` "
+                f"subscription=`{REDRIVE}`"
+            )
+
+    # --- some messages ---
+
+    async def _handle(self, consumer: StreamConsumer, messages: Sequence[Message]) -> None:
+        """Publish and acknowledge them. Raises the first failure."""
+        sent: list[tuple[Message, _Target, Receipt | None]] = []
+        failure: MagnetarError | None = None
+        for message in messages:
+            try:
+                target = self._target_of(message)
+                producer = await self._producer(target, message.id.shard)
+                sent.append((message, target, None if self._dry_run else _send(producer, message)))
+            except MagnetarError as error:
+                failure = _explained(message, error)
+                break
+        failed: set[int] = set()
+        stored: dict[int, Message] = {}
+        for message, target, receipt in sent:
+            try:
+                if receipt is not None:
+                    await receipt
+            except MagnetarError as error:
+                if not failed:
+                    failure = _explained(message, error)
+                failed.add(message.id.shard)
+            if message.id.shard not in failed:
+                stored[message.id.shard] = message
+                self._sent[target] += 1
+                self._left = None if self._left is None else self._left - 1
+        for message in () if self._dry_run else stored.values():
+            await consumer.ack(message)
+        if failure is not None:
+            raise failure
+
+    def _target_of(self, message: Message) -> _Target:
+        if self._to is not None:
+            return _Target(self._to, None)
+        topic, subscription = message.properties.get(TOPIC), message.properties.get(SUBSCRIPTION)
+        if topic is None or subscription is None:
+            raise InvalidArgument("its properties name no topic and subscription: choose a topic with to=, or --to")
+        return _Target(topic, subscription)
+
+    async def _producer(self, target: _Target, shard: int) -> Producer:
+        """The producer for the dead letters of this shard and target. Raises TopicNotFound, SubscriptionNotFound."""
+        producer = self._producers.get((target, shard))
+        if producer is None:
+            try:
+                if target.subscription is not None:
+                    await self._client._describe_subscription(target.topic, target.subscription)
+            except (TopicNotFound, SubscriptionNotFound) as error:
+                raise type(error)(f"{error}; name another topic with to=, or --to") from None
+            digest = blake2b((target.subscription or "").encode(), digest_size=8).hexdigest()
+            producer = self._client._redriver(target.topic, f"redrive.{shard}.{digest}", target.subscription)
+            if not self._dry_run:
+                await producer.__aenter__()
+            self._producers[target, shard] = producer
+        return producer
+
+
+def _send(producer: Producer, message: Message) -> Receipt:
+    """As it was before it failed."""
+    return producer.send_nowait(
+        message.payload,
+        key=message.key,
+        properties={name: value for name, value in message.properties.items() if name not in PROPERTIES},
+        event_time=message.event_time,
+        sequence=message.id.offset,
+    )
+
+
+def _explained(message: Message, error: MagnetarError) -> MagnetarError:
+    return type(error)(f"dead letter {message.id} was not published again, and those behind it wait: {error}")

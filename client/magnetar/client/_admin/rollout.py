@@ -1,0 +1,51 @@
+"""Whether bookies may restart one by one, as for an upgrade, and whether some of them may go for good. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from magnetar.client._admin.results import BookieDescription, RepairStatus
+
+LOST = "LOST"
+NAMED_MAX = 5
+"""Bookies of one kind that are named; the others are counted."""
+WANTED_COPIES = ("lost", "unreplicated", "scrub")
+
+
+def number_in(bookie: str) -> int | None:
+    """The number at the end of an id, as in `magnetar-bookie-3`; None without one."""
+    found = re.search(r"\d+$", bookie)
+    return int(found[0]) if found else None
+
+
+def obstacles(bookies: Sequence[BookieDescription], repair: RepairStatus, keep: int | None) -> tuple[str, ...]:
+    """Each reason against it, with the remedy; empty if there is none.
+
+    keep   only bookies with lower numbers stay; None: all do
+    """
+    leaving = [one for one in bookies if keep is not None and (number_in(one.id) or 0) >= keep]
+    staying = [one for one in bookies if one not in leaving]
+    found = [
+        f"bookie {one.id} would be removed and stores {one.ledgers:,} ledgers: run `magnetar bookies drain {one.id} "
+        f"--wait`, change the number of bookies, and run `magnetar bookies decommission {one.id}`"
+        for one in leaving
+        if one.ledgers or (one.state != LOST and not one.draining)
+    ]
+    found += [
+        f"bookie {one.id} is away and stores {one.ledgers:,} ledgers, and a second one must not stop beside it: start "
+        "it, or wait until its ledgers are re-replicated, see `magnetar cluster repair`"
+        for one in staying
+        if one.state == LOST and one.ledgers
+    ]
+    found += [
+        f"bookie {one.id} lost entries, and does not know yet which: wait until it has found and copied them, see "
+        "`magnetar cluster health`"
+        for one in staying
+        if one.unknown_gaps
+    ]
+    missing = sum(repair.copies.get(reason, 0) - repair.stalled_copies.get(reason, 0) for reason in WANTED_COPIES)
+    if missing > 0 and repair.enabled:
+        found.append(f"{missing:,} copies of ledgers are being made: wait until `magnetar cluster repair` shows none")
+    more = len(found) - NAMED_MAX
+    return (*found[:NAMED_MAX], *([f"and {more} more reasons like these"] if more > 0 else []))

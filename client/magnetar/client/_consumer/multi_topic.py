@@ -1,0 +1,477 @@
+"""What a consumer of several topics has open: an `Intake` for each topic, behind the interface of one.
+
+All of them put deliveries into one inbox, which lets topics take turns. A topic that fails is logged and left out;
+others go on. `topic_selection.py` decides which topics are read, and where they begin.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import chain
+from typing import Any
+
+from magnetar.client._consumer.multi_topic_queue import TopicsInbox
+from magnetar.client._consumer.priority_wait import UrgentWait
+from magnetar.client._consumer.receive_queue import CHUNK_MESSAGES, Inbox
+from magnetar.client._consumer.topic_consumer import BUFFER_BYTES, FeedKind, Intake
+from magnetar.client._consumer.topic_selection import WantedTopics
+from magnetar.client._consumer.topic_watch import TopicWatch
+from magnetar.client._core.lifetime import Lifetime
+from magnetar.client._core.names import full_topic
+from magnetar.client._fetcher.dead_letter_producer import DeadLetters
+from magnetar.client._fetcher.shard_fetcher import Feed
+from magnetar.client._transport.broker_error import BrokerRefusal
+from magnetar.client._transport.connection import ConsumeStream
+from magnetar.client._transport.lookup import Layout
+from magnetar.client._transport.reconnect import LinkContext
+from magnetar.client.errors import InvalidArgument, MagnetarError, RetriableError, TopicNotFound
+from magnetar.client.message import MessageBatch
+from magnetar.client.positions import EARLIEST, start_position
+from magnetar.v1 import broker_pb2, metadata_pb2
+from magnetar.wire.names import InvalidName
+from magnetar.wire.topic_patterns import TopicPatterns, full_pattern, is_pattern
+
+TOPICS_MAX = 1_000
+SHARDS_MAX = 5_000
+"""Shards of all topics together. A stream to a broker has at most 10,000 handles."""
+
+OPENING_MAX = 100
+"""Topics that are opened at the same time."""
+
+TOPIC_BYTES_MIN = 128 << 10
+"""That each shard may buffer, however many there are."""
+
+URGENT_S = 0.1
+"""How long other topics wait for a more urgent one whose broker has not reported that everything is delivered."""
+
+RETRY_S = 1.0
+NAMED_MAX = 3
+"""Topics that an error names."""
+
+LettersFor = Callable[[str], DeadLetters | None]
+"""Returns the dead letters of a topic. Raises InvalidArgument."""
+
+log = logging.getLogger("magnetar.client")
+
+
+def intake_of_topics(
+    cluster: LinkContext[ConsumeStream],
+    lifetime: Lifetime,
+    topics: str | Sequence[str],
+    kind: FeedKind,
+    *,
+    by_priority: bool,
+    letters_for: LettersFor = lambda topic: None,
+    chunk_messages: int = CHUNK_MESSAGES,
+    adapts: bool = False,
+    **settings: Any,
+) -> Intake:
+    """For one topic, or for a list or pattern. Raises InvalidArgument.
+
+    adapts    the consumer buffers as many messages as it handles
+    settings  of an `Intake`
+    """
+    several: Sequence[str] = topics if isinstance(topics, list | tuple) else [topics]  # type: ignore[list-item]
+    if by_priority and len(several) < 2:
+        raise InvalidArgument("by_priority needs a list of topics, the most urgent one first: queue_consumer([...])")
+    if not 1 <= len(several) <= TOPICS_MAX:
+        raise InvalidArgument(f"a consumer can have 1 to {TOPICS_MAX} topics: topics=`{len(several)}`")
+    names = [_full(topic) for topic in several]
+    if len(names) == 1 and not is_pattern(names[0]):
+        inbox, letters = Inbox(chunk_messages), letters_for(names[0])
+        return Intake(cluster, lifetime, names[0], kind, inbox=inbox, letters=letters, **settings)
+    return SeveralTopics(
+        cluster, lifetime, names, kind, by_priority=by_priority, letters_for=letters_for,
+        chunk_messages=chunk_messages, adapts=adapts, **settings,
+    )  # fmt: skip
+
+
+def _full(topic: str) -> str:
+    if not isinstance(topic, str) or not is_pattern(topic):
+        return full_topic(topic)
+    try:
+        return full_pattern(topic)
+    except InvalidName as error:
+        raise InvalidArgument(str(error)) from None
+
+
+class TopicIntake(Intake):
+    """One of several topics. Before it is open, it keeps its failures; then they go to the whole."""
+
+    def __init__(self, whole: SeveralTopics, topic: str, start: metadata_pb2.StartPosition, *, create: bool) -> None:
+        """Raises InvalidArgument."""
+        super().__init__(
+            whole._cluster,
+            Lifetime("topic", parent=whole._lifetime),
+            topic,
+            whole._kind,
+            start=start,
+            create=create,
+            inbox=whole.inbox,
+            subscription=whole.subscription,
+            key_ordered=whole.key_ordered,
+            redelivery=whole.redelivery,
+            letters=whole.letters_for(topic),
+            has_deadlines=whole.has_deadlines,
+            prefetch=whole.prefetch_for_each(),
+        )
+        self.whole = whole
+        self.stopped = whole.stopped
+        self.behind = whole.behind
+        self.on_overdue = whole.on_overdue
+        self.shares = whole.shares
+        self.buffer_watch = whole.buffer_watch
+        self.run_in_loop = whole.run_in_loop
+        self.take_fetched = whole.take_fetched
+        self._whole = whole
+        self._is_open = False
+
+    async def open(self, check: Callable[[Layout], None]) -> None:
+        await super().open(check)
+        self.become_open()
+
+    def become_open(self) -> None:
+        """Shards that are out of reach open later."""
+        self._is_open = True
+        self._lifetime.over = None
+        self.changed = self._whole.changed
+        self.changed.set()
+
+    async def stop(self) -> None:
+        self.buffer_watch = None  # It goes on for the others.
+        await super().stop()
+
+    def _report_passed(self) -> None:
+        """The whole does."""
+
+    def _bytes_for_each(self, shards: int) -> int:
+        return max(TOPIC_BYTES_MIN, BUFFER_BYTES // (shards * self._whole.number))
+
+    def reached(self, feed: Feed) -> None:
+        super().reached(feed)
+        self._whole.reached(feed)
+
+    def arrived(self, batch: MessageBatch) -> None:
+        self._whole.restart_wait(self.topic)
+        super().arrived(batch)
+
+    def caught_up(self, feed: Feed) -> None:
+        if self.inbox.is_waiting:
+            self.changed.set()
+
+    def feed_failed(self, error: MagnetarError) -> None:
+        if self._is_open:
+            self._whole.topic_failed(self, error)
+        else:
+            super().feed_failed(error)
+
+    def request_failed(self, error: MagnetarError) -> None:
+        if isinstance(error, RetriableError):
+            self._whole.request_failed(error)
+        else:
+            log.warning("an acknowledgement failed: topic=`%s` error=`%s`", self.topic, error)
+
+    def feed_unreachable(self, feed: Feed, error: MagnetarError) -> None:
+        super().feed_unreachable(feed, error)
+        if self._is_open and self._unreachable is feed:
+            self.failure = self._unreachable = None
+            self._whole.feed_unreachable(feed, error)
+
+
+class SeveralTopics(Intake):
+    """See the module's docstring.
+
+    parts   of the topics that are open or being opened
+    number  of topics that share the buffer
+    """
+
+    def __init__(
+        self,
+        cluster: LinkContext[ConsumeStream],
+        lifetime: Lifetime,
+        topics: Sequence[str],
+        kind: FeedKind,
+        *,
+        by_priority: bool,
+        letters_for: LettersFor,
+        chunk_messages: int,
+        adapts: bool,
+        **settings: Any,
+    ) -> None:
+        """Raises InvalidArgument."""
+        self._ranks: dict[str, int] = {}
+        inbox = TopicsInbox(self._ranks, lambda: self.take_fetched(), self._has_to_wait, chunk_messages)
+        super().__init__(cluster, lifetime, _shown(topics), kind, inbox=inbox, **settings)
+        if self._start.HasField("shards"):
+            raise InvalidArgument("several topics cannot start at a message: use EARLIEST, LATEST or a time")
+        self.letters_for = letters_for
+        self._adapts = adapts
+        self.parts: dict[str, TopicIntake] = {}
+        self._topics = tuple(dict.fromkeys(topics))
+        self._names = [topic for topic in self._topics if not is_pattern(topic)]
+        self.number = max(1, len(self._names))
+        self._wanted = WantedTopics(self._names)
+        self._by_priority = [TopicPatterns([topic]) for topic in self._topics] if by_priority else []
+        self._waits: dict[str, UrgentWait] = {}
+        self._wait_timer: asyncio.TimerHandle | None = None
+        self._openings: dict[str, asyncio.Task[None]] = {}
+        self._at_once = asyncio.Semaphore(OPENING_MAX)
+        self._listed = asyncio.Event()
+        self._shards: Counter[str] = Counter()
+        """How many shards each topic had when it was opened."""
+        self._last_failure: MagnetarError | None = None
+        """Why a topic was left out last."""
+        for name in self._names:
+            letters = letters_for(name)
+            if letters is not None and letters.topic in self._names:
+                raise InvalidArgument(
+                    f"the consumer would get its own dead letters: leave out their topic, or name another one with "
+                    f"DeadLetter(topic=): topic=`{letters.topic}`"
+                )
+
+    # --- life ---
+
+    async def open(self, check: Callable[[Layout], None]) -> None:
+        """Open at the topics that are named, and at those that match, on return. Those of a pattern may be late.
+
+        Raises MagnetarError if a name cannot be read, or no broker reports which topics match.
+        """
+        watch = TopicWatch(self._cluster.brokers, self._topics, self.subscription, self._learned)
+        self._in_background(self._watch(watch))
+        for name in self._names:
+            self._begin(name, self._start, create=self._create)
+        named = list(self._openings.values())
+        try:
+            async with asyncio.timeout(self._cluster.timeout_s):
+                await self._listed.wait()
+                self.raise_failure()
+        except TimeoutError:
+            raise watch.failure.public() from None
+        await _all_done(named)
+        while left := len(self._openings):
+            await asyncio.wait(self._openings.values(), timeout=self._cluster.timeout_s)
+            if len(self._openings) >= left:
+                break  # They are out of reach.
+        if not self.parts:
+            log.warning("no topic matches yet, waiting for the first one: topics=`%s`", self.topic)
+        self._report_passed()
+
+    async def stop(self) -> None:
+        if self.buffer_watch is not None:
+            self.buffer_watch.stop()
+        tasks = [*self._tasks, *self._openings.values()]
+        for task in tasks:
+            task.cancel()
+        try:
+            await asyncio.gather(*tasks, return_exceptions=True)
+        finally:
+            parts, self.parts = self.parts, {}
+            await asyncio.shield(asyncio.gather(*(part.stop() for part in parts.values())))
+
+    async def _watch(self, watch: TopicWatch) -> None:
+        try:
+            await watch.run()
+        except BrokerRefusal as refused:
+            error = refused.public()
+            if self._listed.is_set():
+                log.error("new topics are not read: %s", error)
+            else:
+                self.request_failed(error)
+                self._listed.set()
+
+    # --- topics that come and go ---
+
+    def _learned(self, answer: broker_pb2.WatchTopicsResponse, has_all: bool) -> None:
+        if self.stopped.is_set():
+            return
+        topics = {found.topic: found.created_revision for found in answer.topics}
+        if has_all:
+            ended, found = self._wanted.listed(topics, answer.oldest_subscription)
+        else:
+            ended, found = self._wanted.changed(topics, answer.deleted)
+        for topic in ended:
+            self._last_failure = TopicNotFound(f"the topic was deleted: topic=`{topic}`")
+            self._end(topic)
+        self.number = max(1, len(self.parts.keys() | {topic for topic, _ in found}))
+        for topic, is_new in found:
+            if self._listed.is_set():
+                log.info("a new topic is read: topic=`%s` subscription=`%s`", topic, self.subscription)
+            self._begin(topic, start_position(EARLIEST) if is_new else self._start, create=False)
+        if answer.left_out:
+            log.error(
+                "%d topics are not read: a consumer can have %d; divide the pattern among several consumers: "
+                "topics=`%s`", answer.left_out, TOPICS_MAX, self.topic,
+            )  # fmt: skip
+        self._listed.set()
+        self._fail_without_topics()
+
+    def _begin(self, topic: str, start: metadata_pb2.StartPosition, *, create: bool) -> None:
+        ranks = (rank for rank, one in enumerate(self._by_priority) if one.match(topic))
+        self._ranks[topic] = next(ranks, 0)
+        is_named = not self._listed.is_set() and topic in self._names
+        opening = self._open_named(topic, start, create=create) if is_named else self._open_found(topic, start)
+        task = self._openings[topic] = asyncio.create_task(opening, name=f"open {topic}")
+        task.add_done_callback(lambda _: self._opened_topic(topic, task))
+
+    def _opened_topic(self, topic: str, task: asyncio.Task[None]) -> None:
+        if not task.cancelled():
+            task.exception()  # Marks it as seen: only the first one is raised.
+        if self._openings.get(topic) is task:
+            del self._openings[topic]
+        self._fail_without_topics()
+
+    async def _open_named(self, topic: str, start: metadata_pb2.StartPosition, *, create: bool) -> None:
+        """Raises MagnetarError."""
+        part = TopicIntake(self, topic, start, create=create)
+        try:
+            await self._open_part(part)
+        except BaseException:
+            await self._close_part(part)
+            raise
+
+    async def _open_found(self, topic: str, start: metadata_pb2.StartPosition) -> None:
+        while True:
+            try:
+                part = TopicIntake(self, topic, start, create=False)
+                try:
+                    return await self._open_part(part)
+                except (RetriableError, TopicNotFound) as error:
+                    # A broker may read an old state: if the topic is deleted, that is reported, and ends this.
+                    log.warning("a topic is out of reach, and others go on: topic=`%s` error=`%s`", topic, error)
+                    if part.feeds:
+                        return part.become_open()
+                    await self._close_part(part)
+                    await asyncio.sleep(RETRY_S)
+                except BaseException:
+                    await self._close_part(part)
+                    raise
+            except MagnetarError as error:
+                return self._leave_out(topic, error)
+
+    async def _open_part(self, part: TopicIntake) -> None:
+        async with self._at_once:
+            self.parts[part.topic] = part
+            await part.open(self._check_room)
+
+    async def _close_part(self, part: TopicIntake) -> None:
+        if self.parts.get(part.topic) is part:
+            del self.parts[part.topic], self._shards[part.topic]
+        await part.stop()
+
+    def _check_room(self, layout: Layout) -> None:
+        """Raises InvalidArgument."""
+        self._shards[layout.topic] = len(layout.shards)
+        if self._shards.total() > SHARDS_MAX:
+            del self._shards[layout.topic]
+            raise InvalidArgument(
+                f"the topics of a consumer can have {SHARDS_MAX} shards together: divide them among several consumers"
+            )
+
+    def topic_failed(self, part: TopicIntake, error: MagnetarError) -> None:
+        if self.parts.get(part.topic) is not part:
+            return
+        self._end(part.topic)
+        if isinstance(error, TopicNotFound) and self._wanted.exists(part.topic):
+            self._begin(part.topic, start_position(EARLIEST), create=False)
+        else:
+            self._leave_out(part.topic, error)
+        self._fail_without_topics()
+
+    def _leave_out(self, topic: str, error: MagnetarError) -> None:
+        log.error("a topic is left out, and others go on: topic=`%s` error=`%s`", topic, error)
+        self._last_failure = error
+
+    def _fail_without_topics(self) -> None:
+        """A list of names has nothing to wait for when all have failed. A pattern has."""
+        has_topics = self.parts or self._openings or len(self._names) < len(self._topics)
+        if self._last_failure is not None and not has_topics and self._lifetime.over is None:
+            self.feed_failed(self._last_failure)
+
+    def _end(self, topic: str) -> None:
+        """Forgets the topic."""
+        del self._shards[topic]
+        self._ranks.pop(topic, None)
+        self._waits.pop(topic, None)
+        if (opening := self._openings.pop(topic, None)) is not None:
+            opening.cancel()
+        part = self.parts.pop(topic, None)
+        if part is None:
+            return
+        for shard_id, feed in part.feeds.items():
+            self.inbox.drop_from(feed)
+            feed.retire()
+            if self.shares is not None:
+                self.shares.lose(shard_id)
+        self._in_background(part.stop())
+        self.changed.set()
+
+    # --- priorities ---
+
+    def restart_wait(self, topic: str) -> None:
+        """The topic has delivered something."""
+        if (wait := self._waits.get(topic)) is not None:
+            wait.delivered(asyncio.get_running_loop().time())
+
+    def _has_to_wait(self, rank: int) -> bool:
+        """A more urgent topic may have messages that are not here yet: its buffer holds only some of them."""
+        loop = asyncio.get_running_loop()
+        until = now = loop.time()
+        for topic, part in self.parts.items():
+            if self._ranks[topic] >= rank:
+                continue
+            if any(feed.is_open and not feed.is_caught_up for feed in part.all_feeds):
+                until = max(until, self._waits.setdefault(topic, UrgentWait(URGENT_S)).until(now))
+            else:
+                self._waits.pop(topic, None)
+        if self._wait_timer is not None:
+            self._wait_timer.cancel()
+        self._wait_timer = loop.call_at(until, self.changed.set) if until > now else None
+        return until > now
+
+    # --- all topics as one ---
+
+    @property
+    def passed_messages(self) -> int:
+        return sum(part.passed_messages for part in self.parts.values())
+
+    @property
+    def all_feeds(self) -> Collection[Feed]:
+        return list(chain.from_iterable(part.feeds.values() for part in self.parts.values()))
+
+    @property
+    def by_topic(self) -> Iterable[Intake]:
+        return list(self.parts.values())
+
+    def prefetch_for_each(self) -> int | None:
+        """A fixed number of messages is shared by all topics. A consumer that adapts buffers what it can handle."""
+        if self._prefetch is None or self._adapts:
+            return self._prefetch
+        return max(1, self._prefetch // self.number)
+
+    def may_have_had(self, shard_id: int) -> bool:
+        return any(part.may_have_had(shard_id) for part in self.parts.values())
+
+    async def letters_ended(self, timeout_s: float) -> None:
+        await asyncio.gather(*(part.letters_ended(timeout_s) for part in self.parts.values()))
+
+    def _shard_released(self, shard_id: int) -> None:
+        for part in self.parts.values():
+            if shard_id in part.feeds:
+                part._shard_released(shard_id)
+
+
+async def _all_done(tasks: Sequence[asyncio.Task[None]]) -> None:
+    """Raises the first failure."""
+    if tasks:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+    for task in tasks:
+        if task.done():
+            task.result()
+
+
+def _shown(topics: Sequence[str]) -> str:
+    more = len(topics) - NAMED_MAX
+    return ", ".join(topics[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")

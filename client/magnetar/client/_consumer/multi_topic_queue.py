@@ -1,0 +1,101 @@
+"""Deliveries of several topics that the user has not received. Pure.
+
+Topics take turns, one delivery each. With ranks, those of the lowest rank come first, also before messages of others
+that were prepared for the user. The others wait while more of a lower rank is on its way.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+from magnetar.client._consumer.receive_queue import CHUNK_MESSAGES, Inbox
+from magnetar.client.message import Message, MessageBatch
+
+
+class Turns:
+    """Deliveries by rank and topic, used as the queue of an `Inbox`. `last_rank`: of the one that was taken last."""
+
+    __slots__ = ("_by_rank", "_ranks", "last_rank")
+
+    def __init__(self, ranks: Mapping[str, int], batches: Iterable[MessageBatch] = ()) -> None:
+        self._ranks = ranks
+        self._by_rank: dict[int, dict[str, deque[MessageBatch]]] = {}
+        self.last_rank = 0
+        for batch in batches:
+            self.append(batch)
+
+    def __len__(self) -> int:
+        return len(self._by_rank)
+
+    def __iter__(self) -> Iterator[MessageBatch]:
+        for rank in sorted(self._by_rank):
+            for batches in self._by_rank[rank].values():
+                yield from batches
+
+    @property
+    def first_rank(self) -> int:
+        """That of the delivery that is taken next. Use it only if there is one."""
+        return min(self._by_rank)
+
+    def append(self, batch: MessageBatch) -> None:
+        self._of(batch.topic).append(batch)
+
+    def appendleft(self, batch: MessageBatch) -> None:
+        self._of(batch.topic).appendleft(batch)
+
+    def popleft(self) -> MessageBatch:
+        rank = self.last_rank = self.first_rank
+        topics = self._by_rank[rank]
+        topic = next(iter(topics))
+        batches = topics.pop(topic)
+        batch = batches.popleft()
+        if batches:
+            topics[topic] = batches
+        elif not topics:
+            del self._by_rank[rank]
+        return batch
+
+    def _of(self, topic: str) -> deque[MessageBatch]:
+        topics = self._by_rank.setdefault(self._ranks.get(topic, 0), {})
+        return topics.setdefault(topic, deque())
+
+
+class TopicsInbox(Inbox):
+    """ranks         of topics; others have 0
+    take_fetched  as that of an `Intake`
+    has_to_wait   whether deliveries of this rank stay here for now; then the inbox `is_waiting`
+    """
+
+    __slots__ = ("_has_to_wait", "_ranks", "_take_fetched", "_turns")
+
+    def __init__(
+        self,
+        ranks: Mapping[str, int],
+        take_fetched: Callable[[], Iterable[Message]],
+        has_to_wait: Callable[[int], bool],
+        chunk_messages: int = CHUNK_MESSAGES,
+    ) -> None:
+        super().__init__(chunk_messages)
+        self._ranks = ranks
+        self._take_fetched = take_fetched
+        self._has_to_wait = has_to_wait
+        self._ready = self._turns = Turns(ranks)
+
+    def put(self, batch: MessageBatch) -> None:
+        if self._ranks.get(batch.topic, 0) < self._turns.last_rank:
+            self.take_back(self._take_fetched())
+            self._turns.last_rank = 0
+        super().put(batch)
+
+    def _advance(self) -> MessageBatch | None:
+        if self._current is None and self._turns and (rank := self._turns.first_rank) and self._has_to_wait(rank):
+            self.is_waiting = True
+            return None
+        return super()._advance()
+
+    def _queue(self, batches: Iterable[MessageBatch] = ()) -> Turns:
+        last_rank = self._turns.last_rank
+        self._turns = Turns(self._ranks, batches)
+        self._turns.last_rank = last_rank
+        return self._turns

@@ -1,0 +1,81 @@
+"""Deliveries of several shards in the order of their publish times. Pure.
+
+Each shard delivers its own messages in this order. So the oldest of all is at hand when each shard has delivered
+something or is known to have nothing more. Until then the user gets nothing, unless a shard stays silent for too long.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+
+from magnetar.client._consumer.receive_queue import Inbox
+from magnetar.client.message import MessageBatch
+
+
+class PublishOrder:
+    """Used as the queue of an `Inbox`: empty while it waits for a shard.
+
+    awaited      returns the shards that may have more messages, as far as known
+    silent       shards that are not waited for before they have delivered something
+    waits_until  when the shards that it waits for are passed over, in the loop's time; None: it does not wait
+    """
+
+    __slots__ = ("_awaited", "_by_shard", "silent", "waits_until")
+
+    def __init__(
+        self, awaited: Callable[[], Iterable[int]], silent: Iterable[int] = (), batches: Iterable[MessageBatch] = ()
+    ) -> None:
+        self._awaited = awaited
+        self._by_shard: dict[int, deque[MessageBatch]] = {}
+        self.silent = set(silent)
+        self.waits_until: float | None = None
+        for batch in batches:
+            self.append(batch)
+
+    def missing(self) -> set[int]:
+        """Shards that others wait for."""
+        return set(self._awaited()) - self._by_shard.keys() - self.silent if self._by_shard else set()
+
+    def pass_over(self, shards: Iterable[int]) -> None:
+        """These shards were silent for too long."""
+        self.silent.update(shards)
+        self.waits_until = None
+
+    def __len__(self) -> int:
+        return 0 if self.missing() else len(self._by_shard)
+
+    def __iter__(self) -> Iterator[MessageBatch]:
+        for batches in self._by_shard.values():
+            yield from batches
+
+    def append(self, batch: MessageBatch) -> None:
+        self.silent.discard(batch.shard)
+        self._by_shard.setdefault(batch.shard, deque()).append(batch)
+
+    def appendleft(self, batch: MessageBatch) -> None:
+        self._by_shard.setdefault(batch.shard, deque()).appendleft(batch)
+
+    def popleft(self) -> MessageBatch:
+        self.waits_until = None
+        shard = min(self._by_shard, key=lambda shard: (self._by_shard[shard][0].publish_time_us, shard))
+        batches = self._by_shard[shard]
+        batch = batches.popleft()
+        if not batches:
+            del self._by_shard[shard]
+        return batch
+
+
+class OrderedInbox(Inbox):
+    """See the module's docstring."""
+
+    __slots__ = ("_awaited", "order")
+
+    def __init__(self, awaited: Callable[[], Iterable[int]]) -> None:
+        super().__init__()
+        self._awaited = awaited
+        self._ready = self.order = PublishOrder(awaited)
+
+    def _queue(self, batches: Iterable[MessageBatch] = ()) -> PublishOrder:
+        self.order = PublishOrder(self._awaited, self.order.silent, batches)
+        return self.order

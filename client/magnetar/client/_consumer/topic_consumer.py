@@ -1,0 +1,642 @@
+"""What a consumer or reader has open: a feed for each shard of the topic, one inbox, and failures.
+
+Feeds keep themselves open. A final failure of one of them ends the consumer. The user's next call raises others: an
+acknowledgement that failed and was not awaited, or a shard that was not reached for the whole timeout, unless it has
+answered by then.
+
+Sealed shards have feeds, too: they may have messages that the user has not taken. `_fetcher/ancestors.py` decides in
+which order the user gets shards that continue each other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import random
+import secrets
+import socket
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Set
+from contextlib import contextmanager, suppress
+from typing import Any, Protocol
+
+from magnetar.client._consumer.buffer_watch import BufferWatch
+from magnetar.client._consumer.receive_queue import Inbox, chunk_for
+from magnetar.client._consumer.worker import TopicSlot
+from magnetar.client._core.completion import Completion
+from magnetar.client._core.lifetime import Lifetime
+from magnetar.client._fetcher.ancestors import Ancestors, TakenEnd
+from magnetar.client._fetcher.assignment_task import OnShards, SharesTask
+from magnetar.client._fetcher.dead_letter_producer import DeadLetters
+from magnetar.client._fetcher.nacks import Backoff
+from magnetar.client._fetcher.shard_fetcher import Feed, FeedOwner, ReaderFeed
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed
+from magnetar.client._producer.receipts import EndOf
+from magnetar.client._transport.broker_error import BrokerRefusal
+from magnetar.client._transport.connection import ConsumeStream
+from magnetar.client._transport.lookup import Layout, ShardLocation
+from magnetar.client._transport.reconnect import LinkContext
+from magnetar.client.errors import ClusterUnavailable, MagnetarError, OrderRefused
+from magnetar.client.message import Message, MessageBatch
+from magnetar.client.positions import EARLIEST, LATEST, ReceivedShard, ShardPosition, position_before, start_position
+from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.v1 import metadata_pb2
+
+BUFFER_BYTES = 32 << 20
+"""That a consumer buffers, over all shards."""
+
+FEED_BYTES_MIN = 2 << 20
+FEED_MESSAGES = 1_000_000
+"""That a stream or reader buffers for each shard; normally the limit of bytes is reached first."""
+
+FIRST_EPOCH = 1
+"""The epoch of the layout of a topic whose shards were never split or merged."""
+
+HOST_CHARACTERS_MAX = 64
+
+SEALED_S_MAX = 2.0
+"""Opening a consumer waits this long for sealed shards. Later they open in the background: an old shard that is
+unavailable must not keep consumers out."""
+
+OUT_OF_REACH_S = 1.0
+"""After this time without a connection to a shard, another consumer may have it."""
+
+
+log = logging.getLogger("magnetar.client")
+
+
+class FeedKind(Protocol):
+    """Creates the feed for a shard."""
+
+    def __call__(
+        self,
+        cluster: LinkContext[ConsumeStream],
+        topic: str,
+        location: ShardLocation,
+        owner: FeedOwner,
+        *,
+        messages: int,
+        bytes_: int,
+    ) -> Feed: ...
+
+
+class Intake:
+    """See the module's docstring. Is the owner of its feeds.
+
+    prefetch   messages to buffer; None: as many as the bytes allow
+    only       the shards that a reader reads; None: all
+    shares_old   what waits long in the buffer goes to other consumers of a queue
+    stopped    set by `stop_delivery`: the user gets nothing more
+    changed    set when a delivery arrives, or a feed opens, ends or fails
+    failure    raised by the next call
+    """
+
+    def __init__(
+        self,
+        cluster: LinkContext[ConsumeStream],
+        lifetime: Lifetime,
+        topic: str,
+        kind: FeedKind,
+        *,
+        start: metadata_pb2.StartPosition,
+        create: bool,
+        inbox: Inbox,
+        subscription: str = "",
+        key_ordered: bool = False,
+        redelivery: Backoff = Backoff(),
+        letters: DeadLetters | None = None,
+        has_deadlines: bool = False,
+        prefetch: int | None = None,
+        shares_old: bool = False,
+        stop_at_end: bool = False,
+        only: frozenset[int] | None = None,
+        on_shards: OnShards | None = None,
+    ) -> None:
+        """Raises InvalidArgument."""
+        self.topic = topic
+        self.subscription = subscription
+        self.key_ordered = key_ordered
+        self.redelivery = redelivery
+        self.letters = letters
+        self.has_deadlines = has_deadlines
+        self.on_overdue: list[Callable[[int, int], None]] = []
+        """Workers' functions: each is called with shard and offset of a message whose time was over."""
+        self.stop_at_end = stop_at_end
+        self.only = only
+        self.taken_at_once = 1
+        self.consumer_name = ""
+        self.run_in_loop: Callable[[Callable[[], object]], object] | None = None
+        self.inbox = inbox
+        self.behind: list[Callable[[TopicSlot], Iterable[Message]]] = []
+        """Workers' functions: each returns what waits there behind a message of this slot, and forgets it."""
+        self.keyed_worker = asyncio.Lock()
+        """With key order, the worker that runs holds it: two could handle messages of a key at once."""
+        self.changed = asyncio.Event()
+        self.stopped = asyncio.Event()
+        self.shares = None if on_shards is None else SharesTask(on_shards, self._shard_released)
+        self.take_fetched: Callable[[], Iterable[Message]] = tuple
+        """Returns what a blocking consumer has fetched and its user has not got. The consumer forgets it."""
+        self.fetched: Collection[Message] = ()
+        """The same, to look at."""
+        self.failure: MagnetarError | None = None
+        self.feeds: dict[int, Feed] = {}
+        self.whole: Intake | None = None
+        """The intake of a consumer of several topics, if this is one of them."""
+        self.starts: Mapping[int, metadata_pb2.StartPosition | None] = {}
+        """Where a reader starts in some shards; None: it skips the shard. In the other first ones it is `start`."""
+        self._cluster = cluster
+        self._lifetime = lifetime
+        self._kind = kind
+        self._start = start
+        self._create = create
+        self._prefetch = prefetch
+        self._layout = Layout(topic, 0, ())
+        self._first = self._open = frozenset[int]()
+        self._ancestors = Ancestors()
+        self._unreachable: Feed | None = None
+        self._acknowledged_late = False
+        self._drops_once = self._has_void = False
+        self.buffer_watch = (
+            BufferWatch(inbox, lambda: self.take_fetched(), self._give_back_buffered) if shares_old else None
+        )
+        self._unlisten: Callable[[], None] | None = None
+        self._tasks: dict[asyncio.Task[None], None] = {}
+
+    # --- life ---
+
+    async def open(self, check: Callable[[Layout], None]) -> None:
+        """Open at every open shard on return. Raises MagnetarError, or what `check` raises for the layout."""
+        layout = await self._cluster.layouts.get(self.topic, create=self._create, timeout_s=self._cluster.timeout_s)
+        check(layout)
+        if self.letters is not None:
+            await self.letters.open()
+        host = socket.gethostname()[:HOST_CHARACTERS_MAX]
+        self.consumer_name = f"{host}-{os.getpid()}-{secrets.token_hex(6)}"
+        self._first = frozenset(shard.shard_id for shard in layout.shards)
+        self._adopt(layout)
+        self._unlisten = self._cluster.layouts.listen(self.topic, self._adopt)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SEALED_S_MAX):
+                await self._opened(self.feeds.keys)
+        await self._opened(lambda: self._open & self.feeds.keys())
+        self._report_passed()
+        if self.letters is not None and not all(feed.names_attempts for feed in self.open_feeds):
+            raise OrderRefused("brokers of an older version cannot keep dead letters: upgrade them first")
+
+    @property
+    def passed_messages(self) -> int:
+        """Before the place where a new subscription begins, if that is the end."""
+        is_new = self._start == start_position(LATEST) and any(f.created_subscription for f in self.feeds.values())
+        return sum(feed.passed_messages for feed in self.feeds.values()) if is_new else 0
+
+    def _report_passed(self) -> None:
+        """A new subscription that begins at the end may surprise its user."""
+        if passed := self.passed_messages:
+            log.warning(
+                "the new subscription begins at the end: %s not delivered; start=EARLIEST delivers from the beginning: "
+                "topic=`%s` subscription=`%s`",
+                "1 message before it is" if passed == 1 else f"{passed:,} messages before it are",
+                self.topic, self.subscription,
+            )  # fmt: skip
+
+    async def _opened(self, shards: Callable[[], Iterable[int]]) -> None:
+        """Returns when these shards are open, and none is missing that the subscription has. Raises MagnetarError."""
+        while True:
+            self.raise_failure()
+            if all(self.feeds[shard_id].opened_once for shard_id in shards()):
+                epoch = max((feed.layout_epoch for feed in self.feeds.values()), default=0)
+                if epoch <= self._layout.epoch:
+                    return
+                await self.learn_layout(epoch)
+            else:
+                await self.change()
+
+    async def learn_layout(self, epoch: int) -> None:
+        """Returns when the layout is not older than this epoch. Raises ClusterUnavailable."""
+        delays = ExponentialBackoff(random.random)
+        try:
+            async with asyncio.timeout(self._cluster.timeout_s):
+                while self._layout.epoch < epoch:
+                    try:
+                        self._adopt(await self._cluster.layouts.refresh(self.topic))
+                    except BrokerRefusal as refused:
+                        if refused.final:
+                            raise refused.public() from None
+                    if self._layout.epoch < epoch:
+                        await asyncio.sleep(delays.next_s())
+        except TimeoutError:
+            raise ClusterUnavailable(
+                f"no broker has answered with the topic's present shards: topic=`{self.topic}`"
+            ) from None
+
+    async def stop(self) -> None:
+        if self.buffer_watch is not None:
+            self.buffer_watch.stop()
+        if self._unlisten is not None:
+            self._unlisten()
+        for task in self._tasks:
+            task.cancel()
+        try:
+            if self.letters is not None:
+                await self.letters.stop()
+        finally:
+            await asyncio.gather(*(feed.stop() for feed in self.feeds.values()))
+
+    @property
+    def by_topic(self) -> Iterable[Intake]:
+        """What is open of each topic."""
+        return (self,)
+
+    @property
+    def all_feeds(self) -> Iterable[Feed]:
+        return self.feeds.values()
+
+    @property
+    def subscription_feeds(self) -> list[SubscriptionFeed]:
+        return [feed for feed in self.all_feeds if isinstance(feed, SubscriptionFeed)]
+
+    @property
+    def open_feeds(self) -> list[SubscriptionFeed]:
+        """Feeds of shards that take messages, as far as known."""
+        return [feed for feed in self.subscription_feeds if feed.shard_id in self._open]
+
+    def feed_of(self, shard_id: int) -> SubscriptionFeed | None:
+        found = (intake.feeds.get(shard_id) for intake in self.by_topic)
+        return next((feed for feed in found if isinstance(feed, SubscriptionFeed)), None)
+
+    @property
+    def at_end(self) -> bool:
+        """Everything up to the stop was delivered."""
+        return self.stopped.is_set() or (
+            self.stop_at_end and all(isinstance(f, ReaderFeed) and f.finished for f in self.feeds.values())
+        )
+
+    def is_caught_up(self, shard_id: int) -> bool:
+        """The shard's broker has nothing more for this consumer now; also if the topic has no such shard."""
+        feed = self.feeds.get(shard_id)
+        return feed is None or (feed.is_caught_up and not self._ancestors.comes_later(shard_id))
+
+    def stop_delivery(self) -> None:
+        """Nothing more goes to the user. What the user has can still be acknowledged."""
+        if not self.stopped.is_set():
+            self.stopped.set()
+            self.give_back(self.take_fetched())
+            for batch in self.inbox.drop_all():
+                batch.source.give_back(batch)
+            for feed in self.all_feeds:
+                feed.wake()
+            self.changed.set()
+
+    def give_back(self, messages: Iterable[Message]) -> None:
+        """Return messages of a queue that no caller has finished or tried to finish. With key order, those that are
+        buffered behind them go back, too."""
+        behind: dict[SubscriptionFeed, set[int]] = {}
+        for message in messages:
+            batch, index, source = message.batch, message.index, message.batch.source
+            source.give_back(batch.part(index, index + 1))
+            if self.key_ordered and isinstance(source, SubscriptionFeed):
+                behind.setdefault(source, set()).add(batch.slots[index])
+        for source, slots in behind.items():
+            source.withhold(slots)
+
+    async def letters_ended(self, timeout_s: float) -> None:
+        """Returns when no copy of a dead letter is under way, at most after this time."""
+        if self.letters is not None:
+            await self.letters.ended(timeout_s)
+
+    async def acks_ended(self) -> None:
+        """Returns when every acknowledgement until now has its answer."""
+        for completion in [one for feed in self.subscription_feeds for one in feed.acks_ended()]:
+            await EndOf(completion)
+
+    async def change(self) -> None:
+        """Wait until `changed`."""
+        self.changed.clear()
+        await self.changed.wait()
+
+    def raise_failure(self, *, outages: bool = True) -> None:
+        """Raises `failure`, once. outages: also if it only says that a shard is out of reach."""
+        if self._unreachable is not None and not outages:
+            return
+        failure, self.failure, self._unreachable = self.failure, None, None
+        if failure is not None:
+            raise failure.again()
+
+    # --- shards ---
+
+    def _adopt(self, layout: Layout) -> None:
+        same = layout.same_shards(self._layout)
+        if layout.is_older(self._layout):
+            return
+        may_come_back = 0 < layout.created_us < self._layout.created_us
+        self._layout = layout
+        if same:
+            return
+        self._open = frozenset(shard.shard_id for shard in layout.shards if shard.open)
+        read = [shard for shard in layout.shards if self._is_read(shard.shard_id)]
+        self._ancestors.adopt({shard.shard_id: shard.parents for shard in read})
+        for location in read:
+            if location.shard_id not in self.feeds:
+                feed = self.feeds[location.shard_id] = self._feed(location, max(1, len(self._open)))
+                self._follow(feed, is_new=True)
+                feed.start()
+        retired = self.feeds.keys() - {shard.shard_id for shard in read}
+        for shard_id in retired:
+            feed = self.feeds.pop(shard_id)
+            if may_come_back and isinstance(feed, ReaderFeed):
+                self.starts = {**self.starts, shard_id: feed.start_position}
+            feed.retire(may_come_back=may_come_back)
+            if self.shares is not None:
+                self.shares.lose(shard_id)
+        if retired:
+            self._continue_with(self.feeds)
+        # A reader may have waited for a shard that was deleted.
+        self.changed.set()
+
+    def _is_read(self, shard_id: int) -> bool:
+        """A reader that stops at the end of the topic leaves out shards that appear later."""
+        if self.only is not None and shard_id not in self.only:
+            return False
+        return self.starts.get(shard_id, self._start) is not None and (shard_id in self._first or not self.stop_at_end)
+
+    def positions(self) -> dict[int, ShardPosition]:
+        """Where a reader is. What its user has not got is in these shards, from there on, or in their children."""
+        found: dict[int, ShardPosition] = {}
+        for shard_id, feed in self.feeds.items():
+            if isinstance(feed, ReaderFeed) and self.is_next(shard_id) and not self._ancestors.is_followed(shard_id):
+                position = feed.position
+                # The shards that continue it may have messages.
+                at_end = position.at_end and (feed.finished or not self._ancestors.has_end(shard_id))
+                found[shard_id] = position._replace(at_end=at_end)
+        for message in reversed(self.created_messages()):
+            found[message.batch.shard] = position_before(message)
+        return found
+
+    def received(self) -> dict[int, ReceivedShard]:
+        """What the user of a stream consumer has got of each shard."""
+        waiting = {message.batch.shard for message in (self.whole or self).created_messages()}
+        found: dict[int, ReceivedShard] = {}
+        for shard in self._layout.shards:
+            feed, got_all = self.feeds.get(shard.shard_id), shard.shard_id not in waiting
+            at_end = got_all and feed is not None and feed.has_given_all
+            finished = got_all and self._ancestors.has_end(shard.shard_id)
+            found[shard.shard_id] = ReceivedShard(shard.parents, at_end, finished)
+        return found
+
+    def created_messages(self) -> list[Message]:
+        """Message objects that the user has not got yet: the first one of each shard, and perhaps others."""
+        first = self.inbox.first_message
+        return [*self.fetched, *(() if first is None else (first,))]
+
+    def may_have_had(self, shard_id: int) -> bool:
+        """The topic has this shard, or may have had it: shards that were split or merged are deleted in the end."""
+        return self._layout.shard(shard_id) is not None or self._layout.epoch > FIRST_EPOCH
+
+    def _feed(self, location: ShardLocation, shards: int) -> Feed:
+        messages = FEED_MESSAGES if self._prefetch is None else max(1, self._prefetch // shards)
+        bytes_ = self._bytes_for_each(shards)
+        return self._kind(self._cluster, self.topic, location, self, messages=messages, bytes_=bytes_)
+
+    def _bytes_for_each(self, shards: int) -> int:
+        return max(FEED_BYTES_MIN, BUFFER_BYTES // shards)
+
+    def start_of(self, feed: Feed) -> metadata_pb2.StartPosition:
+        # A shard that appears later continues the ones that were read, so all of it is new. For a subscription the
+        # broker decides.
+        is_first = feed.shard_id in self._first and not feed.opened_once
+        return self.starts.get(feed.shard_id) or (self._start if is_first else start_position(EARLIEST))
+
+    def shard_ended(self, feed: Feed) -> None:
+        if feed.shard_id in self._open:
+            self._in_background(self._look_for_shards(feed.shard_id))
+
+    async def _look_for_shards(self, ended: int) -> None:
+        """Ask until the layout has those that continue this one: a broker may answer with an old layout, and brokers
+        push none to a client of very many topics."""
+        delays = ExponentialBackoff(random.random)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._cluster.timeout_s):
+                while ended in self._open:
+                    try:
+                        await self._cluster.layouts.refresh(self.topic)
+                    except BrokerRefusal as refused:
+                        if refused.final:
+                            return
+                    await asyncio.sleep(delays.next_s())
+
+    def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+
+    # --- shards that continue others ---
+
+    def took_end(self, feed: Feed, end: TakenEnd) -> None:
+        self._continue_with(self._ancestors.took_end(feed.shard_id, end))
+
+    def _continue_with(self, shards: Iterable[int]) -> None:
+        """The user may have taken all ancestors of these shards."""
+        for shard_id in tuple(shards):
+            feed = self.feeds.get(shard_id)
+            if feed is not None:
+                self._follow(feed)
+                feed.wake()
+
+    def _follow(self, feed: Feed, *, is_new: bool = False) -> None:
+        seeks = self._ancestors.follow(feed.shard_id, is_new=is_new)
+        if seeks is not None and isinstance(feed, SubscriptionFeed):
+            feed.follow(seeks)
+
+    def _unfollow(self, shards: Iterable[int]) -> None:
+        for shard_id in shards:
+            feed = self.feeds.get(shard_id)
+            if isinstance(feed, SubscriptionFeed):
+                feed.follow(None)
+
+    def is_next(self, shard_id: int) -> bool:
+        return self._ancestors.all_taken(shard_id)
+
+    def activity_changed(self, feed: Feed) -> None:
+        if feed.individual or not isinstance(feed, SubscriptionFeed):
+            return  # Only streams have an active consumer.
+        if self.shares is not None and feed.is_active and feed.shard_id in self._open:
+            self.shares.gain(feed.shard_id)
+            self.changed.set()
+        self._ancestors.opened(feed.shard_id, delivers=feed.is_active)
+        if not feed.is_active:
+            self._unfollow(self._ancestors.withdraw(feed.shard_id))
+            self._follow(feed)
+
+    def feed_lost(self, feed: Feed) -> None:
+        self._ancestors.lost(feed.shard_id)
+        if self._ancestors.may_lose(feed.shard_id):
+            self._in_background(self._withdraw_if_out_of_reach(feed))
+
+    async def _withdraw_if_out_of_reach(self, feed: Feed) -> None:
+        await asyncio.sleep(OUT_OF_REACH_S)
+        if not feed.is_open:
+            self._unfollow(self._ancestors.withdraw(feed.shard_id))
+
+    def caught_up(self, feed: Feed) -> None:
+        """Only readers in the order of time, and consumers with priorities, need it."""
+
+    def feed_moved(self, feed: Feed) -> None:
+        self._unfollow(self._ancestors.moved(feed.shard_id))
+
+    def acknowledged(self, feed: Feed, floor: int) -> None:
+        self._ancestors.acknowledged(feed.shard_id, floor)
+
+    def acknowledge_ancestors(self, feed: Feed, seeks: int) -> list[Completion]:
+        firsts = self._ancestors.acknowledged_first(feed.shard_id, seeks)
+        found = ((self.feeds.get(shard_id), end) for shard_id, end in firsts)
+        return [above.acknowledge_end(end) for above, end in found if isinstance(above, SubscriptionFeed)]
+
+    # --- called by feeds ---
+
+    def check_loop(self) -> None:
+        self._lifetime.check_loop()
+
+    def expect(self, messages: int) -> None:
+        if not self.has_deadlines:
+            self.inbox.chunk_messages = chunk_for(messages)
+
+    @property
+    def wants_nothing(self) -> bool:
+        return self.stopped.is_set() or (self.buffer_watch is not None and self.buffer_watch.is_on_demand)
+
+    async def next_arrival(self) -> None:
+        """The user waits for a message."""
+        if self.buffer_watch is not None and self.buffer_watch.is_on_demand:
+            self.buffer_watch.is_on_demand = False
+            for feed in self.all_feeds:
+                feed.wake()
+        await self.change()
+
+    def _give_back_buffered(self) -> bool:
+        """Returns False if a broker would go on delivering."""
+        if not all(feed.stores_delays for feed in self.subscription_feeds if feed.is_open):
+            return False
+        for batch in self.inbox.drop_all():
+            batch.source.give_back(batch)
+        for feed in self.all_feeds:
+            feed.wake()
+        return True
+
+    def arrived(self, batch: MessageBatch) -> None:
+        if self.wants_nothing:
+            batch.source.dropped(batch, 0)
+            batch.source.give_back(batch)
+            return
+        if self.shares is not None:
+            self.shares.gain(batch.shard)
+        kept = batch if self.letters is None else self._without_exhausted(self.letters, batch)
+        if kept is not None:
+            if self.buffer_watch is not None:
+                self.buffer_watch.arrived(kept)
+            self.inbox.put(kept)
+            self.changed.set()
+
+    def _without_exhausted(self, letters: DeadLetters, batch: MessageBatch) -> MessageBatch | None:
+        """The messages for the user. Others had all their attempts, and become dead letters."""
+        source = batch.source
+        assert isinstance(source, SubscriptionFeed)
+        kept = letters.without_exhausted(source, batch)
+        if kept is None:
+            source.dropped(batch, 0)
+        elif kept is not batch:
+            source.passed(len(batch) - len(kept))
+        return kept
+
+    def overdue(self, shard_id: int, offset: int) -> None:
+        for callback in self.on_overdue:
+            callback(shard_id, offset)
+
+    def drop_buffered(self, feed: Feed) -> None:
+        if self.shares is None:
+            self.inbox.drop_from(feed)
+        else:
+            self.withdraw(feed)
+
+    def withdraw(self, feed: Feed) -> None:
+        self.inbox.take_back(self.take_fetched())
+        self.inbox.drop_from(feed)
+        if self.shares is not None:
+            self.shares.lose(feed.shard_id)
+            self.changed.set()
+
+    def may_release(self, shard_id: int) -> bool:
+        return self.shares is None or not self.shares.knows_to_have(shard_id)
+
+    def _shard_released(self, shard_id: int) -> None:
+        feed = self.feeds.get(shard_id)
+        if isinstance(feed, SubscriptionFeed):
+            feed.release_if_done()
+
+    def drop_slots(self, feed: Feed, slots: Set[int]) -> list[MessageBatch]:
+        for behind in self.behind:
+            for slot in slots:
+                self.give_back(behind((self.topic, slot)))
+        return self.inbox.drop_slots(feed, slots)
+
+    def acknowledged_late(self, feed: Feed) -> None:
+        if not self._acknowledged_late:
+            self._acknowledged_late = True
+            log.warning(
+                "a message was acknowledged after a later one of its shard, which had acknowledged it, too: finish "
+                "messages of a stream in order, or use a queue: topic=`%s` subscription=`%s`",
+                self.topic, self.subscription,
+            )  # fmt: skip
+
+    def drop_void(self) -> None:
+        if self._drops_once:
+            self._has_void = True
+        else:
+            self.inbox.drop_void()
+
+    @contextmanager
+    def dropping_once(self) -> Iterator[None]:
+        """Several feeds move: what that makes void is dropped together. To look for it takes as long for one shard as
+        for hundreds. Await nothing within the context."""
+        self._drops_once = True
+        try:
+            yield
+        finally:
+            self._drops_once = False
+            if self._has_void:
+                self._has_void = False
+                self.inbox.drop_void()
+
+    def reached(self, feed: Feed) -> None:
+        if self._unreachable is feed:
+            self._unreachable, self.failure = None, None
+
+    def feed_opened(self, feed: Feed) -> None:
+        self.reached(feed)
+        self.activity_changed(feed)
+        self.changed.set()
+
+    def feed_finished(self, feed: Feed) -> None:
+        feed.abandon()
+        self.changed.set()
+
+    def feed_failed(self, error: MagnetarError) -> None:
+        self._lifetime.fail(error)
+        self._keep_failure(error)
+        self.changed.set()
+
+    def request_failed(self, error: MagnetarError) -> None:
+        if self.failure is None or self._unreachable is not None:
+            self._keep_failure(error)
+        self.changed.set()
+
+    def feed_unreachable(self, feed: Feed, error: MagnetarError) -> None:
+        is_opening = self._lifetime.over is not None
+        if self._ancestors.is_drained(feed.shard_id) or (is_opening and feed.shard_id not in self._open):
+            return
+        if self.failure is None:
+            self._keep_failure(error, unreachable=feed)
+        self.changed.set()
+
+    def _keep_failure(self, error: MagnetarError, unreachable: Feed | None = None) -> None:
+        self.failure, self._unreachable = error, unreachable
+        self._lifetime.turn.end_strides()

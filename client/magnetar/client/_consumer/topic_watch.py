@@ -1,0 +1,66 @@
+"""Follows which topics match, as one broker after the other reports it."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+
+from magnetar.client._transport.bootstrap import ATTEMPT_S_MAX, Brokers
+from magnetar.client._transport.broker_error import UNSUPPORTED, BrokerRefusal, unavailable
+from magnetar.client._transport.rpc import BROKER_SERVICE
+from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.v1 import broker_pb2
+
+Learned = Callable[[broker_pb2.WatchTopicsResponse, bool], None]
+"""Gets an answer, and whether it has all topics: else it has what changed."""
+
+
+class TopicWatch:
+    """`failure`: why there is no answer, as far as known."""
+
+    def __init__(self, brokers: Brokers, topics: Sequence[str], subscription: str, learned: Learned) -> None:
+        self.failure = unavailable("no broker has answered which topics match")
+        self._brokers = brokers
+        self._request = broker_pb2.WatchTopicsRequest(patterns=topics, subscription=subscription).SerializeToString()
+        self._learned = learned
+        self._answers = 0
+
+    async def run(self) -> None:
+        """Returns only by raising: BrokerRefusal if no broker can ever answer."""
+        delays = ExponentialBackoff(random.random)
+        while True:
+            # In the midst of an upgrade some brokers may not know the call.
+            are_too_old = True
+            for address in self._brokers.known():
+                answers = self._answers
+                try:
+                    await self._follow(address)
+                except BrokerRefusal as refused:
+                    self.failure = refused
+                if self._answers > answers:
+                    delays.reset()
+                are_too_old = are_too_old and self.failure.reason == UNSUPPORTED
+                if self.failure.final and self.failure.reason != UNSUPPORTED:
+                    raise self.failure
+            if are_too_old and not self._answers:
+                raise self.failure
+            await asyncio.sleep(delays.next_s())
+
+    async def _follow(self, address: str) -> None:
+        """Raises BrokerRefusal when this broker reports no more."""
+        stream = self._brokers.watch(address, BROKER_SERVICE + "WatchTopics", self._request)
+        try:
+            async with asyncio.timeout(ATTEMPT_S_MAX):
+                frame = await stream.read()
+            is_first = True
+            while frame is not None:
+                self._learned(broker_pb2.WatchTopicsResponse.FromString(frame), is_first)
+                is_first = False
+                self._answers += 1
+                frame = await stream.read()
+        except TimeoutError:
+            raise unavailable(f"the broker does not answer: broker=`{address}`") from None
+        finally:
+            await stream.close()
+        raise unavailable(f"the broker has ended the watch: broker=`{address}`")

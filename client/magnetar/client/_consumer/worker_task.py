@@ -1,0 +1,345 @@
+"""Runs a handler for each message of a queue consumer, until the consumer is stopped.
+
+`worker.py` decides what is handled at once. This takes messages, calls the handler, and acknowledges or gives back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import threading
+from collections.abc import Callable, Coroutine, Hashable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from contextvars import copy_context
+from inspect import (
+    CORO_CREATED,
+    getcoroutinestate,
+    isasyncgenfunction,
+    isawaitable,
+    iscoroutinefunction,
+    isgeneratorfunction,
+)
+from typing import Any, Protocol, TypeVar
+
+from magnetar.client._consumer.receive_queue import is_fresh
+from magnetar.client._consumer.topic_consumer import Intake
+from magnetar.client._consumer.worker import LEFT_RUNNING, LEFT_RUNNING_MAX, TopicSlot, Workload
+from magnetar.client._core.lifetime import Lifetime
+from magnetar.client._fetcher.ack_timeout_fetcher import TimedFeed
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed
+from magnetar.client.errors import ClientClosed, InvalidArgument
+from magnetar.client.message import Message
+from magnetar.client.message_id import MessageId
+
+CONCURRENCY_MAX = 10_000
+GRACE_S_MAX = 86_400.0
+
+CANCEL_S = 5.0
+"""In which a cancelled handler has to end. Its message is given back in any case."""
+
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
+Handler = Callable[[Message], object]
+"""`async def`, which runs as a task, or `def`, which runs in a thread."""
+
+log = logging.getLogger("magnetar.client")
+
+T = TypeVar("T")
+
+
+class WorkerQueue(Protocol):
+    """The parts of `QueueConsumer` that a worker uses."""
+
+    subscription: str
+    _lifetime: Lifetime
+
+    def stop(self) -> None: ...
+    async def _next_message(self) -> Message | None: ...
+    async def _through_outages(self, receive: Callable[[], Coroutine[Any, Any, T]]) -> T: ...
+
+
+class WorkerTask:
+    """One call of `QueueConsumer.run`."""
+
+    def __init__(self, queue: WorkerQueue, intake: Intake, handle: Handler, concurrency: int, grace_s: float) -> None:
+        """Raises InvalidArgument."""
+        if not callable(handle):
+            raise InvalidArgument(f"run() takes a function that handles a message: type=`{type(handle).__name__}`")
+        if isgeneratorfunction(handle) or isasyncgenfunction(handle):
+            raise InvalidArgument("run() takes a function that handles a message, not a generator: leave out `yield`")
+        if not 1 <= concurrency <= CONCURRENCY_MAX:
+            raise InvalidArgument(f"concurrency must be 1 to {CONCURRENCY_MAX}: concurrency=`{concurrency}`")
+        if not 0.0 <= grace_s <= GRACE_S_MAX:
+            raise InvalidArgument(f"grace must be 0 to {GRACE_S_MAX:.0f} seconds: grace=`{grace_s}`")
+        self._queue = queue
+        self._intake = intake
+        self._handle = handle
+        self._is_async = iscoroutinefunction(handle) or iscoroutinefunction(getattr(handle, "__call__", None))  # noqa: B004
+        self._grace_s = grace_s
+        self._workload: Workload[Message] = Workload(concurrency)
+        self._threads = (
+            None if self._is_async else ThreadPoolExecutor(concurrency + LEFT_RUNNING_MAX, "magnetar-worker")
+        )
+        self._tasks: dict[asyncio.Task[None], tuple[Message, Coroutine[Any, Any, None]]] = {}
+        self._tasks_of: dict[MessageId, list[asyncio.Task[None]]] = {}
+        """Several, if a message came again while a handler of it runs on."""
+        self._overdue: set[asyncio.Task[None]] = set()
+        """Tasks of threads that run on after the time of their messages: others of their slots do not wait for them."""
+        self._room = asyncio.Event()
+        self._signals = 0
+
+    def signalled(self) -> None:
+        """The process was asked to end: the first time stop, the second time cancel the handlers."""
+        self._signals += 1
+        if self._signals == 1:
+            log.info("stopping: handlers have %g s to end, subscription=`%s`", self._grace_s, self._queue.subscription)
+            self._queue.stop()
+        else:
+            self._cancel()
+
+    async def run(self) -> None:
+        """Returns after the consumer was stopped, when every acknowledgement has its answer. Raises MagnetarError if
+        the consumer cannot be used."""
+        if not self._intake.key_ordered:
+            await self._run()
+            return
+        if self._intake.keyed_worker.locked():
+            log.warning(
+                "run() was called again while it handles keys in order, and waits for the first call: pass a higher "
+                "concurrency instead: subscription=`%s`", self._queue.subscription,
+            )  # fmt: skip
+        async with self._intake.keyed_worker:
+            await self._run()
+
+    async def _run(self) -> None:
+        self._intake.behind.append(self._waiting_behind)
+        self._intake.on_overdue.append(self._cancel_overdue)
+        try:
+            try:
+                await self._take_until_stopped()
+            finally:
+                self._intake.behind.remove(self._waiting_behind)
+                self._intake.give_back(self._workload.stop())
+            await self._let_end(self._grace_s)
+        finally:
+            self._intake.on_overdue.remove(self._cancel_overdue)
+            self._cancel()
+            await self._let_end(CANCEL_S)
+            self._give_up()
+        await self._intake.acks_ended()
+
+    # --- taking messages ---
+
+    async def _take_until_stopped(self) -> None:
+        taking = asyncio.create_task(self._take())
+        stopped = asyncio.create_task(self._intake.stopped.wait())
+        try:
+            await asyncio.wait({taking, stopped}, return_when=asyncio.FIRST_COMPLETED)
+            if self._queue._lifetime.is_closed:
+                raise ClientClosed(
+                    "the consumer was closed while run() worked, and its handlers are cancelled: before that, call "
+                    "stop() and wait until run() has returned"
+                )
+            if taking.done():
+                taking.result()
+        finally:
+            for task in (taking, stopped):
+                task.cancel()
+            await asyncio.gather(taking, stopped, return_exceptions=True)
+
+    async def _take(self) -> None:
+        while True:
+            while not self._workload.has_room:
+                self._room.clear()
+                await self._room.wait()
+            message = await self._queue._through_outages(self._queue._next_message)
+            if message is None:
+                return
+            if self._workload.took(message, self._slot_of(message)):
+                self._begin(message)
+            elif isinstance(source := message.batch.source, TimedFeed):
+                source.pause(message.batch, message.index)
+
+    def _waiting_behind(self, slot: TopicSlot) -> list[Message]:
+        """What waits behind a message of this slot that was given back: it has to follow it."""
+        self._room.set()
+        return self._workload.give_back(slot)
+
+    def _slot_of(self, message: Message) -> TopicSlot | None:
+        return (message.topic, message.batch.slots[message.index]) if self._intake.key_ordered else None
+
+    # --- handling one ---
+
+    def _begin(self, message: Message) -> None:
+        work = self._work(message)
+        id = message.id
+        task = asyncio.create_task(work, name=f"worker {id}")
+        self._tasks[task] = message, work
+        self._tasks_of.setdefault(id, []).append(task)
+        task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        message, _ = self._tasks.pop(task)
+        tasks = self._tasks_of[message.id]
+        tasks.remove(task)
+        if not tasks:
+            del self._tasks_of[message.id]
+        self._overdue.discard(task)
+        self._room.set()
+
+    async def _work(self, message: Message) -> None:
+        """Handle the message, and the next one of its slot after it."""
+        try:
+            await self._call(message)
+        except asyncio.CancelledError as error:
+            if is_cancelled():
+                self._give_back_with_rest(message, self._slot_kept_for(message))
+                raise
+            # Something in the handler was cancelled, not the handler.
+            self._failed(message, error)
+        except (KeyboardInterrupt, GeneratorExit):
+            raise  # The program ends.
+        except BaseException as error:
+            self._failed(message, error)
+        else:
+            self._finish(message)
+            slot = self._slot_kept_for(message)
+            following = self._workload.succeeded(slot)
+            while following is not None and not is_fresh(following.batch):
+                following = self._workload.succeeded(slot)
+            if following is not None:
+                if isinstance(source := following.batch.source, TimedFeed):
+                    source.restart(following.batch, following.index)
+                self._begin(following)
+
+    def _slot_kept_for(self, message: Message) -> Hashable:
+        """The slot whose next message waits for the handler of this one, which is the current task."""
+        return LEFT_RUNNING if asyncio.current_task() in self._overdue else self._slot_of(message)
+
+    async def _call(self, message: Message) -> None:
+        if self._threads is None:
+            result = self._handle(message)
+        else:
+            loop = asyncio.get_running_loop()
+            result = await loop.run_in_executor(self._threads, copy_context().run, self._handle_in_thread, message)
+        if isawaitable(result):
+            await result
+
+    def _handle_in_thread(self, message: Message) -> object:
+        try:
+            return self._handle(message)
+        except (StopIteration, GeneratorExit, KeyboardInterrupt) as error:
+            # Futures of asyncio do not accept the first, and the others would end the event loop.
+            raise RuntimeError(f"the handler raised {type(error).__name__}") from error
+
+    def _failed(self, message: Message, error: BaseException) -> None:
+        source = message.batch.source
+        letters = source.letters if isinstance(source, SubscriptionFeed) else None
+        given_up = letters is not None and message.redelivery_count + 1 >= letters.after
+        log.exception(
+            "a message could not be handled, and %s: topic=`%s` subscription=`%s` message=`%s` redelivery_count=`%d`",
+            "becomes a dead letter" if given_up else "will be delivered again",
+            message.topic, self._queue.subscription, message.id, message.redelivery_count,
+        )  # fmt: skip
+        self._finish(message, error)
+        self._intake.give_back(self._workload.failed(self._slot_kept_for(message)))
+
+    def _finish(self, message: Message, error: BaseException | None = None) -> None:
+        """Acknowledge it or give it back. Calls of the consumer would raise an earlier failure, and not do it."""
+        if self._queue._lifetime.over is None:  # Else the consumer is closed, and the message comes again.
+            message._finish(error)
+
+    def _give_back_with_rest(self, message: Message, slot: Hashable) -> None:
+        self._intake.give_back([message, *self._workload.failed(slot)])
+
+    # --- the end ---
+
+    async def _let_end(self, seconds: float) -> None:
+        """Wait until no handler runs, at most this time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while self._tasks:
+                    await asyncio.wait(self._tasks)
+
+    def _cancel(self) -> None:
+        for task in self._tasks:
+            self._cancel_one(task)
+
+    def _cancel_one(self, task: asyncio.Task[None]) -> None:
+        message, work = self._tasks[task]
+        if task.cancel() and getcoroutinestate(work) == CORO_CREATED:
+            # Nothing of it will run, not even what gives the message back.
+            self._give_back_with_rest(message, self._slot_of(message))
+
+    def _cancel_overdue(self, shard_id: int, offset: int) -> None:
+        """Cancel the handler of this message. A thread runs on, and may still acknowledge it."""
+        for task in self._tasks_of.get(MessageId(shard_id, offset), ()):
+            message, _ = self._tasks[task]
+            if task in self._overdue:
+                continue
+            if self._threads is None:
+                self._cancel_one(task)
+            else:
+                self._overdue.add(task)
+                self._room.set()
+                self._intake.give_back(self._workload.leave_running(self._slot_of(message)))
+                if self._workload.is_stuck:
+                    log.error(
+                        "the worker takes no more messages, because %d handlers run on after their time and threads "
+                        "cannot be cancelled: set timeouts in the handler, and restart the worker: subscription=`%s`",
+                        self._workload.left_running, self._queue.subscription,
+                    )  # fmt: skip
+
+    def _give_up(self) -> None:
+        """Handlers that ignore that they were cancelled run on. Threads cannot be cancelled."""
+        if self._tasks:
+            log.warning("%d cancelled handlers run on: their messages are given back", len(self._tasks))
+            self._intake.give_back([message for message, _ in self._tasks.values()])
+        if self._threads is not None:
+            self._threads.shutdown(wait=False, cancel_futures=True)
+
+
+def is_cancelled() -> bool:
+    """The task that calls this was cancelled from outside."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
+@contextmanager
+def calling_on(signals: Sequence[signal.Signals], signalled: Callable[[], object]) -> Iterator[None]:
+    """Call the function for each of these signals, within the block. Then the former handlers are back.
+
+    Only the main thread gets signals; in others this does nothing. The function must be safe in a signal handler.
+    Several blocks may overlap, and end in any order.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    begun: list[signal.Signals] = []
+    try:
+        for number in dict.fromkeys(signals):
+            begun.append(number)
+            _called.setdefault(number, []).append(signalled)
+            if number not in _former:
+                _former[number] = signal.signal(number, _call)
+        yield
+    finally:
+        for number in begun:
+            _called[number].remove(signalled)
+            if not _called[number] and number in _former:
+                handler = _former.pop(number)
+                signal.signal(number, signal.SIG_DFL if handler is None else handler)
+
+
+_called: dict[int, list[Callable[[], object]]] = {}
+"""By signal: the functions of all workers that run now. Each of them has to stop."""
+
+_former: dict[int, Any] = {}
+"""The handlers of these signals before the first of them began."""
+
+
+def _call(number: int, frame: object) -> None:
+    for signalled in tuple(_called[number]):
+        signalled()

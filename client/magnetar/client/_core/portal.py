@@ -1,0 +1,216 @@
+"""An event loop in its own thread, for blocking callers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Coroutine
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from contextvars import ContextVar, copy_context
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+from magnetar.client._core import forks
+from magnetar.client.errors import ClientClosed
+
+T = TypeVar("T")
+
+
+class Portal:
+    """Runs coroutines and functions in its loop. It starts and stops once, and does not work after a fork."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.new_event_loop()
+        self._pid = os.getpid()
+        self._posted: deque[Callable[[], object]] = deque()
+        self._scheduled = False
+        self._stopped = False
+        self._giving = threading.RLock()
+        """Held while the loop is given something: behind its stop nothing would run. A signal handler may call, too."""
+        # A daemon thread, so that a program can end without leaving its `with` block.
+        self._thread = threading.Thread(target=self._loop.run_forever, name="magnetar-client", daemon=True)
+        self._thread.start()
+
+    @property
+    def inherited(self) -> bool:
+        """This is a copy in a child process, which does not have the thread."""
+        return os.getpid() != self._pid
+
+    @property
+    def stopped(self) -> bool:
+        return self._stopped
+
+    def check(self) -> None:
+        """Raises ClientClosed if the loop cannot run anything."""
+        if self.inherited:
+            raise ClientClosed(f"this client belongs to the parent process: {forks.remedy()}")
+        if self._stopped:
+            raise ClientClosed("this client is closed: connect again")
+
+    @property
+    def is_calling(self) -> bool:
+        """This is its thread, in a callback of a future."""
+        return threading.current_thread() is self._thread
+
+    def _check_thread(self) -> None:
+        if self.is_calling:
+            raise ClientClosed("a blocking call in a callback would wait for itself: make it in another thread")
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine and return its result. If the wait is interrupted, as by Ctrl-C, the coroutine is
+        cancelled."""
+        future = self._start(work)
+        try:
+            return self._result(future)
+        except BaseException:
+            future.cancel()
+            raise
+
+    def run_with_calls(self, work: Coroutine[Any, Any, T]) -> T:
+        """As `run`. Meanwhile this thread makes the calls that the coroutine passes to `call_back`."""
+        calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        ends: list[Callable[[], None]] = []
+        former = _calls.set((calls, ends))
+        try:
+            future = self._start(work)
+        finally:
+            _calls.reset(former)
+        future.add_done_callback(lambda _: calls.put(None))
+        try:
+            while (call := calls.get()) is not None:
+                call()
+            return self._result(future)
+        except BaseException:
+            future.cancel()
+            # Ctrl-C: what this thread has not called yet counts as called. Others may wait for it.
+            self.post(lambda: [end() for end in ends])
+            raise
+
+    def _start(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        """Raises ClientClosed."""
+        try:
+            self._check_thread()
+            self.check()
+            with self._giving:
+                self.check()
+                return asyncio.run_coroutine_threadsafe(work, self._loop)
+        except ClientClosed:
+            work.close()
+            raise
+
+    def _result(self, future: Future[T]) -> T:
+        """Raises ClientClosed if another thread has stopped the loop meanwhile."""
+        try:
+            return future.result()
+        except CancelledError:
+            if not self._stopped:
+                raise
+            raise ClientClosed(
+                "the client was closed meanwhile, so this call may or may not have been carried out: connect again"
+            ) from None
+
+    def post(self, function: Callable[[], object]) -> bool:
+        """Call the function in the loop, soon, in the order of the posts. It must not raise. After the stop this does
+        nothing, and returns False."""
+        if self.inherited:
+            return False
+        with self._giving:
+            if self._stopped:
+                return False
+            self._posted.append(function)
+            if not self._scheduled:
+                self._scheduled = True
+                try:
+                    self._loop.call_soon_threadsafe(self._drain)
+                except BaseException:  # Ctrl-C: the next post schedules it.
+                    self._scheduled = False
+                    raise
+        return True
+
+    def stop(self) -> None:
+        """End the thread. Tasks that still run there are cancelled. Raises ClientClosed in a callback."""
+        self._check_thread()
+        if self.inherited:
+            return
+        with self._giving:
+            if self._stopped:
+                return
+            self._stopped = True
+        asyncio.run_coroutine_threadsafe(_cancel_all(), self._loop).result()
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+    def _drain(self) -> None:
+        # Set first: later posts schedule another call, and earlier ones are served here.
+        self._scheduled = False
+        while self._posted:
+            self._posted.popleft()()
+
+
+async def _cancel_all() -> None:
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    await asyncio.get_running_loop().shutdown_asyncgens()
+
+
+_calls: ContextVar[tuple[SimpleQueue[Callable[[], None] | None], list[Callable[[], None]]]] = ContextVar(
+    "magnetar_calls"
+)
+"""The calls that a thread has to make while it waits for a coroutine, and what ends the wait for each."""
+
+
+def call_back(function: Callable[[], object]) -> asyncio.Future[None]:
+    """Have the thread that waits in `run_with_calls` call the function. The future ends with it, or raises its
+    error."""
+    loop = asyncio.get_running_loop()
+    context = copy_context()
+    ended: asyncio.Future[None] = loop.create_future()
+
+    def end(error: Exception | None = None) -> None:
+        if ended.done():
+            return
+        if error is None:
+            ended.set_result(None)
+        else:
+            ended.set_exception(error)
+
+    def call() -> None:
+        failure = None
+        try:
+            context.run(function)
+        except Exception as error:
+            failure = error
+        finally:  # Also at Ctrl-C.
+            with suppress(RuntimeError):  # The client is closed.
+                loop.call_soon_threadsafe(end, failure)
+
+    calls, ends = _calls.get()
+    ends.append(end)
+    calls.put(call)
+    return ended
+
+
+class Watched(Future[T]):
+    """A future that records whether its outcome was used."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.seen = False
+
+    def result(self, timeout: float | None = None) -> T:
+        self.seen = True
+        return super().result(timeout)
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        self.seen = True
+        return super().exception(timeout)
+
+    def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
+        self.seen = True
+        super().add_done_callback(fn)

@@ -1,0 +1,127 @@
+"""Calls `on_shards` of a stream consumer: before the first message of a shard that it has gained, and before a shard
+moves that it releases, also when the consumer is closed.
+
+The calls are made while the user asks for messages. So the user is done with earlier ones, or knows which tasks work on
+them. Nothing is received until a call has returned.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import partial
+from inspect import isawaitable, iscoroutinefunction
+from typing import Any
+
+from magnetar.client._core.portal import call_back
+from magnetar.client._fetcher.assignment import Shares
+from magnetar.client.errors import InvalidArgument
+
+OnShards = Callable[[list[int], list[int]], object]
+"""Gets the ids of gained and of released shards; `async def` or `def`."""
+
+
+def in_waiting_thread(on_shards: OnShards) -> OnShards:
+    """For a blocking consumer: the function is called by the thread that asks for messages. Raises InvalidArgument."""
+    if not callable(on_shards) or iscoroutinefunction(on_shards):
+        raise InvalidArgument("on_shards of a blocking consumer must be a plain function: define it with `def`")
+    return lambda gained, released: call_back(partial(on_shards, gained, released))
+
+
+class _OnShardsCall:
+    """One call of `on_shards`."""
+
+    __slots__ = ("has_ended",)
+
+    def __init__(self) -> None:
+        self.has_ended = False
+
+
+_within: ContextVar[_OnShardsCall | None] = ContextVar("magnetar_on_shards", default=None)
+"""Tasks that `on_shards` has started inherit it."""
+
+
+def is_awaited() -> bool:
+    """An `on_shards` makes the present call: it must not wait for those that wait for it."""
+    call = _within.get()
+    return call is not None and not call.has_ended
+
+
+class SharesTask:
+    """`on_released` is called with each released shard when `on_shards` has returned for it."""
+
+    def __init__(self, on_shards: OnShards, on_released: Callable[[int], None]) -> None:
+        """Raises InvalidArgument."""
+        if not callable(on_shards):
+            raise InvalidArgument(
+                f"on_shards must be a function of two lists, the gained and the released shards: "
+                f"type=`{type(on_shards).__name__}`"
+            )
+        self.raised: BaseException | None = None
+        """The last error of `on_shards`."""
+        self._shares = Shares()
+        self.gain = self._shares.gain
+        self.lose = self._shares.lose
+        self.lose_all = self._shares.lose_all
+        self._on_shards = on_shards
+        self._on_released = on_released
+        self._releasing: list[int] = []
+        self._call: asyncio.Future[Any] | None = None
+        self._running = _OnShardsCall()
+
+    @property
+    def is_calling_this(self) -> bool:
+        """`on_shards` makes the present call. It would wait for itself if that waited for `announce`."""
+        return is_awaited() and _within.get() is self._running
+
+    @property
+    def is_due(self) -> bool:
+        """`announce` has something to do."""
+        return self._call is not None or self._shares.has_changed
+
+    def knows_to_have(self, shard_id: int) -> bool:
+        """The shard's release is not announced yet, or `on_shards` has not returned for it."""
+        return shard_id in self._releasing or self._shares.is_leaving(shard_id)
+
+    async def announce(self) -> None:
+        """Returns when the user knows which shards it has. Raises what `on_shards` raises, once.
+
+        A caller that is cancelled cancels only its wait.
+        """
+        if self.is_calling_this and (not isinstance(self._call, asyncio.Task) or self._call is asyncio.current_task()):
+            raise InvalidArgument("on_shards cannot receive messages of its consumer, which wait until it has returned")
+        while self.is_due:
+            if self._call is None:
+                self._begin()
+            if (call := self._call) is not None:
+                await asyncio.wait({call})
+                if call is self._call:
+                    self._call = None
+                    self.raised = None if call.cancelled() else call.exception()
+                    call.result()
+
+    def _begin(self) -> None:
+        gained, self._releasing = self._shares.take_changes()
+        self._running = _OnShardsCall()
+        former = _within.set(self._running)
+        try:
+            result = self._on_shards(gained, self._releasing)
+            if isawaitable(result):
+                self._call = asyncio.ensure_future(result)
+        except BaseException as error:
+            self.raised = error
+            self._end()
+            raise
+        finally:
+            _within.reset(former)
+        if self._call is not None:
+            self._call.add_done_callback(lambda _: self._end())
+        else:
+            self._end()
+
+    def _end(self) -> None:
+        self._running.has_ended = True
+        released, self._releasing = self._releasing, []
+        for shard_id in released:
+            self._on_released(shard_id)

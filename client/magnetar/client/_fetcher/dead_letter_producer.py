@@ -1,0 +1,260 @@
+"""Copies messages that a queue consumer gives up to their dead letter topic.
+
+1. The message is given back with a long delay. So it is neither lost nor delivered meanwhile, and with key order those
+   behind it wait.
+2. Its copy is published, under an id that a repetition has, too.
+3. When the copy is stored, the message is acknowledged.
+
+If a step fails, or this process ends, the message comes again after the delay, and its next consumer starts over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Protocol
+
+from magnetar.client._core.completion import Completion
+from magnetar.client._core.dead_letters import UNSEEN_AFTER_MIN, Attempt, DeadLetter, again_after_s, copied_properties
+from magnetar.client._core.lifetime import Lifetime
+from magnetar.client._fetcher.nacks import DELAY_S_MAX
+from magnetar.client._producer.batching import Batching, cost_of, properties_size
+from magnetar.client._producer.receipts import EndOf, Receipt
+from magnetar.client._producer.router import Lanes
+from magnetar.client._transport.connection import ProduceStream
+from magnetar.client._transport.features import check_delivery
+from magnetar.client._transport.lookup import Layout
+from magnetar.client._transport.reconnect import LinkContext
+from magnetar.client._transport.rpc import ADMIN_SERVICE
+from magnetar.client.errors import AlreadyExists, ClusterUnavailable, MagnetarError, NotAuthorized, TopicNotFound
+from magnetar.client.message import Message, MessageBatch
+from magnetar.client.positions import EARLIEST, start_position
+from magnetar.v1 import admin_pb2, metadata_pb2
+from magnetar.wire.compression import Codec
+from magnetar.wire.names import REDRIVE
+from magnetar.wire.slots import slot_of
+
+COPIES_AT_ONCE = 32
+"""Copies that one consumer makes at once. Each has a producer of its own."""
+
+LOST = "its consumers were lost with it, or its copy failed"
+
+log = logging.getLogger("magnetar.client")
+
+
+class LetterSource(Protocol):
+    """The shard of a queue consumer from which messages come."""
+
+    def attempt(self, offset: int) -> Attempt: ...
+    def set_aside(self, batch: MessageBatch, delay_s: float, *, counted: bool) -> tuple[Completion, list[int]]:
+        """Give back what is held of the batch. Returns what ends when that is stored, and the offsets."""
+
+    def set_aside_one(self, batch: MessageBatch, index: int, delay_s: float) -> tuple[Completion, bool]:
+        """As `set_aside`, for one message; counted. Returns whether it was held."""
+
+    def acknowledge_aside(self, batch: MessageBatch, index: int) -> Completion:
+        """Acknowledge a message that was given back."""
+
+
+class DeadLetters:
+    """See the module's docstring.
+
+    topic   the full name of the dead letter topic
+    after   deliveries after which a message is given up
+    """
+
+    def __init__(
+        self,
+        cluster: LinkContext[ProduceStream],
+        settings: DeadLetter,
+        topic: str,
+        subscription: str,
+        longest_backoff_s: float,
+    ) -> None:
+        """Raises InvalidArgument."""
+        self.topic = settings.topic_for(topic, subscription)
+        self.after = settings.after
+        self._cluster = cluster
+        self._source = topic
+        self._subscription = subscription
+        self._delay_s = min(DELAY_S_MAX, again_after_s(longest_backoff_s, cluster.timeout_s))
+        self._layout: Layout | None = None
+        self._unlisten: Callable[[], None] | None = None
+        self._copies: dict[Attempt, Completion] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._at_once = asyncio.Semaphore(COPIES_AT_ONCE)
+
+    async def open(self) -> None:
+        """The topic exists on return, with a subscription that keeps everything in it. Raises MagnetarError.
+
+        A broker of an older version would create an ordinary topic, and deliver the messages again at once.
+        """
+        await check_delivery(self._cluster.brokers, "brokers keep no dead letters")
+        self._layout = await self._cluster.layouts.get(
+            self.topic, create=True, purpose=metadata_pb2.TOPIC_PURPOSE_DEAD_LETTERS, source=self._source
+        )
+        if self._unlisten is None:
+            self._unlisten = self._cluster.layouts.listen(self.topic, self._adopt)
+        request = admin_pb2.CreateSubscriptionRequest(
+            topic=self.topic,
+            subscription=REDRIVE,
+            type=metadata_pb2.SUBSCRIPTION_TYPE_STREAM,
+            start=start_position(EARLIEST),
+        )
+        try:
+            await self._cluster.brokers.call(ADMIN_SERVICE + "CreateSubscription", request.SerializeToString())
+        except (AlreadyExists, NotAuthorized):
+            return  # For those who may only publish there, the broker created it with the topic.
+
+    def _adopt(self, layout: Layout) -> None:
+        self._layout = layout
+
+    async def ended(self, timeout_s: float) -> None:
+        """Returns when no copy is under way, at most after this time."""
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=timeout_s)
+
+    async def stop(self) -> None:
+        """Messages whose copies are under way come again."""
+        if self._unlisten is not None:
+            self._unlisten()
+        if self._tasks:
+            log.warning(
+                "the consumer is closed before %d dead letters were stored: their messages come again: "
+                "dead_letter_topic=`%s`",
+                len(self._tasks), self.topic,
+            )  # fmt: skip
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        for done in self._copies.values():  # Their tasks had not begun.
+            done.end(_closed())
+
+    # --- messages ---
+
+    def without_exhausted(self, source: LetterSource, batch: MessageBatch) -> MessageBatch | None:
+        """Give up messages that arrive though they had all their attempts: each ended its consumer, or its copy failed.
+
+        Returns the others.
+        """
+        given_up, rest = batch.delivered_before(max(self.after, UNSEEN_AFTER_MIN))
+        if given_up is not None:
+            self.give_up(source, given_up, LOST, counted=False)
+        return rest
+
+    def give_up(
+        self, source: LetterSource, batch: MessageBatch, reason: str, *, counted: bool = True
+    ) -> tuple[Completion, list[Completion]]:
+        """Returns what ends when all are given back, and for each message what ends when its copy is stored."""
+        given_back, offsets = source.set_aside(batch, self._delay_s, counted=counted)
+        held = frozenset(offsets)
+        places = [index for index, offset in enumerate(batch.offsets) if offset in held] if held else ()
+        return given_back, [self._copy(source, batch, index, reason, counted=counted) for index in places]
+
+    def give_up_one(
+        self, source: LetterSource, batch: MessageBatch, index: int, reason: str
+    ) -> tuple[Completion, Completion]:
+        """As `give_up`, for one message of a batch, which is decoded once for all of them."""
+        given_back, held = source.set_aside_one(batch, index, self._delay_s)
+        if held:
+            return given_back, self._copy(source, batch, index, reason, counted=True)
+        return given_back, self._copies.get(source.attempt(batch.offsets[index]), given_back)
+
+    def _copy(self, source: LetterSource, batch: MessageBatch, index: int, reason: str, *, counted: bool) -> Completion:
+        attempt = source.attempt(batch.offsets[index])
+        done = self._copies.get(attempt)
+        if done is None:
+            done = self._copies[attempt] = Completion()
+            deliveries = batch.redelivery_count(index) + counted
+            work = self._copy_and_acknowledge(source, batch, index, attempt, reason, deliveries, done)
+            task = asyncio.create_task(work, name=f"dead letter {attempt.shard}:{attempt.offset}")
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        return done
+
+    async def _copy_and_acknowledge(
+        self,
+        source: LetterSource,
+        batch: MessageBatch,
+        index: int,
+        attempt: Attempt,
+        reason: str,
+        deliveries: int,
+        done: Completion,
+    ) -> None:
+        error: MagnetarError | None = _closed()
+        try:
+            async with asyncio.timeout(self._cluster.timeout_s), self._at_once:
+                [message] = batch.messages(index, index + 1)
+                await self._store(message, attempt, reason, deliveries)
+            acknowledged = source.acknowledge_aside(batch, index)
+            await EndOf(acknowledged)
+            error = acknowledged.error
+        except TimeoutError:
+            error = ClusterUnavailable(f"the dead letter was not confirmed within {self._cluster.timeout_s:g} s")
+            self._log_failure(attempt, error)
+        except MagnetarError as failure:
+            error = failure
+            self._log_failure(attempt, error)
+        finally:
+            del self._copies[attempt]
+            done.end(error)
+
+    def _log_failure(self, attempt: Attempt, error: MagnetarError) -> None:
+        log.warning(
+            "a dead letter could not be stored, and its message comes again: dead_letter_topic=`%s` message=`%s:%s` "
+            "error=`%s`",
+            self.topic, attempt.shard, attempt.offset, error,
+        )  # fmt: skip
+
+    async def _store(self, message: Message, attempt: Attempt, reason: str, deliveries: int) -> None:
+        try:
+            await self._publish(message, attempt, reason, deliveries)
+        except TopicNotFound:
+            # It was deleted since this consumer was opened.
+            await self.open()
+            await self._publish(message, attempt, reason, deliveries)
+
+    async def _publish(self, message: Message, attempt: Attempt, reason: str, deliveries: int) -> None:
+        """Returns when the copy is stored."""
+        batch, index = message.batch, message.index
+        properties = copied_properties(
+            message.properties,
+            topic=self._source,
+            subscription=self._subscription,
+            id=message.id,
+            deliveries=deliveries,
+            reason=reason,
+            time=datetime.fromtimestamp(time.time(), UTC).isoformat(timespec="milliseconds"),
+        )
+        key = batch.key_column[index] if batch.key_column else None
+        event_time_us = batch.event_time_column[index] if batch.event_time_column else None
+        lanes = Lanes(
+            self._cluster,
+            Lifetime("dead letter"),
+            self.topic,
+            name="",
+            identity=attempt.producer_id,
+            batching=Batching(),
+            codec=Codec.NONE,
+            max_pending=0,
+            rerouted=lambda: None,
+            create=False,
+            layout=self._layout,
+        )
+        try:
+            await lanes.open()
+            slot = lanes.slot_for_keyless() if key is None else slot_of(key)
+            cost = cost_of(len(message.payload), key, properties_size(properties), event_time_us)
+            copy = lanes.outbox_for(slot).numbered_batch_for(cost, 0, slot)
+            lanes.pending += cost
+            await Receipt(copy, copy.append(cost, message.payload, key, slot, properties, event_time_us))
+        finally:
+            await lanes.stop()
+
+
+def _closed() -> ClusterUnavailable:
+    return ClusterUnavailable("the consumer was closed before the dead letter was stored")

@@ -1,0 +1,729 @@
+"""A stream or queue subscription at a shard: sends acknowledgements, messages given back, seeks, and the closing.
+
+Requests without an answer are sent again after a reconnect, in order. What they mean for deliveries is decided in
+`progress.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from functools import partial
+from typing import Any
+
+from magnetar.client._core.acks import RANGES_PER_GROUP_MAX, AdaptiveBudget, OffsetRange, ranges_of
+from magnetar.client._core.completion import Both, Completion
+from magnetar.client._core.dead_letters import Attempt
+from magnetar.client._fetcher.ancestors import TakenEnd
+from magnetar.client._fetcher.dead_letter_producer import DeadLetters
+from magnetar.client._fetcher.nacks import NackGroup, ShardNacks
+from magnetar.client._fetcher.progress import QueueHoldings, Seek, StreamPosition, Void
+from magnetar.client._fetcher.shard_fetcher import Feed, FeedOwner
+from magnetar.client._transport.broker_error import NOT_OWNER, REFUSED, BrokerRefusal, unavailable
+from magnetar.client._transport.connection import ConsumeStream
+from magnetar.client._transport.features import DELIVERY
+from magnetar.client._transport.lookup import ShardLocation
+from magnetar.client._transport.reconnect import LinkContext
+from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError, OrderRefused
+from magnetar.client.message import MessageBatch
+from magnetar.v1 import broker_pb2, metadata_pb2
+
+KEPT_BACK_MAX = 10_000
+"""Calls of `nack` whose messages the client keeps for a time, as the broker cannot delay them."""
+
+HELD_MESSAGES_MAX = 50_000
+"""That are named when a queue is opened again, as brokers refuse more. Others may be delivered twice."""
+
+
+class SubscriptionFeed(Feed):
+    """See the module's docstring. `progress` decides whether it is a stream or a queue."""
+
+    _progress: StreamPosition | QueueHoldings
+
+    def __init__(
+        self,
+        cluster: LinkContext[ConsumeStream],
+        topic: str,
+        location: ShardLocation,
+        owner: FeedOwner,
+        *,
+        progress: Callable[[], StreamPosition | QueueHoldings],
+        messages: int,
+        bytes_: int,
+        adapts: bool = False,
+    ) -> None:
+        super().__init__(cluster, topic, location, owner, progress(), messages=messages, bytes_=bytes_)
+        if adapts:
+            self._credits = AdaptiveBudget(messages, bytes_)
+        self._adapts = adapts
+        self._acks = self._progress.acks
+        self._nacks = ShardNacks()
+        self._stores_delays = False
+        """The broker stores counts and delays of what is given back, and answers."""
+        self._named_asked = False
+        self._kept_back = 0
+        self._finish: Completion | None = None
+        self._finish_id = 0
+        self._dead = False
+        self._end_error: MagnetarError | None = None
+        """The error for acknowledgements after the end; None: no user needs the messages."""
+        self._subscription_id = 0
+        self._positions = 0
+        """How often the shard's cursor was sought."""
+        self._followed: int | None = None
+        """The user has taken all ancestors to their ends, under this number of seeks."""
+        self._sent_first = 0
+        """Acknowledgements in ancestors that have to end before those here are sent."""
+        self._is_ancestor_late = False
+        """One of these has timed out, and may not be durable."""
+        self._release_ends: asyncio.TimerHandle | None = None
+        """While another consumer waits for the shard."""
+
+    # --- what the user does ---
+
+    def ack(self, batch: MessageBatch, index: int) -> Completion:
+        return self._queued() if self._progress.ack(batch, index) else nothing_to_do()
+
+    def ack_batch(self, batch: MessageBatch) -> Completion:
+        return self._queued() if self._progress.ack_batch(batch) else nothing_to_do()
+
+    def ack_up_to(self, offset: int) -> Completion:
+        """Acknowledge the message of a stream with this offset. Raises InvalidArgument."""
+        position = self._progress
+        if not isinstance(position, StreamPosition):
+            raise InvalidArgument(
+                "a queue needs the Message or the MessageBatch, as only streams acknowledge up to an id"
+            )
+        if offset >= position.given_max:
+            raise InvalidArgument(
+                f"this consumer has not received the message: seek(After(id)) moves the subscription behind it: "
+                f"topic=`{self.topic}` id=`{self.shard_id}:{offset}`"
+            )
+        return self._queued() if position.ack_up_to(offset) else nothing_to_do()
+
+    def _queued(self) -> Completion:
+        """The group of acknowledgements that is open. The first one in it wakes the stream."""
+        group = self._acks.open
+        if not group.announced:
+            if self._dead:
+                self._acks.take_all()
+                group.end(self._end_error)
+                return group
+            group.announced = True
+            self._acknowledge_ancestors()
+            self._expect_progress()
+            self.wake()
+        return group
+
+    def _acknowledge_ancestors(self) -> None:
+        for first in self._consumer.acknowledge_ancestors(self, self._progress.times_sought):
+            self._sent_first += 1
+            # It has ended already if the ancestor's feed has: asking again would get the same answer.
+            first.listen(partial(self._ancestor_answered, first, is_final=first.ended))
+
+    def _ancestor_answered(self, first: Completion, *, is_final: bool) -> None:
+        self._sent_first -= 1
+        if isinstance(first.error, ClusterUnavailable) and not is_final:
+            self._is_ancestor_late = True
+        elif first.error is not None:
+            # Sent all the same, they could outlive those of older messages.
+            for group in self._acks.take_all():
+                self._end(group, first.error)
+        # All ancestors are asked again together. Doing so for each late one would multiply the waits in an outage.
+        if self._is_ancestor_late and not self._sent_first:
+            self._is_ancestor_late = False
+            if self._acks:
+                self._acknowledge_ancestors()
+        self.wake()
+
+    def acknowledge_end(self, offset: int) -> Completion:
+        """Acknowledge everything in the shard, which ends there."""
+        self._acks.open.floor = offset
+        return self._queued()
+
+    def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
+        letters = self._consumer.letters
+        if letters is not None and batch.redelivery_count(index) + 1 >= letters.after:
+            return letters.give_up_one(self, batch, index, reason)[0]
+        if not self._stores_delays:
+            return self.nack_batch(batch.part(index, index + 1), delay_s, reason)
+        if delay_s is None:
+            delay_s = self._consumer.redelivery.delay_s(batch.redelivery_count(index))
+        return self.set_aside_one(batch, index, delay_s)[0]
+
+    def nack_batch(self, batch: MessageBatch, delay_s: float | None = None, reason: str = "") -> Completion:
+        """Give back all of a batch that is held. Without a delay the consumer's backoff counts.
+
+        Messages whose last attempt failed become dead letters. Raises OrderRefused if the broker cannot delay messages
+        yet.
+        """
+        queue, letters = self._queue, self._consumer.letters
+        if letters is not None:
+            given_up, rest = batch.delivered_before(letters.after - 1)
+            if given_up is not None:
+                given_back, _ = letters.give_up(self, given_up, reason)
+                return given_back if rest is None else Both(given_back, self.nack_batch(rest, delay_s, reason))
+        if delay_s and not self._stores_delays:
+            raise OrderRefused(
+                "messages cannot be delayed while the cluster may go back to an older version: run "
+                "`magnetar cluster level --raise` first"
+            )
+        if delay_s is None:
+            delay_s = self._consumer.redelivery.delay_s(max(map(batch.redelivery_count, range(len(batch)))))
+            if delay_s and not self._stores_delays:
+                return self._nack_later(queue, batch, delay_s)
+        return self._return(queue, batch, delay_s, counted=True)
+
+    def _nack_later(self, queue: QueueHoldings, batch: MessageBatch, delay_s: float) -> Completion:
+        """The broker cannot delay them, so the client keeps them for this time.
+
+        With key order they go back at once: else later messages of their keys would pass them."""
+        if self._consumer.key_ordered or self._kept_back >= KEPT_BACK_MAX:
+            return self._return(queue, batch, 0.0, counted=True)
+
+        kept = queue.keep_back(batch)
+
+        def give_back() -> None:
+            self._kept_back -= 1
+            self._return_released(queue.release_kept(batch, kept), {}, 0.0, counted=True)
+
+        self._kept_back += 1
+        self._loop.call_later(delay_s, give_back)
+        return nothing_to_do()
+
+    def give_back(self, batch: MessageBatch) -> None:
+        if isinstance(self._progress, QueueHoldings):
+            self._return(self._progress, batch, 0.0, counted=False)
+
+    def interrupted(self, batch: MessageBatch, index: int) -> None:
+        one = batch.part(index, index + 1)
+        _, offsets = self.set_aside(one, 0.0, counted=False)
+        if offsets:
+            self.withhold(self._first_of_slots(one).keys())
+
+    def attempt(self, offset: int) -> Attempt:
+        return Attempt(self._subscription_id, self._positions, self.shard_id, offset)
+
+    def set_aside(self, batch: MessageBatch, delay_s: float, *, counted: bool) -> tuple[Completion, list[int]]:
+        offsets = self._queue.release_batch(batch)
+        return self._return_released(offsets, self._first_of_slots(batch), delay_s, counted=counted), offsets
+
+    def set_aside_one(self, batch: MessageBatch, index: int, delay_s: float) -> tuple[Completion, bool]:
+        if not self._queue.release(batch, index):
+            return nothing_to_do(), False
+        slots = {batch.slots[index]: batch.offsets[index]} if self._consumer.key_ordered and batch.slots else {}
+        return self._return_released([batch.offsets[index]], slots, delay_s, counted=True), True
+
+    def acknowledge_aside(self, batch: MessageBatch, index: int) -> Completion:
+        if batch.generation != self.generation:
+            return nothing_to_do()
+        self._acks.open.offsets.append(batch.offsets[index])
+        return self._queued()
+
+    def _return(self, queue: QueueHoldings, batch: MessageBatch, delay_s: float, *, counted: bool) -> Completion:
+        offsets = queue.release_batch(batch)
+        return self._return_released(offsets, self._first_of_slots(batch), delay_s, counted=counted)
+
+    def _first_of_slots(self, batch: MessageBatch) -> dict[int, int]:
+        """With key order: of each slot the first message. A copy without a key has no slot."""
+        if not self._consumer.key_ordered or not batch.slots:
+            return {}
+        return dict(zip(reversed(batch.slots), reversed(batch.offsets), strict=True))
+
+    def _return_released(
+        self, offsets: Sequence[int], slots: Mapping[int, int], delay_s: float, *, counted: bool
+    ) -> Completion:
+        if not offsets:
+            return nothing_to_do()
+        group = self._nacks.add(ranges_of(offsets), delay_s, self._loop.time(), counted=counted, slots=slots)
+        if counted or delay_s:
+            self.withhold(slots.keys())
+        if self._dead:
+            self._end_all(self._end_error)
+        self._expect_progress()
+        self.wake()
+        return group
+
+    def withhold(self, slots: Set[int]) -> None:
+        """What the user has not got of these slots comes again behind the failed messages."""
+        for batch in self._consumer.drop_slots(self, slots) if slots else ():
+            self.give_back(batch)
+
+    def opened(self, opened: broker_pb2.SubscriptionOpened) -> None:
+        self._acks.start_over()
+        if opened.subscription_id:
+            is_another = opened.subscription_id != self._subscription_id
+            if self._subscription_id and (is_another or opened.positions > self._positions):
+                self._progress.was_sought()
+            self._subscription_id, self._positions = opened.subscription_id, opened.positions
+        generation = self.generation
+        super().opened(opened)
+        if self.individual and self.generation != generation:
+            self._open_again("the broker would not deliver what the opening has named")
+
+    def _arrived(self, batch: MessageBatch) -> None:
+        super()._arrived(batch)
+        if self._nacks and self._consumer.key_ordered:
+            self.withhold(self._nacks.overtaking(batch.offsets, batch.slots))
+
+    def acks_ended(self) -> list[Completion]:
+        """What ends when everything acknowledged has its answer."""
+        return list(self._acks.groups())
+
+    @property
+    def _queue(self) -> QueueHoldings:
+        if isinstance(self._progress, StreamPosition):
+            raise InvalidArgument("a stream consumer has no nack: seek to the message")
+        return self._progress
+
+    def seek(self, position: metadata_pb2.StartPosition, mark: bytes = b"") -> Seek:
+        """Earlier deliveries are void from now on, also in the user's hands. mark: as in `Seek`."""
+        seek = Seek(position, mark)
+        self._forget(self._progress.seek(seek))
+        if self._dead:
+            self._end_all(self._end_error)
+        self._expect_progress()
+        self.wake()
+        return seek
+
+    def seek_above(self, times_sought: int | None = None) -> None:
+        """The whole subscription was sought through other shards, so often; None: once more than known here."""
+        if times_sought is None:
+            times_sought = self._progress.times_sought + 1
+        self._forget(self._progress.seek_above(times_sought))
+
+    def seek_failed(self) -> None:
+        """It was not sought after all: what was dropped comes again with the next opening."""
+        self._progress.stay()
+        self._open_again("a seek failed in other shards")
+
+    def finish(self) -> Completion:
+        """Send what is queued, and close. Ends when everything acknowledged is durable and the rest was given back."""
+        if self._finish is None:
+            self._finish = Completion()
+            self._expect_progress()
+            self.wake()
+            self._finish_if_idle()
+        return self._finish
+
+    # --- requests ---
+
+    @property
+    def letters(self) -> DeadLetters | None:
+        return self._consumer.letters
+
+    @property
+    def stores_delays(self) -> bool:
+        return self._stores_delays
+
+    @property
+    def names_attempts(self) -> bool:
+        """The broker has sent what tells one attempt to process a message from another."""
+        return self._subscription_id != 0
+
+    @property
+    def _understands_stop(self) -> bool:
+        return self._stores_delays
+
+    @property
+    def _opens_with_credit(self) -> bool:
+        """A user who has followed waits for this shard: credit in the frame of the opening saves a round trip."""
+        return self._followed is not None and not (self._is_active or self._acks or self._progress.seeks)
+
+    def _request_open(self, request: broker_pb2.ConsumeRequest, number: int) -> int:
+        consumer = self._consumer
+        kind = metadata_pb2.SUBSCRIPTION_TYPE_QUEUE if self.individual else metadata_pb2.SUBSCRIPTION_TYPE_STREAM
+        opening = request.open.add(
+            handle=number,
+            topic=self.topic,
+            shard_id=self.shard_id,
+            subscription=consumer.subscription,
+            type=kind,
+            key_ordered=consumer.key_ordered,
+            start=consumer.start_of(self),
+            consumer=consumer.consumer_name,
+            followed=self._followed,
+            stands_by=self.opened_once and not self._is_active,
+            subscription_id=self._subscription_id,
+            positions=self._positions,
+        )
+        room = _name(opening.held, self._progress.held(), HELD_MESSAGES_MAX)
+        now_s = self._loop.time()
+        for group in self._nacks.name_all():
+            given = opening.nacked.add(delay_ms=group.delay_ms(now_s), uncounted=not group.counted)
+            room = _name(given.ranges, group.ranges, room)
+        return len(opening.held) + sum(len(given.ranges) for given in opening.nacked)
+
+    def _fill_more(self, request: broker_pb2.ConsumeRequest) -> int:
+        if self._adapts:
+            self._consumer.expect(self._credits.messages)
+        # At the closing the broker takes back what is not acknowledged, also what is still under way.
+        ranges = self._fill_nacks(request) if self._nacks and not self._finish_id else 0
+        if self._sent_first:
+            return ranges
+        acks = 0
+        while self._acks.queued and acks < RANGES_PER_GROUP_MAX:
+            acks += self._fill_ack(request)
+        if self._acks.unsent:
+            if self._acks.queued:
+                self.wake()
+            return ranges + acks
+        # Behind the acknowledgements of earlier messages, which would undo it.
+        for seek in self._progress.seeks:
+            if not seek.request_id:
+                seek.request_id = self._request(partial(self._sought, seek))
+                request.seeks.add(
+                    handle=self._number, request_id=seek.request_id, position=seek.position, mark=seek.mark
+                )
+        if self._finish is not None and not self._finish_id and not self._nacks.queued:
+            self._finish_id = self._request(self._finished)
+            close = request.close.add(handle=self._number, request_id=self._finish_id)
+            if self._stores_delays:
+                # The user got them: they count as delivered.
+                _name(close.taken, self._progress.held()[:RANGES_PER_GROUP_MAX], HELD_MESSAGES_MAX)
+        return ranges + acks
+
+    def _fill_nacks(self, request: broker_pb2.ConsumeRequest) -> int:
+        if self._nacks.named and not self._named_asked:
+            # The opening has no answer for them. An empty acknowledgement has one when all before it is stored.
+            self._named_asked = True
+            stored = partial(self._named_stored, self._nacks.named)
+            request.acks.add(handle=self._number, request_id=self._request(stored), seeks=self._progress.times_sought)
+        ranges = 0
+        while self._nacks.queued and ranges < RANGES_PER_GROUP_MAX:
+            ranges += self._fill_nack(request, self._nacks.next_group())
+        if self._nacks.queued:
+            self.wake()
+        return ranges
+
+    def _fill_nack(self, request: broker_pb2.ConsumeRequest, group: NackGroup) -> int:
+        nack = request.nacks.add(handle=self._number, uncounted=not group.counted, positions=self._positions)
+        for start, end in group.ranges:
+            nack.ranges.add(start=start, end=end)
+        if self._stores_delays:
+            nack.request_id = self._request(self._nack_answered)
+            nack.delay_ms = group.delay_ms(self._loop.time())
+            self._nacks.sent(nack.request_id, group)
+        else:
+            # No answer is needed: the broker takes back everything from a consumer that is gone.
+            group.end()
+        return len(group.ranges)
+
+    def _fill_ack(self, request: broker_pb2.ConsumeRequest) -> int:
+        request_id = self._request(self._ack_answered)
+        group = self._acks.take(request_id)
+        if self._acks.are_late:
+            self._consumer.acknowledged_late(self)
+        ack = request.acks.add(
+            handle=self._number,
+            request_id=request_id,
+            floor=group.floor,
+            seeks=self._progress.times_sought,
+            positions=self._positions,
+        )
+        for start, end in group.ranges:
+            ack.ranges.add(start=start, end=end)
+        return len(group.ranges) + 1
+
+    def _request(self, answered: Callable[[broker_pb2.AckResult], None]) -> int:
+        assert self._stream is not None
+        return self._stream.request(self._number, answered)
+
+    # --- answers ---
+
+    def _nack_answered(self, result: broker_pb2.AckResult) -> None:
+        refused = BrokerRefusal.of(result.error) if result.HasField("error") else None
+        if refused is not None and not refused.final:
+            # It stays without an answer, and the next opening names it.
+            self._reopen(refused)
+        elif (group := self._nacks.answered(result.request_id)) is not None:
+            self._progressed()
+            group.end(None if refused is None else refused.public())
+
+    def _named_stored(self, groups: list[NackGroup], result: broker_pb2.AckResult) -> None:
+        if result.HasField("error"):
+            self._reopen(BrokerRefusal.of(result.error))
+            return
+        self._progressed()
+        self._nacks.end_named(groups)
+        for group in groups:
+            group.end()
+
+    def _ack_answered(self, result: broker_pb2.AckResult) -> None:
+        group = self._acks.in_flight(result.request_id)
+        if group is None:
+            return
+        if result.HasField("error") and not (refused := BrokerRefusal.of(result.error)).final:
+            # It stays in flight, and is sent again after the next opening.
+            self._reopen(refused)
+            return
+        self._acks.answered(result.request_id)
+        if result.HasField("error"):
+            self._end(group, refused.public())
+        else:
+            self._progressed()
+            self._progress.acked(group)
+            if group.floor:
+                self._consumer.acknowledged(self, group.floor)
+            self._end(group, None)
+            self.release_if_done()
+        if self._acks.queued:
+            self.wake()
+
+    def _sought(self, seek: Seek, result: broker_pb2.AckResult) -> None:
+        if seek.ended or seek.request_id != result.request_id:
+            return
+        if not result.HasField("error"):
+            self._progressed()
+            seek.layout_epoch, seek.times_sought = result.layout_epoch, result.seeks
+            self._positions = result.positions
+            if self._progress.seeked(seek, result.next_offset, result.cursor_epoch, result.seeks):
+                self._open_again("deliveries came before the answer to a seek")
+            seek.end()
+            self.release_if_done()
+            return
+        refused = BrokerRefusal.of(result.error)
+        if refused.final:
+            self._progress.seek_failed(seek)
+            seek.end(refused.public())
+        # What was dropped for the seek comes again with the next opening.
+        self._reopen(unavailable(f"a seek was refused: {refused.message}"))
+
+    def _finished(self, result: broker_pb2.AckResult) -> None:
+        if self._finish is not None and self._finish_id == result.request_id:
+            refused = BrokerRefusal.of(result.error) if result.HasField("error") else None
+            if refused is None and self._acks:
+                # The shard was released before they arrived: the broker dropped them, and had nothing to close.
+                refused = unavailable("acknowledgements were not answered before their handle was closed")
+            if refused is not None and not refused.final:
+                # Acknowledgements without an answer are sent to the next owner, and then the closing again.
+                self._reopen(refused)
+            else:
+                if refused is None:
+                    self._end_nacks()
+                self._finish.end(None if refused is None else refused.public())
+
+    def _end(self, completion: Completion, error: MagnetarError | None) -> None:
+        completion.end(error)
+        # What was given back comes again in any case.
+        if error is not None and not completion.listened and not isinstance(completion, NackGroup):
+            self._consumer.request_failed(error)
+
+    def noticed(self, notice: broker_pb2.ConsumerNotice) -> None:
+        match notice.WhichOneof("notice"):
+            case "active" if not notice.active:
+                self._end_release()
+                self._forget(self._progress.stood_by())
+            case "release_within_ms":
+                self._asked_to_release(notice.release_within_ms / 1000)
+            case "sought":
+                self._positions = notice.positions
+                self._forget(self._progress.sought(notice.sought, notice.seeks))
+                self.release_if_done()
+            case "end_of_shard" if self._progress.is_moving:
+                return
+        super().noticed(notice)
+
+    def _end_of_shard(self, offset: int, seeks: int) -> TakenEnd:
+        """Only the active consumer of a stream hears of it before everything is durably acknowledged."""
+        position = self._progress
+        if offset and isinstance(position, StreamPosition) and self.is_active:
+            return TakenEnd(offset, seeks, drained=False, acknowledged=position.floor >= offset)
+        return TakenEnd(offset, seeks, drained=True)
+
+    def _forget(self, void: Void) -> None:
+        super()._forget(void)
+        if void is Void.BUFFERED and self._consumer.shares is not None:
+            self._leave_to_others()
+        if void is not Void.ALL:
+            return
+        # Sent now they would give back messages that are delivered after the move.
+        self._end_nacks()
+        self._consumer.feed_moved(self)
+
+    # --- a shard that goes to another consumer ---
+
+    def _asked_to_release(self, within_s: float) -> None:
+        """Close the handle when the user is done with the shard, or after this time, and open it again to stand by."""
+        if self._release_ends is None and isinstance(self._progress, StreamPosition):
+            self._withdraw()
+            self._release_ends = self._loop.call_later(within_s, self._released)
+            self.release_if_done()
+
+    def _withdraw(self) -> None:
+        """The user gets nothing more of what came here."""
+        if isinstance(self._progress, StreamPosition):
+            self._shard_end = None
+            self._consumer.withdraw(self)
+            self._progress.withdraw()
+
+    def release_if_done(self) -> None:
+        position = self._progress
+        if self._release_ends is None or not isinstance(position, StreamPosition):
+            return
+        if position.is_acknowledged and self._consumer.may_release(self.shard_id):
+            self._released()
+
+    def _released(self) -> None:
+        if self._finish is None:
+            self._end_release()
+            self._open_again("another consumer gets the shard")
+
+    def _end_release(self) -> None:
+        """The handle will be closed, or another consumer is active."""
+        if self._forget_release():
+            self._is_active = False
+            self._leave_to_others()
+
+    def _forget_release(self) -> bool:
+        """Returns whether the consumer was asked to release the shard."""
+        if self._release_ends is None:
+            return False
+        self._release_ends.cancel()
+        self._release_ends = None
+        return True
+
+    def _leave_to_others(self) -> None:
+        """What is not acknowledged comes again, to whichever consumer has the shard next."""
+        if isinstance(self._progress, StreamPosition):
+            self._progress.give_up()
+
+    # --- ancestors ---
+
+    def follow(self, seeks: int | None) -> None:
+        """Open the shard again: the user has taken all ancestors to their ends, under this number of seeks.
+
+        None: an ancestor is left again. Then the shard waits, also with what is buffered here.
+        """
+        self._followed = seeks
+        if seeks is None:
+            self._withdraw()
+        self._open_again("the consumer has followed" if seeks is not None else "the consumer has to wait for ancestors")
+
+    def _open_again(self, why: str) -> None:
+        """Open the shard again at its owner."""
+        if self._stream is not None:
+            self._reopen(BrokerRefusal(NOT_OWNER, why, owner=self._stream.address))
+
+    # --- the link ---
+
+    def _open(self, stream: ConsumeStream) -> int:
+        self._stores_delays = DELIVERY in stream.features
+        if not self._stores_delays and self._consumer.start_of(self).HasField("shards"):
+            # Older brokers would begin the subscription at the end.
+            raise BrokerRefusal(
+                REFUSED,
+                "a subscription can start at messages when the cluster does not go back to an older version: run "
+                "`magnetar cluster level --raise` first, or start it at a time",
+            )
+        self._is_stopped = False
+        self._named_asked = False
+        if not self._stores_delays:
+            self._end_nacks()
+        return super()._open(stream)
+
+    def _end_nacks(self) -> None:
+        for group in self._nacks.take_all():
+            group.end()
+
+    def _lost(self) -> None:
+        # Another consumer may get what this user has not taken.
+        self._shard_end = None
+        # The user goes on with what it has. The shard's next owner asks again.
+        self._forget_release()
+        super()._lost()
+        self._finish_id = 0
+        self._acks.lost()
+        for seek in self._progress.seeks:
+            seek.request_id = 0
+        self._finish_if_idle()
+
+    def _waiting(self) -> bool:
+        return super()._waiting() or bool(self._acks) or bool(self._nacks) or bool(self._progress.seeks)
+
+    def _timed_out(self, refused: BrokerRefusal) -> None:
+        """Callers that wait get an error. Acknowledgements and what was given back are sent again all the same."""
+        error = self._not_reached(refused)
+        self._acks.close()
+        seeks = list(self._progress.seeks)
+        for seek in seeks:
+            self._progress.seek_failed(seek)
+        requests: list[Completion] = [*self._acks.groups(), *self._nacks.name_all(), *seeks]
+        awaited = [request for request in requests if request.listened and not request.ended]
+        for request in awaited:
+            request.end(
+                ClusterUnavailable(
+                    f"an acknowledgement or seek was not confirmed, it may or may not be durable: {error}"
+                )
+            )
+        if not awaited:
+            self._consumer.feed_unreachable(self, error)
+        self._reopen(unavailable("the client's timeout has passed"))
+        self._finish_if_idle()
+
+    def _give_up(self) -> list[Completion]:
+        """Requests without an answer, which the caller ends. None remain."""
+        seeks = list(self._progress.seeks)
+        for seek in seeks:
+            self._progress.seek_failed(seek)
+        return [*self._acks.take_all(), *self._nacks.take_all(), *seeks]
+
+    def _close(self, stream: ConsumeStream, *, opens_again: bool) -> None:
+        if self._finish_id:
+            stream.remove(self._number)
+        else:
+            super()._close(stream, opens_again=opens_again)
+
+    # --- the end ---
+
+    def _failed(self, refused: BrokerRefusal) -> None:
+        self._end_all(refused.public())
+        super()._failed(refused)
+
+    def abandon(self) -> None:
+        super().abandon()
+        self._end_all(
+            ClusterUnavailable("the consumer was closed before this was confirmed: it may or may not be durable")
+        )
+
+    def retire(self, *, may_come_back: bool = False) -> None:
+        error = None
+        if may_come_back:
+            error = ClusterUnavailable(
+                f"a broker reports another topic of this name, so this may or may not be durable: topic=`{self.topic}`"
+            )
+        for completion in self._give_up():
+            completion.end(error)  # Only for those who wait: what is not stored comes again.
+        self._end_all(error)
+        super().retire()
+
+    def _end_all(self, error: MagnetarError | None) -> None:
+        """No further answer will come."""
+        for completion in self._give_up():
+            self._end(completion, error)
+        if not self._dead:
+            self._dead, self._end_error = True, error
+        self._finish_if_idle()
+
+    def _finish_if_idle(self) -> None:
+        # What was only buffered comes again in any case.
+        is_idle = not self._acks and not any(group.counted for group in self._nacks.groups())
+        if self._finish is not None and is_idle and (self._dead or not self._is_open):
+            self._finish.end()
+
+
+def _name(where: Any, ranges: Iterable[OffsetRange], room: int) -> int:
+    """Add ranges to a repeated field, up to this number of messages. Returns how many more have room."""
+    for start, end in ranges:
+        if room <= 0:
+            break
+        where.add(start=start, end=min(end, start + room))
+        room -= end - start
+    return room
+
+
+def nothing_to_do() -> Completion:
+    """It was done before, or a seek made it void."""
+    done = Completion()
+    done.end()
+    return done

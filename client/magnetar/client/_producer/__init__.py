@@ -1,0 +1,1 @@
+"""Batching, routing and sending messages. Start with `router.py` and `shard_producer.py`."""

@@ -1,0 +1,463 @@
+"""What a producer has in progress: its lanes by shard, its identity, its budget.
+
+Rules:
+
+1. The open shards of a layout have each slot once, and so do the lanes. A layout that does not cover all slots, as
+   between the sealing of a shard and the opening of its children, is ignored: messages wait where they are.
+2. Every accepted message ends: it is stored once, or fails with an error that says whether it may be stored. Only
+   `batches_ended` releases its part of the budget.
+3. Senders get room in the order in which they asked: a later message never overtakes one that waits.
+4. When shards are split or merged, their batches move to the new shards, before everything newer, and in the order of
+   the user's sequences: a shard treats every sequence below its last one as stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from array import array
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+
+from magnetar.client._core.lifetime import Lifetime
+from magnetar.client._producer.batching import Batch, Batching, PendingBatches
+from magnetar.client._producer.inflight import regroup
+from magnetar.client._producer.receipts import BatchEnded
+from magnetar.client._producer.shard_producer import Lane
+from magnetar.client._transport.broker_error import BrokerRefusal
+from magnetar.client._transport.connection import ProduceStream
+from magnetar.client._transport.lookup import Layout
+from magnetar.client._transport.reconnect import LinkContext
+from magnetar.client._transport.rpc import BROKER_SERVICE
+from magnetar.client.errors import ClientClosed, ClusterUnavailable, MagnetarError, QueueFull, RetriableError
+from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.v1 import broker_pb2, metadata_pb2
+from magnetar.wire.slots import SLOTS, slot_of
+
+ANSWERS_S_MAX = 0.3
+"""For a shard that was split or merged to answer for what was sent to it. Its batches move then. Those that it has
+stored are found there, but without their offsets."""
+
+
+class Lanes:
+    """See the module's docstring.
+
+    producer_id    of its name, the caller's `identity`, or random; the broker knows the producer by it
+    epoch          of the name's newest connection; 0 without a name
+    next_sequence  for messages that the user does not number: one counter for all shards
+    counted        a message that the user did not number was sent
+    keyless_slot   of all messages without a key, if the producer has a name or identity: they keep their order
+    pending        bytes that are not confirmed, and those of senders that were given room and have not run since
+    waiting        senders that wait for room, or were given it and have not run since: no other sender overtakes them
+    schedule_of    the topic whose schedule this topic is; empty: it is none
+    failed         batches with messages that failed and whose receipts were not awaited then
+    """
+
+    def __init__(
+        self,
+        cluster: LinkContext[ProduceStream],
+        lifetime: Lifetime,
+        topic: str,
+        *,
+        name: str,
+        batching: Batching,
+        codec: int,
+        max_pending: int,
+        rerouted: Callable[[], None],
+        create: bool,
+        identity: bytes = b"",
+        schedule_of: str = "",
+        extensions: Sequence[tuple[int, bytes]] = (),
+        layout: Layout | None = None,
+    ) -> None:
+        self.producer_id = identity
+        self.epoch = 0
+        self.name = name
+        self.codec = codec
+        self.extensions = extensions
+        self.batching = batching
+        self.next_sequence = 0
+        self.counted = False
+        self.pending = 0
+        self.max_pending = max_pending
+        self.waiting = 0
+        self.failed: list[Batch] = []
+        self._cluster = cluster
+        self._lifetime = lifetime
+        self._topic = topic
+        self._rerouted = rerouted
+        self._create = create
+        self._schedule_of = schedule_of
+        self._layout = Layout(topic, 0, ())
+        self._known = layout
+        self._next: Layout | None = None
+        """A newer layout, while answers from shards that it closes are awaited."""
+        self._next_timer: asyncio.TimerHandle | None = None
+        self._lanes: dict[int, Lane] = {}
+        self._row: list[Lane] = []
+        self._row_of_slot: array[int] = array("H")
+        self.keyless_slot = slot_of(identity) if identity else None
+        self._unlisten: Callable[[], None] | None = None
+        self._refusal: MagnetarError | None = None
+        self._has_ended = False
+        """Nothing more is sent. A producer that is being closed still sends what it has."""
+        self._queue: deque[tuple[asyncio.Future[None], int]] = deque()
+        """Senders without room, and how many bytes each of them needs."""
+
+    # --- life ---
+
+    async def open(self) -> None:
+        """The topic exists on return; with a name, older connections of it are fenced. Raises MagnetarError."""
+        await self._find_shards()
+        self._unlisten = self._cluster.layouts.listen(self._topic, self._adopt)
+        if self.name:
+            await self._register()
+            await self._fence_older()
+        elif not self.producer_id:
+            self.producer_id = os.urandom(16)
+
+    async def _get_layout(self) -> Layout:
+        purpose = metadata_pb2.TOPIC_PURPOSE_SCHEDULE if self._schedule_of else 0
+        return await self._cluster.layouts.get(
+            self._topic,
+            create=self._create,
+            purpose=purpose,
+            source=self._schedule_of,
+            timeout_s=self._cluster.timeout_s,
+        )
+
+    async def _find_shards(self) -> None:
+        """Adopt the topic's layout. While a shard is being split, no layout may be complete."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._cluster.timeout_s
+        if self._known is not None:
+            self._adopt(self._known)
+            if self._row:
+                return
+        delays = ExponentialBackoff(random.random)
+        self._adopt(await self._get_layout())
+        while not self._row:
+            if loop.time() >= deadline:
+                raise RetriableError(f"the topic's shards are being changed, try again later: topic=`{self._topic}`")
+            await asyncio.sleep(delays.next_s())
+            self._adopt(await self._get_layout())
+
+    async def _register(self) -> None:
+        """Take the name's next epoch.
+
+        Each request names the newest known epoch, and takes nothing if there is a newer one. So a duplicate of the
+        request is harmless if it arrives after this producer, or a later one, has its epoch.
+        """
+        registered = await self._take_epoch_after(0)
+        deadline = asyncio.get_running_loop().time() + self._cluster.timeout_s
+        while registered.outdated:
+            if asyncio.get_running_loop().time() >= deadline:
+                raise RetriableError(
+                    f"other producers keep taking this name: give each process a name of its own, or try again later: "
+                    f"producer=`{self.name}` topic=`{self._topic}` epoch=`{registered.epoch}`"
+                )
+            registered = await self._take_epoch_after(registered.epoch)
+        self.producer_id, self.epoch = registered.producer_id, registered.epoch
+        self.keyless_slot = slot_of(self.producer_id)
+
+    async def _take_epoch_after(self, newest_known: int) -> broker_pb2.RegisterProducerResponse:
+        request = broker_pb2.RegisterProducerRequest(topic=self._topic, name=self.name, newest_known=newest_known)
+        data, timeout_s = request.SerializeToString(), self._cluster.timeout_s
+        answer = await self._cluster.brokers.call(BROKER_SERVICE + "RegisterProducer", data, timeout_s=timeout_s)
+        return broker_pb2.RegisterProducerResponse.FromString(answer)
+
+    async def _fence_older(self) -> None:
+        """Open at every shard: from then on brokers refuse older producers of the name."""
+        for lane in self._row:
+            lane.start()
+        try:
+            async with asyncio.timeout(self._cluster.timeout_s):
+                while unopened := [lane for lane in self._row if not lane.was_opened.is_set()]:
+                    unopened[0].start()
+                    await unopened[0].was_opened.wait()
+        except TimeoutError:
+            if held := next((lane.quota for lane in self._row if lane.quota is not None), None):
+                raise held.public() from None
+            raise ClusterUnavailable(
+                f"the producer could not be opened within {self._cluster.timeout_s:g} s, and nothing was sent: "
+                f"producer=`{self.name}` topic=`{self._topic}`"
+            ) from None
+        if self._refusal is not None:
+            raise self._refusal
+
+    async def drain(self) -> None:
+        """Wait until every batch that is here now has ended."""
+        batches = [batch for lane in self._row for batch in lane.pending()]
+        for lane in self._row:
+            lane.flush()
+        for batch in batches:
+            await BatchEnded(batch)
+
+    async def stop(self) -> None:
+        """Fail every batch that has not ended, and close all handles."""
+        if self._unlisten is not None:
+            self._unlisten()
+        self._forget_next()
+        self._has_ended = True
+        self.fail_all(
+            ClusterUnavailable(
+                f"the producer was closed before everything was confirmed: messages may or may not be stored: "
+                f"topic=`{self._topic}`"
+            )
+        )
+        await asyncio.gather(*(lane.stop() for lane in self._row))
+
+    # --- where messages go ---
+
+    @property
+    def outboxes(self) -> list[PendingBatches]:
+        """One for each shard, by slot."""
+        return [lane.outbox for lane in self._row]
+
+    def outbox_for(self, slot: int) -> PendingBatches:
+        """The outbox for messages of this slot."""
+        return self._row[self._row_of_slot[slot]].outbox
+
+    def outbox_of(self, shard: int) -> PendingBatches:
+        """The outbox of an open shard."""
+        return self._lanes[shard].outbox
+
+    def numbers_of(self, slots: Sequence[int]) -> list[int]:
+        """For each slot the index of its outbox in `outboxes`."""
+        return list(map(self._row_of_slot.__getitem__, slots))
+
+    def slot_for_keyless(self) -> int:
+        """The slot of the next keyless batch: random, but always the same for a producer with a name or identity.
+
+        If its shard does not serve now, another one that does is chosen, and the shard is opened meanwhile.
+        """
+        if self.keyless_slot is not None:
+            return self.keyless_slot
+        slot = random.getrandbits(16)
+        lane = self._row[self._row_of_slot[slot]]
+        if lane.serves:
+            return slot
+        lane.start()
+        serving = [shard for shard in self._layout.shards if shard.open and self._lanes[shard.shard_id].serves]
+        if not serving:
+            return slot
+        shard = random.choice(serving)
+        return random.randint(shard.first_slot, shard.last_slot)
+
+    def _adopt(self, layout: Layout) -> None:
+        """Use a new layout, as soon as no answer is awaited from a shard that it closes, at most ANSWERS_S_MAX later.
+
+        Until then new messages wait behind those of the closed shards.
+        """
+        if layout.is_older(self._next or self._layout) or not _covers_all_slots(layout):
+            return
+        if layout.same_shards(self._layout):
+            self._layout = layout
+            return
+        self._next = layout
+        still_open = {shard.shard_id for shard in layout.shards if shard.open}
+        for lane in self._row:
+            lane.closing = lane.shard_id not in still_open
+        if any(lane.closing and lane.unanswered for lane in self._row):
+            self._rerouted()
+            if self._next_timer is None:
+                self._next_timer = asyncio.get_running_loop().call_later(ANSWERS_S_MAX, self._use_next)
+        else:
+            self._use_next()
+
+    def lane_answered(self) -> None:
+        if self._next is not None and not any(lane.closing and lane.unanswered for lane in self._row):
+            self._use_next()
+
+    def _forget_next(self) -> None:
+        self._next = None
+        if self._next_timer is not None:
+            self._next_timer.cancel()
+            self._next_timer = None
+
+    def _use_next(self) -> None:
+        """Change to the newer layout. Messages for a closed shard go to the shards that have its slots."""
+        if (layout := self._next) is None:
+            return
+        self._forget_next()
+        self._layout = layout
+        shards = [shard for shard in layout.shards if shard.open]
+        old = self._lanes
+        self._lanes = {}
+        for location in shards:
+            known = old.pop(location.shard_id, None)
+            self._lanes[location.shard_id] = known or Lane(self._cluster, self._topic, location, self)
+        self._row = [self._lanes[location.shard_id] for location in shards]
+        self._row_of_slot = _rows_of_slots(tuple(location.last_slot for location in shards))
+        self._rerouted()
+        self._move(list(old.values()))
+
+    def _move(self, lanes: Sequence[Lane]) -> None:
+        """Move every batch of these lanes to the lanes that serve its slots now.
+
+        Batches with the user's sequences are joined by them. Others follow lane by lane, as each key was in one lane,
+        and get new sequences when they are sent.
+        """
+        moved: list[Batch] = []
+        for lane in lanes:
+            for batch in lane.take_all():
+                parts = regroup(batch, lambda slot: self._row[self._row_of_slot[slot]].shard_id)
+                self.replaced(batch, parts)
+                moved += parts
+            lane.abandon()
+        for part in sorted(moved, key=lambda part: part.first):
+            self._lanes[part.shard].outbox.put(part)
+        for shard in {part.shard for part in moved}:
+            self._lanes[shard].wake()
+
+    def has_counted(self) -> bool:
+        """There was a message that the user did not number."""
+        waiting = (batch for lane in self._row for batch in lane.outbox.pending())
+        return self.counted or any(batch.size and not batch.numbered for batch in waiting)
+
+    # --- budget and outcome ---
+
+    def has_room(self, cost: int) -> bool:
+        """A message of this cost may be sent now."""
+        return not self.waiting and self._fits(cost)
+
+    def _fits(self, cost: int) -> bool:
+        """A message larger than the whole budget may be sent if no other one is unconfirmed."""
+        return self.pending + cost <= self.max_pending or self.pending == 0
+
+    def check_room(self, cost: int) -> None:
+        """Raises QueueFull."""
+        if not self.has_room(cost):
+            self.end_linger()
+            raise QueueFull(
+                f"too many bytes are unconfirmed, await receipts, or use send(), which waits for room: "
+                f"pending_bytes=`{self.pending}` max_pending_bytes=`{self.max_pending}`"
+            )
+
+    def end_linger(self) -> None:
+        """What lingers takes the room of others."""
+        if self.batching.linger:
+            for lane in self._row:
+                if not lane.outbox.open.due:  # Else it waits for nothing but its turn.
+                    lane.flush()
+
+    async def wait_for_room(self, cost: int) -> None:
+        """Take room when it is this caller's turn: first come, first served. Raises why the producer ended meanwhile.
+
+        The caller fills the room before it awaits anything else, so that messages keep the order of the calls.
+        """
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._queue.append((future, cost))
+        self.waiting += 1
+        self._admit()
+        if not future.done():
+            self.end_linger()
+        try:
+            await future
+            self._lifetime.check()
+        except BaseException:
+            if future.done() and not future.cancelled():
+                self.pending -= cost
+            self._admit()
+            raise
+        finally:
+            self.waiting -= 1
+
+    def give_back_room(self, cost: int) -> None:
+        """A message that had room is not sent."""
+        self.pending -= cost
+        self._admit()
+
+    def _admit(self) -> None:
+        while self._queue:
+            future, cost = self._queue[0]
+            if not future.done():
+                if self._lifetime.over is None and not self._fits(cost):
+                    return
+                self.pending += cost
+                future.set_result(None)
+            self._queue.popleft()
+
+    def batches_ended(self, batches: Sequence[Batch]) -> None:
+        for batch in batches:
+            self.pending -= batch.size
+            if batch.error is not None:
+                if batch.listened < batch.count:
+                    self.failed.append(batch)
+                if batch.numbered and not self._has_ended:
+                    self._end_numbered(batch.error)
+        if self._queue and batches:
+            self._admit()
+
+    def replaced(self, batch: Batch, parts: Sequence[Batch]) -> None:
+        self.pending += sum(part.size for part in parts) - batch.size
+
+    def lane_lost(self) -> None:
+        """The next keyless message begins a batch for another shard. The open batch stays."""
+        self._rerouted()
+        self.lane_answered()
+
+    def lane_failed(self, refused: BrokerRefusal) -> None:
+        error = self._refusal = refused.public()
+        self._end(error, unconfirmed=error)
+
+    def _end_numbered(self, cause: MagnetarError) -> None:
+        """A message with the user's sequence failed. A shard treats every sequence below its last one as stored. If
+        another message were stored behind this one, this one would be lost when it is sent again."""
+        remedy = (
+            f"open the producer again, and send again from the first unconfirmed message on: producer=`{self.name}` "
+            f"topic=`{self._topic}` cause=`{cause}`"
+        )
+        self._end(
+            ClientClosed(f"the producer ended when a message with a sequence failed: {remedy}"),
+            unconfirmed=ClusterUnavailable(
+                f"a message with a sequence failed before this one was confirmed; this one may or may not be stored: "
+                f"{remedy}"
+            ),
+        )
+
+    def _end(self, reason: MagnetarError, *, unconfirmed: MagnetarError) -> None:
+        """The producer ends. reason: what later calls raise."""
+        self._has_ended = True
+        self._lifetime.fail(reason)
+        self._forget_next()
+        self.fail_all(unconfirmed)
+        for lane in self._row:
+            lane.abandon()
+
+    def fail_all(self, error: MagnetarError) -> None:
+        for lane in self._row:
+            lane.fail(error)
+        self._admit()
+
+    def unseen(self) -> MagnetarError | None:
+        """The failure of a message whose receipt was not awaited, once."""
+        if not self.failed:
+            return None
+        failed, self.failed = self.failed, []
+        errors = (batch.error for batch in failed if batch.listened < batch.count)
+        return None if (error := next(errors, None)) is None else error.again()
+
+
+@lru_cache(maxsize=16)
+def _rows_of_slots(last_slots: tuple[int, ...]) -> array[int]:
+    """For each slot the index of its shard, of shards that end with these slots. Read-only: it takes 128 KiB, and all
+    producers whose topics have the same shards share one.
+    """
+    rows = array("H")
+    for row, last_slot in enumerate(last_slots):
+        rows.extend(array("H", [row]) * (last_slot + 1 - len(rows)))
+    return rows
+
+
+def _covers_all_slots(layout: Layout) -> bool:
+    """The open shards have each slot exactly once."""
+    next_slot = 0
+    for shard in layout.shards:
+        if shard.open:
+            if shard.first_slot != next_slot:
+                return False
+            next_slot = shard.last_slot + 1
+    return next_slot == SLOTS

@@ -1,0 +1,201 @@
+"""Messages with a due time: they wait in the schedule of their topic, `orders.later` for `orders`. Brokers publish them
+when they are due.
+
+The schedule is an ordinary topic, which the first such message creates. So a message with a due time is durable and
+stored once like any other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Any, Protocol, Self
+
+from magnetar.client._producer.router import Lanes
+from magnetar.client._producer.sequences import Numbering
+from magnetar.client._transport.bootstrap import Brokers
+from magnetar.client._transport.features import check_delivery
+from magnetar.client.errors import (
+    ClientClosed,
+    InvalidArgument,
+    MagnetarError,
+    MessageTooLarge,
+    TopicNotFound,
+)
+from magnetar.client.message import to_microseconds
+from magnetar.client.message_id import MessageId
+from magnetar.wire.names import DUE_PROPERTY, NAME_LENGTH_MAX, SCHEDULE_SUFFIX, schedule_of
+
+AHEAD_MAX = timedelta(days=366)
+SCHEDULED_BYTES_MAX = 4 << 20
+
+
+class ScheduleProducer(Protocol):
+    """The parts of `Producer` that are used to write to a topic's schedule."""
+
+    _lanes: Lanes
+
+    async def __aenter__(self) -> Self: ...
+    async def send(
+        self,
+        payload: Any,
+        *,
+        key: str | bytes | None,
+        properties: Mapping[str, str] | None,
+        event_time: datetime | None,
+        sequence: int | None,
+    ) -> MessageId: ...
+    async def close(self) -> None: ...
+    async def _drain(self) -> None: ...
+    async def _stop(self) -> None: ...
+    def _unseen(self) -> MagnetarError | None: ...
+
+
+def due_time_us(deliver_at: datetime | None, deliver_after: timedelta | None) -> int:
+    """Microseconds UTC. Raises InvalidArgument."""
+    if deliver_at is not None and deliver_after is not None:
+        raise InvalidArgument("deliver_at and deliver_after are two ways to say the same: pass one of them")
+    now_us = time.time_ns() // 1000
+    if deliver_at is not None:
+        due_us = to_microseconds(deliver_at)
+    elif isinstance(deliver_after, timedelta):
+        due_us = now_us + deliver_after // timedelta(microseconds=1)
+    else:
+        raise InvalidArgument(f"deliver_after must be a timedelta: type=`{type(deliver_after).__name__}`")
+    if due_us - now_us > AHEAD_MAX // timedelta(microseconds=1):
+        raise InvalidArgument(f"a message can be scheduled up to {AHEAD_MAX.days} days ahead: choose an earlier time")
+    return due_us
+
+
+class ScheduledSends:
+    """What one producer sends with a due time.
+
+    new_producer   returns a producer for the schedule, with the settings of the producer
+    """
+
+    def __init__(self, topic: str, brokers: Brokers, new_producer: Callable[[], ScheduleProducer]) -> None:
+        self._topic = topic
+        self._brokers = brokers
+        self._new_producer = new_producer
+        self._opening: asyncio.Task[ScheduleProducer] | None = None
+        self._waiting = 0
+        """Calls that wait for the schedule, or have not run since it is open: no other one overtakes them."""
+        self._numbering = Numbering()
+        """Also of messages that the producer never had, as the schedule could not be opened."""
+
+    async def send(
+        self,
+        payload: bytes,
+        due_us: int,
+        *,
+        key: str | bytes | None,
+        properties: Mapping[str, str] | None,
+        event_time: datetime | None,
+        sequence: int | None,
+    ) -> MessageId:
+        """Durable on return. Raises as `Producer.send`; OrderRefused while the cluster's level does not allow it."""
+        if len(payload) > SCHEDULED_BYTES_MAX:
+            raise MessageTooLarge(
+                f"a message with a due time can have at most {SCHEDULED_BYTES_MAX >> 20} MiB: divide it, or send it "
+                f"when it is due bytes=`{len(payload)}`"
+            )
+        producer = await self._ready(sequence)
+        own = {**(properties or {}), DUE_PROPERTY: str(max(0, due_us))}
+        try:
+            return await producer.send(payload, key=key, properties=own, event_time=event_time, sequence=sequence)
+        except TopicNotFound:
+            # The schedule was deleted, to take all messages back. This one creates it again.
+            if self._producer is producer:
+                self._opening, self._numbering = None, Numbering()
+            if sequence is not None:
+                self._numbering.cancelled(sequence)  # Until it is sent again, no higher one may be.
+        try:
+            again = await self._ready(sequence)
+            return await again.send(payload, key=key, properties=own, event_time=event_time, sequence=sequence)
+        finally:
+            with suppress(MagnetarError):
+                await producer.close()
+
+    async def _ready(self, sequence: int | None) -> ScheduleProducer:
+        """The producer of the schedule. The caller sends the message with this sequence next."""
+        try:
+            producer = (None if self._waiting else self._producer) or await self._opened()
+        except BaseException:
+            if sequence is not None:
+                self._numbering.cancelled(sequence)
+            raise
+        if sequence is not None:
+            self._numbering.send(sequence)
+        return producer
+
+    def end_linger(self) -> None:
+        """What was sent waits for no more messages."""
+        if (producer := self._producer) is not None:
+            producer._lanes.end_linger()
+
+    async def drain(self) -> None:
+        """Wait until everything that was sent before this call is confirmed, or has failed."""
+        drained = None
+        # There is another one each time if the schedule was deleted meanwhile.
+        while (opening := self._opening) is not None and opening is not drained:
+            # Calls that wait for the schedule have sent their messages when this has returned.
+            await asyncio.wait({opening})
+            if (producer := _opened_by(opening)) is None:
+                return  # Nothing was sent.
+            await producer._drain()
+            drained = opening
+
+    def unseen(self) -> MagnetarError | None:
+        """The failure of a message whose receipt was not awaited, once."""
+        return None if (producer := self._producer) is None else producer._unseen()
+
+    async def stop(self) -> None:
+        """What is not confirmed fails."""
+        if self._opening is not None and not self._opening.done():
+            self._opening.cancel()
+        if (producer := self._producer) is not None:
+            await producer._stop()
+
+    @property
+    def _producer(self) -> ScheduleProducer | None:
+        return None if self._opening is None else _opened_by(self._opening)
+
+    async def _opened(self) -> ScheduleProducer:
+        """The first caller opens it, and the others wait; they go on in their order. After a failure the next one tries
+        again."""
+        opening = self._opening
+        if opening is None or (opening.done() and self._producer is None):
+            opening = self._opening = asyncio.create_task(self._open(), name=f"open the schedule of {self._topic}")
+        self._waiting += 1
+        try:
+            await asyncio.wait({opening})  # Also if it has just ended: its callers run in the order of these calls.
+        finally:
+            self._waiting -= 1
+        if opening.cancelled():
+            raise ClientClosed(
+                "the producer was closed before its schedule was open, and the message is not stored: create another "
+                "producer"
+            )
+        try:
+            return opening.result()
+        except MagnetarError as error:
+            raise error.again() from None
+
+    async def _open(self) -> ScheduleProducer:
+        if len(schedule_of(self._topic).rsplit("/", 1)[-1]) > NAME_LENGTH_MAX:
+            raise InvalidArgument(
+                f"the topic's name leaves no room for that of its schedule, which ends in {SCHEDULE_SUFFIX}: use a "
+                f"shorter one topic=`{self._topic}`"
+            )
+        await check_delivery(self._brokers, "brokers keep no messages until they are due")
+        return await self._new_producer().__aenter__()
+
+
+def _opened_by(opening: asyncio.Task[ScheduleProducer]) -> ScheduleProducer | None:
+    """None if it is not done, or has failed."""
+    if not opening.done() or opening.cancelled() or opening.exception() is not None:
+        return None
+    return opening.result()

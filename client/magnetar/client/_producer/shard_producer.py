@@ -1,0 +1,311 @@
+"""One producer at one shard: its outbox, its chain, and the handle that sends both to the shard's owner.
+
+Every batch goes outbox -> chain -> stored, and never back. When a new layout replaces the shard, its batches go to the
+outboxes of other lanes, in order. Batches are encoded when the stream pulls them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Protocol
+
+from magnetar.client._core.stored_sequences import StoredSequences
+from magnetar.client._producer.batching import Batch, Batching, PendingBatches
+from magnetar.client._producer.inflight import Known, ParentRange, ProducerChain, covered_by_parents
+from magnetar.client._transport.broker_error import OF_ONE_BATCH, QUOTA_EXCEEDED, BrokerRefusal, unavailable
+from magnetar.client._transport.connection import ProduceStream
+from magnetar.client._transport.lookup import ShardLocation
+from magnetar.client._transport.reconnect import LinkContext, ShardLink
+from magnetar.client.errors import ClusterUnavailable, MagnetarError, MessageTooLarge, QuotaExceeded
+from magnetar.v1 import broker_pb2
+
+BATCHES_IN_FLIGHT = 4
+"""With this number of unanswered batches, one that is not full accepts more messages until an answer comes."""
+
+
+class LaneOwner(Protocol):
+    """The producer, as its lanes see it.
+
+    next_sequence   for messages that the user does not number: one counter for all shards
+    counted         such a message was sent
+    keyless_slot    of all messages without a key; None: each batch has its own
+    waiting         senders without room
+    """
+
+    producer_id: bytes
+    epoch: int
+    name: str
+    codec: int
+    extensions: Sequence[tuple[int, bytes]]
+    batching: Batching
+    next_sequence: int
+    counted: bool
+    keyless_slot: int | None
+    waiting: int
+
+    def batches_ended(self, batches: Sequence[Batch]) -> None:
+        """These batches are stored, or have failed."""
+
+    def replaced(self, batch: Batch, parts: Sequence[Batch]) -> None:
+        """A batch was divided into these parts."""
+
+    def lane_lost(self) -> None:
+        """A lane lost its handle."""
+
+    def lane_answered(self) -> None:
+        """A lane that is closing has an answer for everything that it sent."""
+
+    def lane_failed(self, refused: BrokerRefusal) -> None:
+        """The producer has failed."""
+
+
+class Lane(ShardLink[ProduceStream]):
+    """See the module's docstring."""
+
+    def __init__(
+        self, cluster: LinkContext[ProduceStream], topic: str, location: ShardLocation, owner: LaneOwner
+    ) -> None:
+        super().__init__(cluster, topic, location.shard_id, location.owner)
+        self.chain = ProducerChain()
+        self.outbox = PendingBatches(location.shard_id, owner.batching, self._begun)
+        self.was_opened = asyncio.Event()
+        """Set when the broker has answered an opening, or the lane has ended."""
+        self.closing = False
+        """The shard was split or merged: only answers are awaited here."""
+        self.quota: BrokerRefusal | None = None
+        """Why the broker lets producers wait; None: it does not, as far as is known."""
+        self._producer = owner
+
+    @property
+    def serves(self) -> bool:
+        """It is open, and its broker is not known to be silent."""
+        return self.chain.open and not self.closing and not self.silent
+
+    @property
+    def unanswered(self) -> bool:
+        """An open handle has yet to answer for some batches."""
+        return self.chain.open and self.chain.batches > 0
+
+    # --- sending ---
+
+    def wake(self, *, at_once: bool = False) -> None:
+        """There may be a batch to send."""
+        self._expect_progress()
+        if self._task is None:
+            self.start()
+        if self.chain.open and isinstance(self._stream, ProduceStream):
+            self._stream.wake(self._number, at_once=at_once)
+
+    def _begun(self, batch: Batch) -> None:
+        if self._producer.keyless_slot is not None:
+            batch.slot = self._producer.keyless_slot  # Whatever message comes first.
+        if self._producer.waiting:
+            batch.due = True  # There is no room for the messages that it would wait for.
+        if batch.due or self.outbox.next_size():  # A batch before it is full.
+            self.wake()
+        if not batch.due:
+            self._loop.call_later(self._producer.batching.linger, self._linger_over, batch)
+
+    def _linger_over(self, batch: Batch) -> None:
+        if not batch.due:
+            batch.due = True
+            self.wake()
+
+    def flush(self) -> None:
+        """Send the open batch without waiting for more messages, here or from other producers."""
+        if self.outbox:
+            self.outbox.open.due = True
+            self.wake(at_once=True)
+
+    def next_size(self) -> int:
+        if not self.chain.open or self.closing:
+            return 0
+        size = self.chain.resend_size() or self.outbox.next_size(full=self.chain.batches >= BATCHES_IN_FLIGHT)
+        return size if size and self.chain.fits(size) else 0
+
+    def next_batch(self) -> bytes | None:
+        if self.chain.resend_size():
+            return self.chain.resend().data
+        while self.outbox.next_size():
+            batch = self._new_part(self.outbox.take())
+            if batch is not None and self._encoded(batch):
+                self.chain.sent(batch)
+                return batch.data
+        return None
+
+    def _encoded(self, batch: Batch) -> bool:
+        producer = self._producer
+        if not batch.numbered:
+            batch.first = producer.next_sequence
+            producer.counted = True
+        producer.next_sequence = max(producer.next_sequence, batch.first + batch.count)
+        try:
+            batch.encode(
+                producer_id=producer.producer_id,
+                epoch=producer.epoch,
+                previous=self.chain.sent_last,
+                codec=producer.codec,
+                extensions=producer.extensions,
+            )
+        except ValueError as error:
+            batch.failed(MessageTooLarge(f"a batch cannot be encoded: {error}"))
+            producer.batches_ended([batch])
+            return False
+        return True
+
+    def _new_part(self, batch: Batch) -> Batch | None:
+        """The batch, if all of it is new. Otherwise it is divided: new parts go back to the outbox, others are not
+        sent."""
+        runs = self.chain.runs(batch)
+        if len(runs) == 1 and runs[0][0] is Known.NEW:
+            return batch
+        parts = batch.divide([(self.shard_id, indices) for _, indices in runs])
+        self._producer.replaced(batch, parts)
+        for (known, _), part in zip(runs, parts, strict=True):
+            match known:
+                case Known.SENT:
+                    self._producer.batches_ended(self.chain.answer_later(part))
+                case Known.IN_PARENT:
+                    part.stored(None)
+                    self._producer.batches_ended([part])
+        new = [part for (known, _), part in zip(runs, parts, strict=True) if known is Known.NEW]
+        self.outbox.put_first(new)
+        return None
+
+    # --- what the broker sends ---
+
+    def opened(self, opened: broker_pb2.ProducerOpened) -> None:
+        recent = [StoredSequences(s.first_sequence, s.last_sequence, s.first_offset) for s in opened.recent]
+        parents = [ParentRange(p.first_slot, p.last_slot, p.last_sequence, p.stored_epoch) for p in opened.parents]
+        producer = self._producer
+        producer.next_sequence = max(producer.next_sequence, opened.last_sequence + 1)
+        for parent in parents:
+            producer.next_sequence = max(producer.next_sequence, parent.last + 1)
+        if 0 < opened.stored_epoch < producer.epoch:
+            # What is stored there is of an earlier producer of the name. This one began to number at an owner that had
+            # been replaced without knowing it: its sequences are used, but not by what it sent.
+            producer.next_sequence = self.chain.renumber(opened.last_sequence, producer.next_sequence)
+        ended = self.chain.opened(opened.last_sequence, recent, opened.window_bytes, parents)
+        ended += self._end_covered(opened, parents)
+        if ended:
+            self._progressed()
+        producer.batches_ended(ended)
+        self.was_opened.set()
+        self.wake()
+
+    def _end_covered(self, opened: broker_pb2.ProducerOpened, parents: Sequence[ParentRange]) -> list[Batch]:
+        """End batches that came from a parent shard and are stored there. The others are sent here.
+
+        They may also have been sent here before: a broker that is behind may report the shards of a topic of this name
+        that was deleted.
+        """
+        epoch = self._producer.epoch
+
+        def is_stored(batch: Batch) -> bool:
+            if batch.sent_to == self.shard_id:
+                return batch.parent_last <= opened.last_sequence and opened.stored_epoch == epoch
+            return covered_by_parents(batch, parents, epoch)
+
+        covered = self.outbox.remove_stored(is_stored)
+        for batch in covered:
+            batch.stored(None)
+        return covered
+
+    def stored(self, stored: StoredSequences) -> None:
+        ended = self.chain.store(stored)
+        if ended:
+            self._progressed()
+            self._producer.batches_ended(ended)
+        if self.closing and not self.unanswered:
+            self._producer.lane_answered()
+        elif self.outbox or self.chain.resend_size():
+            self.wake()
+
+    def windowed(self, window_bytes: int) -> None:
+        self.chain.window = window_bytes
+        self.wake()
+
+    def ended(self, refused: BrokerRefusal, sequence: int = -1) -> None:
+        condemned: list[Batch] = []
+        if sequence >= 0 and refused.reason in OF_ONE_BATCH:
+            condemned = self.chain.refuse(sequence, refused.public())
+            refused.one_batch = bool(condemned)
+        if refused.reason == QUOTA_EXCEEDED:
+            self.quota = refused
+        super().ended(refused, sequence)
+        if condemned:
+            self._progressed()
+            self._producer.batches_ended(condemned)
+
+    # --- the link ---
+
+    def _open(self, stream: ProduceStream) -> int:
+        number = stream.add(self)
+        stream.open(
+            broker_pb2.OpenProducer(
+                handle=number,
+                topic=self.topic,
+                shard_id=self.shard_id,
+                producer_id=self._producer.producer_id,
+                epoch=self._producer.epoch,
+                name=self._producer.name,
+            )
+        )
+        return number
+
+    def _close(self, stream: ProduceStream, *, opens_again: bool) -> None:
+        stream.close(self._number)
+
+    def _lost(self) -> None:
+        self.chain.lost()
+        self._producer.lane_lost()
+
+    def _failed(self, refused: BrokerRefusal) -> None:
+        self._producer.lane_failed(refused)
+
+    def _waiting(self) -> bool:
+        """A batch that lingers needs no broker yet."""
+        return bool(self.chain) or self.outbox.next_size() > 0
+
+    def _progressed(self) -> None:
+        self.quota = None
+        super()._progressed()
+
+    def _timed_out(self, refused: BrokerRefusal) -> None:
+        """Everything for this shard fails together. If only the first batch failed, later ones would overtake it."""
+        in_flight = bool(self.chain)
+        outcome = (
+            "the outcome is unknown: messages may or may not be stored" if in_flight else "the messages are not stored"
+        )
+        waited = f"nothing was confirmed within {self._cluster.timeout_s:g} s, {outcome}"
+        error: MagnetarError
+        if self.quota is not None:
+            error = QuotaExceeded(f"{waited}: {self.quota.message}")
+        else:
+            error = ClusterUnavailable(
+                f"{waited}: topic=`{self.topic}` shard=`{self.shard_id}` last_error=`{refused.message}`"
+            )
+        self.fail(error)
+        self._reopen(unavailable("the client's timeout has passed"))
+
+    # --- the end ---
+
+    def abandon(self) -> None:
+        super().abandon()
+        self.was_opened.set()
+
+    def fail(self, error: MagnetarError) -> None:
+        """Fail every batch, oldest first."""
+        batches = self.take_all()
+        for batch in batches:
+            batch.failed(error)
+        self._producer.batches_ended(batches)
+
+    def take_all(self) -> list[Batch]:
+        """Remove and return every batch, oldest first."""
+        return [*self.chain.take_all(), *self.outbox.take_all()]
+
+    def pending(self) -> list[Batch]:
+        """Every batch, oldest first."""
+        return [*self.chain.pending(), *self.outbox.pending()]

@@ -1,0 +1,92 @@
+"""Reads the schemas with which messages were written, before the messages are given out: `message.value` cannot wait.
+
+Schemas never change, so each is read once. One that does not exist may be registered later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from magnetar.client._schema.codecs import Values, WriterSchema, values_of
+from magnetar.client._schema.registry import Schemas
+from magnetar.client.errors import MagnetarError, SchemaMismatch
+from magnetar.client.message import MessageBatch
+from magnetar.client.schema import PREFIX_BYTES, SchemaLike, schema_id_of
+
+IDS_MAX = 10_000
+"""Schemas that are remembered. Above this number, all but those of the present messages are forgotten."""
+MISSING_S = 10.0
+"""How long it is remembered that there is no schema with an id."""
+
+
+def _decoded(values: Values, writers: Mapping[int, WriterSchema | None], payload: bytes) -> Any:
+    """Raises SchemaMismatch."""
+    schema_id = schema_id_of(payload)
+    writer = writers.get(schema_id)
+    if writer is None:
+        why = f"there is no schema with its id: schema_id=`{schema_id}`" if schema_id else "it has no schema's id"
+        raise SchemaMismatch(f"the payload cannot be decoded, use message.payload: {why}")
+    return values.decoded(writer, payload[PREFIX_BYTES:])
+
+
+class SchemaReader:
+    """`arrived` is called when schemas were read, `failed` if that was not possible: the next look tries again."""
+
+    def __init__(
+        self,
+        schema: SchemaLike,
+        schemas: Schemas,
+        arrived: Callable[[], object],
+        failed: Callable[[MagnetarError], object],
+    ) -> None:
+        """Raises InvalidArgument."""
+        self._values = values_of(schema)
+        self._schemas = schemas
+        self._arrived = arrived
+        self._failed = failed
+        self._known: dict[int, WriterSchema | None] = {}
+        """None: there is no such schema."""
+        self._reading: asyncio.Task[None] | None = None
+
+    def has_schemas(self, batch: MessageBatch) -> bool:
+        """Whether the values of these messages can be decoded now. If not, their schemas are being read."""
+        try:
+            ids = {schema_id_of(payload) for payload in batch.payloads} - {0}
+        except MagnetarError:
+            return True  # Its user gets the error.
+        unknown = ids - self._known.keys()
+        if unknown and self._reading is None:
+            self._reading = asyncio.create_task(self._read(unknown, ids), name="read schemas")
+        if not unknown:
+            # With schemas of its own: messages may be kept for longer than this object remembers.
+            batch.decode = partial(_decoded, self._values, {schema_id: self._known[schema_id] for schema_id in ids})
+        return not unknown
+
+    def stop(self) -> None:
+        if self._reading is not None:
+            self._reading.cancel()
+
+    async def _read(self, ids: set[int], together: set[int]) -> None:
+        """`together`: with these, the messages can be decoded."""
+        try:
+            found = await self._schemas._by_id(ids)
+        except MagnetarError as error:
+            self._failed(error)
+        else:
+            if len(self._known) + len(ids) > IDS_MAX:
+                self._known = {schema_id: self._known[schema_id] for schema_id in together & self._known.keys()}
+            for schema_id in ids:
+                self._known[schema_id] = WriterSchema(*found[schema_id]) if schema_id in found else None
+            if missing := ids - found.keys():
+                asyncio.get_running_loop().call_later(MISSING_S, self._forget, missing)
+        finally:
+            self._reading = None
+        self._arrived()
+
+    def _forget(self, missing: set[int]) -> None:
+        for schema_id in missing:
+            if self._known.get(schema_id) is None:
+                self._known.pop(schema_id, None)

@@ -1,0 +1,1 @@
+"""Finding brokers and keeping connections to them. Start with `connection.py` and `lookup.py`."""

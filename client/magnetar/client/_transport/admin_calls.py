@@ -1,0 +1,37 @@
+"""Calls of administration, which any broker answers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from google.protobuf.message import Message as ProtobufMessage
+
+from magnetar.client._core.lifetime import Lifetime
+from magnetar.client._transport.bootstrap import Brokers
+from magnetar.client._transport.rpc import ADMIN_SERVICE
+
+ResponseT = TypeVar("ResponseT", bound=ProtobufMessage)
+
+
+class AdminCalls:
+    """What the parts of `client.admin` have in common."""
+
+    _service = ADMIN_SERVICE
+
+    def __init__(self, brokers: Callable[[], Brokers], lifetime: Lifetime) -> None:
+        self._brokers = brokers
+        self._lifetime = lifetime
+
+    async def _call(
+        self, method: str, request: ProtobufMessage, response: type[ResponseT], *, several: bool = False
+    ) -> ResponseT:
+        self._lifetime.check()
+        answer = await self._brokers().call(self._service + method, request.SerializeToString(), several=several)
+        parsed = response()
+        parsed.ParseFromString(answer)
+        return parsed
+
+    async def _ask(self, method: str, request: ProtobufMessage, response: type[ResponseT]) -> ResponseT:
+        """A call without side effects: if one broker is silent, another one is asked in parallel."""
+        return await self._call(method, request, response, several=True)

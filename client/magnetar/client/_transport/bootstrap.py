@@ -1,0 +1,164 @@
+"""Calls that any broker of the cluster answers, and which brokers there are."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections.abc import Iterable, Sequence
+
+from magnetar.client._transport.broker_error import BrokerRefusal, unavailable
+from magnetar.client._transport.rpc import BrokerRpc, RpcStream
+from magnetar.client.errors import InvalidArgument
+from magnetar.runtime.backoff import ExponentialBackoff
+
+ATTEMPT_S_MAX = 5.0
+"""For one broker to answer a call that other brokers can answer."""
+
+ATTEMPT_S_MIN = 0.001
+
+CHANGE_S_MAX = 15.0
+"""For one broker to carry out a change, if others are known: it may have to wait for them."""
+
+SILENCE_S_MAX = 1.0
+"""Without an answer for this time, another broker is asked in parallel, if two answers do no harm."""
+
+KNOWN_BROKERS_MAX = 64
+
+
+class Brokers:
+    """The brokers that the client knows: those that the user named, and those in layouts."""
+
+    def __init__(self, rpc: BrokerRpc, servers: Sequence[str], timeout_s: float) -> None:
+        self._rpc = rpc
+        self._servers = tuple(servers)
+        self._learned: dict[str, None] = {}
+        self._preferred = self._servers[0]
+        self._timeout_s = timeout_s
+
+    @property
+    def preferred(self) -> str:
+        """The broker that answered last."""
+        return self._preferred
+
+    def learn(self, addresses: Iterable[str]) -> None:
+        """These brokers are in the cluster."""
+        for address in addresses:
+            if address and address not in self._servers:
+                self._learned.pop(address, None)
+                self._learned[address] = None
+                if len(self._learned) > KNOWN_BROKERS_MAX:
+                    del self._learned[next(iter(self._learned))]
+
+    def known(self) -> list[str]:
+        """The broker that answered last, then those that the user named, then the others."""
+        return list(dict.fromkeys((self._preferred, *self._servers, *reversed(self._learned))))
+
+    async def ask(self, method: str, request: bytes, deadline: float) -> bytes:
+        """Ask one broker after the other, until one answers or the time is over. Raises BrokerRefusal."""
+        loop = asyncio.get_running_loop()
+        failure: BrokerRefusal | None = None
+        addresses = self.known()
+        for left, address in zip(range(len(addresses), 0, -1), addresses, strict=True):
+            remaining_s = deadline - loop.time()
+            if failure is not None and remaining_s <= 0.0:
+                break
+            try:
+                share_s = max(CHANGE_S_MAX, remaining_s / left)
+                attempt_s = max(ATTEMPT_S_MIN, min(share_s, remaining_s))
+                answer = await self._rpc.call(address, method, request, attempt_s)
+            except BrokerRefusal as refused:
+                if refused.final:
+                    raise
+                failure = _clearer(failure, refused)
+            else:
+                self._preferred = address
+                return answer
+        raise failure or unavailable("no broker is known: name one in connect()")
+
+    async def ask_several(self, method: str, request: bytes, deadline: float, attempt_s: float = math.inf) -> bytes:
+        """As `ask`, but if a broker is silent, the next one is asked in parallel: for calls without side effects.
+
+        attempt_s   time for each broker
+        """
+        loop = asyncio.get_running_loop()
+        addresses = iter(self.known())
+        asked: dict[asyncio.Task[bytes], str] = {}
+        failure: BrokerRefusal | None = None
+        try:
+            while True:
+                remaining_s = deadline - loop.time()
+                address = None if failure is not None and remaining_s <= 0.0 else next(addresses, None)
+                if address is not None:
+                    time_s = max(ATTEMPT_S_MIN, min(attempt_s, remaining_s))
+                    asked[asyncio.create_task(self._rpc.call(address, method, request, time_s))] = address
+                elif not asked:
+                    raise failure or unavailable("no broker is known: name one in connect()")
+                wait_s = None if address is None else SILENCE_S_MAX
+                done, _ = await asyncio.wait(asked, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+                for task in done:
+                    address = asked.pop(task)
+                    error = task.exception()
+                    if error is None:
+                        self._preferred = address
+                        return task.result()
+                    if not isinstance(error, BrokerRefusal) or error.final:
+                        raise error
+                    failure = _clearer(failure, error)
+        finally:
+            for task in asked:
+                task.cancel()
+            await asyncio.gather(*asked, return_exceptions=True)
+
+    def watch(self, address: str, method: str, request: bytes) -> RpcStream:
+        return self._rpc.answers(address, method, request)
+
+    async def answers(self, address: str, method: str, request: bytes) -> bool:
+        """Whether this broker answers this call within SILENCE_S_MAX."""
+        return await self.try_at(address, method, request, SILENCE_S_MAX) is not None
+
+    async def try_at(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes | None:
+        """What this broker answers; None if it refuses, or is silent for this time."""
+        try:
+            return await self._rpc.call(address, method, request, timeout_s)
+        except BrokerRefusal:
+            return None
+
+    async def call(
+        self,
+        method: str,
+        request: bytes,
+        *,
+        attempt_s: float = math.inf,
+        several: bool = False,
+        timeout_s: float | None = None,
+    ) -> bytes:
+        """Repeat `ask`, or with `several` `ask_several`, until there is an answer.
+
+        Raises public errors: ClusterUnavailable after the timeout, by default the client's; InvalidArgument at once if
+        no address that the client knows is that of a broker.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + (self._timeout_s if timeout_s is None else timeout_s)
+        delays = ExponentialBackoff(random.random)
+        failure: BrokerRefusal | None = None
+        while True:
+            try:
+                if several:
+                    return await self.ask_several(method, request, deadline, attempt_s)
+                return await self.ask(method, request, deadline)
+            except BrokerRefusal as refused:
+                if refused.no_broker and (failure is None or failure.no_broker):
+                    raise InvalidArgument(refused.message) from None
+                failure = _clearer(failure, refused)
+                wait_s = delays.next_s(at_least_s=refused.retry_after_s)
+                if refused.final or loop.time() + wait_s >= deadline:
+                    raise failure.public() from None
+            await asyncio.sleep(wait_s)
+
+
+def _clearer(before: BrokerRefusal | None, refused: BrokerRefusal) -> BrokerRefusal:
+    """The more informative failure: that of a broker, then one that is not silence, then the newer one."""
+    if before is None or before.no_broker != refused.no_broker:
+        return refused if before is None or before.no_broker else before
+    return before if refused.silence and not before.silence else refused

@@ -1,0 +1,529 @@
+"""The two streams from a client to a broker, and the handles that they multiplex.
+
+There is one `Produce` and one `Consume` stream for each broker. Each has a task that writes and one that reads. The
+writer takes everything that is queued, in one frame of at most 1 MiB or exactly one batch, and takes more when gRPC has
+accepted that frame. So frames are small when idle, and few and full under load. Two rules limit small frames:
+
+- Batches that come one by one would never fill a frame. If some come while a small frame is unanswered, the next frame
+  is sent GATHER_S after it.
+- Many producers with small batches could fill the broker's queues. While UNANSWERED_MAX of them have no answer, the
+  others wait, and their batches grow.
+
+A handle is one producer or consumer at one shard, and keeps its own state. A stream that ends reports the reason to its
+handles.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Container
+from typing import Generic, Protocol, TypeVar
+
+from google.protobuf.message import DecodeError
+
+from magnetar.client._core.stored_sequences import StoredSequences
+from magnetar.client._transport.broker_error import (
+    PROTOCOL_VIOLATION,
+    UNAUTHENTICATED,
+    BrokerRefusal,
+    ClientEnded,
+    unavailable,
+)
+from magnetar.client._transport.rpc import BROKER_SERVICE, BrokerRpc, RpcStream
+from magnetar.rpc.wakeup import Wakeup
+from magnetar.v1 import broker_pb2, common_pb2
+from magnetar.wire.framing import bytes_fields, message_field
+
+FRAME_BYTES_MAX = 1 << 20
+"""A frame has at most this size, or one batch."""
+
+BATCHES_PER_FRAME_MAX = 128
+"""A limit for small batches: the broker works on some while the client encodes others."""
+
+SMALL_FRAME_BYTES = 64 << 10
+GATHER_S = 0.005
+"""A frame costs client, broker and bookies as much as tens of small batches in it. Applications that send one message
+at a time, or a lot, never wait."""
+
+UNANSWERED_MAX = 2 * BATCHES_PER_FRAME_MAX
+"""Producers without an answer: the broker works on one frame of them and has received the next."""
+UNANSWERED_S = 0.1
+"""After this time a producer no longer counts as unanswered: its shard may be unable to store anything."""
+
+RANGES_PER_FRAME = 40_000
+"""Ranges of acknowledgements at which a frame is full enough, about 800 KiB; brokers refuse 100 000."""
+
+GREETING_S_MAX = 5.0
+"""For a broker to answer the greeting. After that, gRPC's keepalive detects a silent broker."""
+
+PROTOCOL_VERSION = 2
+CLIENT_NAME = "magnetar-python"
+FEATURES = ("elastic", "delivery", "kafka")
+"""elastic: its producers follow shards that split and merge. delivery: its stream consumers release shards. kafka: it
+reads what Kafka clients have published."""
+
+_REQUEST_BATCHES_FIELD = 3
+_BATCHES_FIELD = 2
+"""Numbers of these fields in ProduceRequest and ProduceBatches."""
+
+log = logging.getLogger("magnetar.client")
+
+
+class ProducerHandle(Protocol):
+    """A producer at a shard, as its stream sees it."""
+
+    def next_size(self) -> int:
+        """The approximate size of the next batch; 0: nothing can be sent now."""
+
+    def next_batch(self) -> bytes | None:
+        """The next batch, which is sent now; None if there is none after all."""
+
+    def opened(self, opened: broker_pb2.ProducerOpened) -> None: ...
+    def stored(self, stored: StoredSequences) -> None: ...
+    def windowed(self, window_bytes: int) -> None: ...
+    def ended(self, refused: BrokerRefusal, sequence: int) -> None:
+        """The handle is closed on both sides. sequence: the first one of the batch that was refused, or -1."""
+
+
+class ConsumerHandle(Protocol):
+    """A consumer at a shard, as its stream sees it."""
+
+    def fill(self, request: broker_pb2.ConsumeRequest) -> int:
+        """Add what is queued to the request. Returns the number of offset ranges in it, at most 50 000."""
+
+    def opened(self, opened: broker_pb2.SubscriptionOpened) -> None: ...
+    def delivered(self, delivery: broker_pb2.Delivery) -> None: ...
+    def noticed(self, notice: broker_pb2.ConsumerNotice) -> None: ...
+    def ended(self, refused: BrokerRefusal, sequence: int = -1) -> None:
+        """The handle is closed on both sides."""
+
+
+HandleT = TypeVar("HandleT", ProducerHandle, ConsumerHandle)
+
+
+class BrokerStream(ABC, Generic[HandleT]):
+    """What both kinds of stream have: a greeting, a writer, a reader, and handles."""
+
+    method: str
+
+    def __init__(self, rpc: BrokerRpc, address: str, ended: Callable[[], None]) -> None:
+        self.address = address
+        self.registered = address
+        """The address that layouts have for this broker, once it has answered the greeting."""
+        self.features: frozenset[str] = frozenset()
+        """That the cluster's level allows, once the broker has answered the greeting."""
+        self._rpc = rpc
+        self._ended = ended
+        self._handles: dict[int, HandleT] = {}
+        self._next_handle = 1
+        self._over: BrokerRefusal | None = None
+        self._loop = asyncio.get_running_loop()
+        self._work = Wakeup()
+        self._ready: asyncio.Future[None] = self._loop.create_future()
+        self._task = asyncio.create_task(self._run(), name=f"{self.method} {address}")
+
+    @property
+    def is_ready(self) -> bool:
+        """The broker has answered the greeting, and the stream has not ended."""
+        return self._ready.done() and self._over is None
+
+    async def ready(self) -> None:
+        """Wait until the broker has answered the greeting. Raises BrokerRefusal."""
+        await asyncio.shield(self._ready)
+
+    def add(self, handle: HandleT) -> int:
+        """Register a handle and return its number. Raises BrokerRefusal if the stream has ended."""
+        if self._over is not None:
+            raise self._over
+        number = self._next_handle
+        self._next_handle += 1
+        self._handles[number] = handle
+        return number
+
+    def remove(self, number: int) -> None:
+        """Unregister a handle."""
+        self._handles.pop(number, None)
+
+    def stop(self) -> asyncio.Task[None]:
+        """The task ends when the stream is closed."""
+        self._task.cancel()
+        return self._task
+
+    @abstractmethod
+    def _greeting(self) -> bytes: ...
+
+    @abstractmethod
+    def _answer(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
+        """The broker's answer to the greeting, and the error if it refused."""
+
+    @abstractmethod
+    def _next_frame(self) -> bytes | None:
+        """What is queued now, up to the size of a frame; None if there is nothing."""
+
+    @abstractmethod
+    def _receive(self, frame: bytes) -> None:
+        """Raises BrokerRefusal if the frame ends the stream."""
+
+    async def _run(self) -> None:
+        refused = unavailable(f"the connection was closed: broker=`{self.address}`")
+        stream = self._rpc.stream(self.address, self.method)
+        try:
+            await self._greet(stream)
+            self._ready.set_result(None)
+            await self._talk(stream)
+        except BrokerRefusal as error:
+            # A token may end before its stream. The next call for the layout finds out whether there is a newer one.
+            refused = unavailable(error.message) if error.reason == UNAUTHENTICATED else error
+        except DecodeError:
+            refused = BrokerRefusal(
+                PROTOCOL_VIOLATION, f"the broker sent an unreadable frame, check its version: broker=`{self.address}`"
+            )
+        except Exception as error:
+            log.exception("stream failed: broker=`%s`", self.address)
+            refused = unavailable(f"internal error in the client, please report it: {error!r} broker=`{self.address}`")
+        finally:
+            self._end(refused)
+            await stream.close()
+
+    async def _greet(self, stream: RpcStream) -> None:
+        try:
+            async with asyncio.timeout(GREETING_S_MAX):
+                await stream.write(self._greeting())
+                frame = await stream.read()
+        except TimeoutError:
+            raise unavailable(f"the broker does not answer: broker=`{self.address}`") from None
+        if frame is None:
+            raise unavailable(f"the broker ended the stream: broker=`{self.address}`")
+        hello, error = self._answer(frame)
+        if error is not None:
+            raise BrokerRefusal.of(error)
+        self.registered = hello.address or self.address
+        self.features = frozenset(hello.features)
+
+    async def _talk(self, stream: RpcStream) -> None:
+        """Read and write until one direction ends; then the other one is ended, too."""
+        tasks = {
+            asyncio.create_task(self._write(stream), name=f"{self.method} {self.address} writer"),
+            asyncio.create_task(self._read(stream), name=f"{self.method} {self.address} reader"),
+        }
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        # If both tasks fail, the broker's own reason is the more useful one. The reader has it.
+        failures = [error for task in done if not task.cancelled() and (error := task.exception()) is not None]
+        raise max(failures, key=lambda error: isinstance(error, BrokerRefusal) and error.final)
+
+    async def _write(self, stream: RpcStream) -> None:
+        while True:
+            frame = self._next_frame()
+            if frame is None:
+                await self._work.wait()
+            else:
+                await stream.write(frame)
+                await self._gather()
+
+    async def _gather(self) -> None:
+        """Returns when the next frame may be formed."""
+
+    async def _read(self, stream: RpcStream) -> None:
+        while True:
+            frame = await stream.read()
+            if frame is None:
+                raise unavailable(f"the broker ended the stream: broker=`{self.address}`")
+            self._receive(frame)
+
+    def _end(self, refused: BrokerRefusal) -> None:
+        self._over = refused
+        self._ended()
+        if not self._ready.done():
+            self._ready.set_exception(refused)
+            # Marks the error as seen, as no caller may be waiting.
+            self._ready.exception()
+        handles, self._handles = self._handles, {}
+        for handle in handles.values():
+            handle.ended(refused, -1)
+
+    def _hello(self) -> common_pb2.Hello:
+        return common_pb2.Hello(
+            protocol_min=PROTOCOL_VERSION, protocol_max=PROTOCOL_VERSION, name=CLIENT_NAME, features=FEATURES
+        )
+
+
+class ProduceStream(BrokerStream[ProducerHandle]):
+    """Producers at one broker."""
+
+    method = BROKER_SERVICE + "Produce"
+
+    def __init__(self, rpc: BrokerRpc, address: str, ended: Callable[[], None]) -> None:
+        self._control: deque[broker_pb2.ProduceRequest] = deque()
+        self._waiting: deque[int] = deque()
+        self._queued: set[int] = set()
+        self._unanswered: dict[int, float] = {}
+        """Handles with a batch that was sent and has no answer, and the time of sending; the oldest first."""
+        self._awaited = 0
+        """The last handle in a small frame, until the answer to it."""
+        self._answered = asyncio.Event()
+        super().__init__(rpc, address, ended)
+
+    def open(self, request: broker_pb2.OpenProducer) -> None:
+        self._control.append(broker_pb2.ProduceRequest(open=request))
+        self._work.notify()
+        self._answered.set()
+
+    def close(self, number: int) -> None:
+        if number in self._handles:
+            self.remove(number)
+            self._unanswered.pop(number, None)
+            self._control.append(broker_pb2.ProduceRequest(close=broker_pb2.CloseProducer(handle=number)))
+            self._work.notify()
+            self._answered.set()
+
+    def wake(self, number: int, *, at_once: bool = False) -> None:
+        """The handle may have a batch to send: ask it. at_once: nothing more comes that it could wait for."""
+        if number not in self._queued:
+            self._queued.add(number)
+            self._waiting.append(number)
+            self._work.notify()
+        if at_once:
+            self._answered.set()
+
+    async def _gather(self) -> None:
+        """After a small frame, wait until it is answered and no batch has come meanwhile, or until a producer flushes.
+        That takes at most GATHER_S. After any frame, wait until less than UNANSWERED_MAX producers are unanswered;
+        opening and closing does not wait for that.
+        """
+        if self._awaited:
+            await self._wait_for_answers(GATHER_S)
+            self._awaited = 0
+        now = self._loop.time
+        while len(self._unanswered) >= UNANSWERED_MAX and not self._control:
+            oldest = next(iter(self._unanswered))
+            wait_s = self._unanswered[oldest] + UNANSWERED_S - now()
+            if wait_s > 0:
+                self._answered.clear()
+                await self._wait_for_answers(wait_s)
+            else:
+                del self._unanswered[oldest]
+
+    async def _wait_for_answers(self, seconds: float) -> None:
+        late = self._loop.call_later(seconds, self._answered.set)
+        await self._answered.wait()
+        late.cancel()
+
+    def _has_gathered(self, answered: Container[int]) -> bool:
+        """Whether `_gather` can return, now that these handles are answered."""
+        if self._awaited:
+            return self._awaited in answered and not self._has_batch()
+        return len(self._unanswered) < UNANSWERED_MAX
+
+    def _has_batch(self) -> bool:
+        return any((handle := self._handles.get(number)) is not None and handle.next_size() for number in self._waiting)
+
+    def _greeting(self) -> bytes:
+        return broker_pb2.ProduceRequest(hello=self._hello()).SerializeToString()
+
+    def _answer(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
+        response = broker_pb2.ProduceResponse.FromString(frame)
+        return response.hello, response.error if response.HasField("error") else None
+
+    def _next_frame(self) -> bytes | None:
+        if self._control:
+            return self._control.popleft().SerializeToString()
+        handles: list[int] = []
+        batches: list[bytes] = []
+        size = 0
+        while self._waiting and len(batches) < BATCHES_PER_FRAME_MAX:
+            number = self._waiting[0]
+            handle = self._handles.get(number)
+            next_size = handle.next_size() if handle is not None else 0
+            if size and next_size and size + next_size > FRAME_BYTES_MAX:
+                break
+            # One batch of each handle in turn, so that none waits behind a busy one.
+            self._waiting.popleft()
+            data = handle.next_batch() if handle is not None and next_size else None
+            if data is None:
+                self._queued.discard(number)
+                continue
+            self._waiting.append(number)
+            handles.append(number)
+            batches.append(data)
+            size += len(data)
+        if not batches:
+            return None
+        if len(batches) < BATCHES_PER_FRAME_MAX and size < SMALL_FRAME_BYTES:
+            self._awaited = handles[-1]
+            self._answered.clear()
+        now = self._loop.time()
+        for number in handles:
+            self._unanswered.setdefault(number, now)
+        columns = [
+            broker_pb2.ProduceBatches(handles=handles).SerializeToString(),
+            *bytes_fields(_BATCHES_FIELD, batches),
+        ]
+        return b"".join(message_field(_REQUEST_BATCHES_FIELD, columns))
+
+    def _receive(self, frame: bytes) -> None:
+        response = broker_pb2.ProduceResponse.FromString(frame)
+        handles = self._handles
+        # Slices: to protobuf, the end of an iteration costs as much as ten values.
+        errors = response.errors[:]
+        for opened in response.opened[:]:
+            if (handle := handles.get(opened.handle)) is not None:
+                handle.opened(opened)
+        stored = response.stored
+        columns = (
+            stored.handles[:], stored.first_sequences[:], stored.last_sequences[:], stored.first_offsets[:]
+        )  # fmt: skip
+        if len(set(map(len, columns))) != 1:
+            raise BrokerRefusal(
+                PROTOCOL_VIOLATION,
+                f"the broker sent answers of unequal length, check its version: broker=`{self.address}`",
+            )
+        for number in (*columns[0], *[error.handle for error in errors]):
+            self._unanswered.pop(number, None)
+        # Before the handles get their answers: batches that are sent in reply do not count as having come meanwhile.
+        if self._has_gathered(columns[0]):
+            self._answered.set()
+        for number, first, last, offset in zip(*columns, strict=True):
+            if (handle := handles.get(number)) is not None:
+                handle.stored(StoredSequences(first, last, offset))
+        for error in errors:
+            if (handle := handles.pop(error.handle, None)) is not None:
+                handle.ended(BrokerRefusal.of(error.error), error.sequence)
+        for window in response.windows[:]:
+            if (handle := handles.get(window.handle)) is not None:
+                handle.windowed(window.window_bytes)
+        if response.HasField("error"):
+            raise BrokerRefusal.of(response.error)
+
+
+class ConsumeStream(BrokerStream[ConsumerHandle]):
+    """Consumers and readers at one broker."""
+
+    method = BROKER_SERVICE + "Consume"
+
+    def __init__(self, rpc: BrokerRpc, address: str, ended: Callable[[], None]) -> None:
+        self._waiting: dict[int, None] = {}
+        self._last_asked = 0
+        """The newest handle that has put something in a frame, first of all its opening: they wait in their order."""
+        self._closing: dict[int, bool] = {}
+        """Handles to close, and whether each is opened again."""
+        self._requests: dict[int, tuple[int, Callable[[broker_pb2.AckResult], None]]] = {}
+        self._next_request = 1
+        super().__init__(rpc, address, ended)
+
+    def wake(self, number: int) -> None:
+        """The handle has something to send: ask it."""
+        if number not in self._waiting:
+            self._waiting[number] = None
+            self._work.notify()
+
+    def request(self, number: int, answered: Callable[[broker_pb2.AckResult], None]) -> int:
+        """An id for a request of the handle. The function is called with the result.
+
+        It is not called if the handle or the stream ends first: the client may have repeated the request at another
+        broker by then, where ids are the same numbers.
+        """
+        request_id = self._next_request
+        self._next_request += 1
+        self._requests[request_id] = number, answered
+        return request_id
+
+    def close(self, number: int, *, opens_again: bool) -> None:
+        """Close the handle, without waiting for the broker's answer.
+
+        opens_again   the broker keeps what the consumer has for a moment, as after a lost connection
+        """
+        if number in self._handles:
+            self.remove(number)
+            if number <= self._last_asked:  # Else the broker does not know it, and would end the stream.
+                self._closing[number] = opens_again
+                self._work.notify()
+
+    def _greeting(self) -> bytes:
+        return broker_pb2.ConsumeRequest(hello=self._hello()).SerializeToString()
+
+    def _answer(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
+        response = broker_pb2.ConsumeResponse.FromString(frame)
+        return response.hello, response.error if response.HasField("error") else None
+
+    def _next_frame(self) -> bytes | None:
+        request = broker_pb2.ConsumeRequest()
+        for number, opens_again in self._closing.items():
+            request_id = 0 if opens_again else self.request(number, lambda result: None)
+            request.close.add(handle=number, request_id=request_id)
+        self._closing.clear()
+        ranges = 0
+        while self._waiting and ranges < RANGES_PER_FRAME:
+            number = next(iter(self._waiting))
+            # Removed first: while it fills the frame, the handle may wake the stream for the next one.
+            del self._waiting[number]
+            handle = self._handles.get(number)
+            if handle is not None:
+                self._last_asked = max(self._last_asked, number)
+                ranges += handle.fill(request)
+        return request.SerializeToString() or (self._next_frame() if self._waiting else None)
+
+    def _receive(self, frame: bytes) -> None:
+        response = broker_pb2.ConsumeResponse.FromString(frame)
+        handles = self._handles
+        for opened in response.opened:
+            if (handle := handles.get(opened.handle)) is not None:
+                handle.opened(opened)
+        for delivery in response.deliveries:
+            if (handle := handles.get(delivery.handle)) is not None:
+                handle.delivered(delivery)
+        for result in response.acks:
+            number, answered = self._requests.pop(result.request_id, (0, None))
+            if answered is not None and number in handles:
+                answered(result)
+        for error in response.errors:
+            if (handle := handles.pop(error.handle, None)) is not None:
+                handle.ended(BrokerRefusal.of(error.error))
+        for notice in response.notices:
+            if (handle := handles.get(notice.handle)) is not None:
+                handle.noticed(notice)
+        if response.HasField("error"):
+            raise BrokerRefusal.of(response.error)
+
+
+StreamT = TypeVar("StreamT", ProduceStream, ConsumeStream)
+
+
+class Streams(Generic[StreamT]):
+    """The streams of one kind, one for each broker, opened on first use."""
+
+    def __init__(self, kind: Callable[[BrokerRpc, str, Callable[[], None]], StreamT], rpc: BrokerRpc) -> None:
+        self._kind: Callable[[BrokerRpc, str, Callable[[], None]], StreamT] = kind
+        self._rpc = rpc
+        self._streams: dict[str, StreamT] = {}
+        self._stopped = False
+
+    def ready_at(self, address: str) -> StreamT | None:
+        """The stream to this broker if `at` would not wait for it."""
+        stream = self._streams.get(address)
+        return stream if stream is not None and stream.is_ready and not self._stopped else None
+
+    async def at(self, address: str) -> StreamT:
+        """The stream to this broker, after its greeting. Raises BrokerRefusal."""
+        if self._stopped:
+            raise ClientEnded
+        stream = self._streams.get(address)
+        if stream is None:
+            stream = self._streams[address] = self._kind(self._rpc, address, lambda: self._forget(address))
+        await stream.ready()
+        return stream
+
+    async def stop(self) -> None:
+        self._stopped = True
+        if tasks := {stream.stop() for stream in self._streams.values()}:
+            await asyncio.wait(tasks)
+
+    def _forget(self, address: str) -> None:
+        self._streams.pop(address, None)

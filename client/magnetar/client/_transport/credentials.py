@@ -1,0 +1,164 @@
+"""What a client shows to brokers, and whom it trusts: from arguments of `connect`, a context or variables.
+
+A token is sent over TLS only, and its text is in no error, log or `repr`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import re
+import ssl
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TypeAlias
+
+from magnetar.client._transport.broker_error import BrokerRefusal, unavailable
+from magnetar.client._transport.contexts import ClientContext, NamedFile, PathLike
+from magnetar.client._transport.tls import read_roots, system_roots
+from magnetar.client.errors import InvalidArgument
+from magnetar.rpc.channel import ChannelTls
+from magnetar.v1 import common_pb2
+
+TOKEN_BYTES_MAX = 12 << 10
+"""Brokers take 16 KiB of metadata with a call."""
+
+TokenLike: TypeAlias = str | os.PathLike[str] | Callable[[], str | Awaitable[str]]
+
+_TOKEN = re.compile(rf"[\w.~+=-]{{1,{TOKEN_BYTES_MAX}}}", re.ASCII)
+
+
+class TokenSource:
+    """The token that goes with each call.
+
+    A file is read for each of them. A function is called for the first one, and when its last token was refused.
+    """
+
+    def __init__(self, given: TokenLike, named_by: str = "token=") -> None:
+        """Raises InvalidArgument, also if there is no token in the file."""
+        self._file: NamedFile | None = None
+        self._function: Callable[[], str | Awaitable[str]] | None = None
+        self._token = ""
+        self._asking = asyncio.Lock()
+        if isinstance(given, str):
+            if "/" in given or os.path.exists(given):
+                raise InvalidArgument("token= takes the token itself: write token=Path(...) for its file")
+            self._token = _checked(given, "token=")
+        elif isinstance(given, os.PathLike):
+            self._file = NamedFile(Path(given).expanduser(), named_by)
+            self._token = _read_token(self._file)
+        elif callable(given):
+            self._function = given
+        else:
+            raise InvalidArgument(
+                f"token= takes a token, the Path of its file, or a function that returns one: "
+                f"type=`{type(given).__name__}`"
+            )
+
+    async def current(self) -> str:
+        """Raises BrokerRefusal if the function returns none."""
+        self._read_again()
+        return self._token or await self.instead_of("")
+
+    async def instead_of(self, refused: str) -> str:
+        """A newer token than this one, or the same if there is none. Raises BrokerRefusal."""
+        self._read_again()
+        if self._function is None:
+            return self._token
+        async with self._asking:
+            if self._token == refused:
+                self._token = await self._ask(self._function)
+            return self._token
+
+    def _read_again(self) -> None:
+        if self._file is not None:
+            with suppress(InvalidArgument):  # It is being replaced: the last token may still be good.
+                self._token = _read_token(self._file)
+
+    async def _ask(self, function: Callable[[], str | Awaitable[str]]) -> str:
+        """In a thread: it may ask another server."""
+        try:
+            answer = await asyncio.to_thread(function)
+            return _checked(await answer if inspect.isawaitable(answer) else answer, "what the function returned")
+        except InvalidArgument as error:
+            raise BrokerRefusal(common_pb2.ERROR_REASON_INVALID_ARGUMENT, str(error)) from None
+        except Exception as error:
+            problem = f"the function for token= failed: {type(error).__name__}: {error}"
+            if self._token:
+                raise unavailable(problem) from error
+            raise BrokerRefusal(common_pb2.ERROR_REASON_UNAUTHENTICATED, problem) from error
+
+
+def _read_token(file: NamedFile) -> str:
+    """Raises InvalidArgument."""
+    try:
+        with file.path.open("rb") as opened:
+            content = opened.read(TOKEN_BYTES_MAX + 2)
+    except OSError as error:
+        raise InvalidArgument(f"cannot read the token: {(error.strerror or str(error)).lower()}: {file}") from None
+    return _checked(content.decode("latin-1").strip(), str(file))
+
+
+def _checked(token: object, source: str) -> str:
+    """Raises InvalidArgument, without the text of the token."""
+    if not isinstance(token, str) or not _TOKEN.fullmatch(token):
+        raise InvalidArgument(
+            f"this is not a token: it has letters, digits and . _ - only, and at most {TOKEN_BYTES_MAX}: {source}"
+        )
+    return token
+
+
+@dataclass(frozen=True, slots=True)
+class Credentials:
+    """tls: None for plain text, and then there is no token. certificate: folder of the client's own one."""
+
+    tls: ChannelTls | None = None
+    token: TokenSource | None = field(default=None, repr=False)
+    certificate: Path | None = None
+
+
+def credentials(
+    tls: bool | None,
+    ca: PathLike | None,
+    token: TokenLike | None,
+    certificate: PathLike | None,
+    context: ClientContext,
+) -> Credentials:
+    """An argument counts before the same key of the context. Raises InvalidArgument."""
+    if tls is False:
+        if ca is not None or token is not None or certificate is not None:
+            raise InvalidArgument("ca=, token= and certificate= are for encrypted connections: leave out tls=False")
+        return Credentials()
+    ca_file = context.ca if ca is None else NamedFile(Path(ca).expanduser(), "ca=")
+    folder = context.certificate if certificate is None else NamedFile(Path(certificate).expanduser(), "certificate=")
+    source = None
+    if token is not None:
+        source = TokenSource(token)
+    elif context.token_file is not None:
+        source = TokenSource(context.token_file.path, context.token_file.source)
+    if not tls and ca_file is None and folder is None and source is None:
+        return Credentials()
+    if ca_file is None and folder is not None and (folder.path / "ca.crt").is_file():
+        ca_file = NamedFile(folder.path / "ca.crt", folder.source)
+    roots = system_roots() if ca_file is None else read_roots(ca_file)
+    if folder is None:
+        return Credentials(ChannelTls(roots), source)
+    return Credentials(ChannelTls(roots, *_read_pair(folder)), source, folder.path)
+
+
+def _read_pair(folder: NamedFile) -> tuple[bytes, bytes]:
+    """The certificate and its key. Raises InvalidArgument."""
+    certificate, key = folder.path / "tls.crt", folder.path / "tls.key"
+    try:
+        # An empty password: without one, a key that needs it would make OpenSSL ask on the terminal.
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(certificate, key, password="")
+        return certificate.read_bytes(), key.read_bytes()
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or str(error)
+        raise InvalidArgument(
+            f"cannot use the certificate: {reason.lower().replace('_', ' ')}: name the folder with tls.crt and tls.key "
+            f"that `magnetar certs issue` made: {folder}"
+        ) from None

@@ -1,0 +1,360 @@
+"""Which shards a topic has and who serves them, as the brokers last reported.
+
+A layout is only a hint: the broker that gets a request decides. While the client uses a topic, a broker pushes its
+layout at each change. If possible it is a broker that serves no shard of the topic, because it can report that an owner
+is gone. A producer or consumer that gets an answer against its layout asks for a new one; requests at the same time
+share one call. Both kinds of layout go to all listeners of the topic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+import re
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+from magnetar.client._transport.bootstrap import ATTEMPT_S_MAX, Brokers
+from magnetar.client._transport.broker_error import UNSUPPORTED, BrokerRefusal, unavailable
+from magnetar.client._transport.rpc import BROKER_SERVICE, RpcStream
+from magnetar.client.errors import TopicNotFound
+from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.v1 import broker_pb2, metadata_pb2
+
+WATCHES_MAX = 100
+"""Topics whose layouts are pushed, as a connection carries 256 calls at a time. For other topics the client asks when
+something fails."""
+
+WATCH_RETRY_S_MAX = 1.0
+WATCH_STEADY_S = 1.0
+"""After a watch that lasted this long, the next one begins at once."""
+
+CONFIRM_S = 0.5
+"""How long a broker has to confirm that it owns a shard. A client leaves a broker that hangs after this time."""
+
+CLOCKS_DIFFER_US = 3_600_000_000
+"""How far the clocks of different brokers may be apart."""
+
+log = logging.getLogger("magnetar.client")
+
+
+class ShardLocation(NamedTuple):
+    """A shard, its inclusive slots, and the address of its owner; empty: it has none.
+
+    open     it takes messages. Others were split or merged, and have children
+    parents  the shards that it continues; they may be retired, and not in the layout
+    """
+
+    shard_id: int
+    first_slot: int
+    last_slot: int
+    open: bool
+    owner: str
+    parents: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The shards of a topic at an epoch. `created_us`: when the topic was created; 0: not known."""
+
+    topic: str
+    epoch: int
+    shards: tuple[ShardLocation, ...]
+    created_us: int = 0
+
+    @classmethod
+    def of(cls, layout: broker_pb2.Layout) -> Layout:
+        shards = (
+            ShardLocation(
+                s.shard_id,
+                s.first_slot,
+                s.last_slot,
+                s.state == metadata_pb2.SHARD_STATE_OPEN,
+                s.owner,
+                tuple(s.parents),
+            )
+            for s in layout.shards
+        )
+        by_slot = tuple(sorted(shards, key=lambda shard: shard.first_slot))
+        return cls(layout.topic, layout.epoch, by_slot, layout.created_us)
+
+    def shard(self, shard_id: int) -> ShardLocation | None:
+        return self._by_id.get(shard_id)
+
+    @cached_property
+    def _by_id(self) -> dict[int, ShardLocation]:
+        """Each producer and consumer looks for its own shard in every layout, and a topic may have a thousand."""
+        return {shard.shard_id: shard for shard in self.shards}
+
+    def is_older(self, other: Layout) -> bool:
+        """Than the other one. A topic that was deleted and created again counts its epochs from 1.
+
+        Clocks of brokers differ, so it may seem to be created earlier than the deleted one.
+        """
+        if self.created_us and other.created_us and self.created_us != other.created_us:
+            return self.created_us < other.created_us - CLOCKS_DIFFER_US
+        return self.epoch < other.epoch
+
+    def same_shards(self, other: Layout) -> bool:
+        """The layouts differ at most in owners."""
+        return self._open_by_id == other._open_by_id
+
+    @cached_property
+    def _open_by_id(self) -> dict[int, bool]:
+        return {shard.shard_id: shard.open for shard in self.shards}
+
+
+class Layouts:
+    """The layouts of the topics that this client uses."""
+
+    def __init__(self, brokers: Brokers) -> None:
+        self._brokers = brokers
+        self._refreshing: dict[str, asyncio.Task[Layout]] = {}
+        self._confirming: dict[tuple[str, str], asyncio.Task[Layout | None]] = {}
+        self._listeners: dict[str, dict[object, Callable[[Layout], None]]] = {}
+        """By topic, each under a key of its own: a program may have a thousand producers at hundreds of shards."""
+        self._watches: dict[str, tuple[_Watch, asyncio.Task[None]]] = {}
+        self._can_watch = True
+
+    async def get(
+        self, topic: str, *, create: bool, purpose: int = 0, source: str = "", timeout_s: float | None = None
+    ) -> Layout:
+        """The current layout; with `create` the topic is created if it does not exist. Raises public errors.
+
+        purpose, source   what the created topic is for, and the topic that it serves
+        timeout_s         None: the client's
+        """
+        request = broker_pb2.ResolveRequest(topic=topic, purpose=purpose, source=source)  # type: ignore[arg-type]  # same numbers
+        request.create = create and bool(purpose)
+        try:
+            return await self._get(request, timeout_s)
+        except TopicNotFound as missing:
+            if not create or purpose:
+                raise
+            similar = re.search(r"did you mean (.*?)\?", str(missing))
+            if similar:
+                log.warning("a new topic is created: topic=`%s`; did you mean `%s`?", topic, similar[1])
+            else:
+                log.info("a new topic is created: topic=`%s`", topic)
+        request.create = True
+        return await self._get(request, timeout_s)
+
+    async def _get(self, request: broker_pb2.ResolveRequest, timeout_s: float | None) -> Layout:
+        answer = await self._brokers.call(
+            BROKER_SERVICE + "Resolve",
+            request.SerializeToString(),
+            attempt_s=ATTEMPT_S_MAX,
+            several=True,
+            timeout_s=timeout_s,
+        )
+        return self._learn(broker_pb2.ResolveResponse.FromString(answer))
+
+    async def refresh(self, topic: str) -> Layout:
+        """The current layout, in one attempt; listeners get it, too. Raises BrokerRefusal."""
+        return await asyncio.shield(self.ask(topic))
+
+    def ask(self, topic: str) -> asyncio.Task[Layout]:
+        """As `refresh`, in the background; a failure is ignored."""
+        task = self._refreshing.get(topic)
+        if task is None:
+            task = self._refreshing[topic] = asyncio.create_task(self._refresh(topic), name=f"resolve {topic}")
+            task.add_done_callback(lambda done: self._refreshed(topic, done))
+        return task
+
+    async def according_to(self, address: str, topic: str) -> Layout | None:
+        """The layout as this broker has it; None if it refuses or is silent. Listeners do not get it."""
+        key = address, topic
+        task = self._confirming.get(key)
+        if task is None:
+            task = self._confirming[key] = asyncio.create_task(self._ask_at(address, topic), name=f"confirm {topic}")
+            task.add_done_callback(lambda _: self._confirming.pop(key))
+        return await asyncio.shield(task)
+
+    async def _ask_at(self, address: str, topic: str) -> Layout | None:
+        request = broker_pb2.ResolveRequest(topic=topic).SerializeToString()
+        answer = await self._brokers.try_at(address, BROKER_SERVICE + "Resolve", request, CONFIRM_S)
+        return None if answer is None else Layout.of(broker_pb2.ResolveResponse.FromString(answer).layout)
+
+    def suspect(self, topic: str) -> None:
+        """There is no progress: ask for the layout, and check whether the broker that pushes it still answers."""
+        self.ask(topic)
+        if (watched := self._watches.get(topic)) is not None:
+            watched[0].suspect()
+
+    def listen(self, topic: str, listener: Callable[[Layout], None]) -> Callable[[], None]:
+        """Call the listener with each new layout of the topic. Returns a function that ends this."""
+        key, listeners = object(), self._listeners.setdefault(topic, {})
+        listeners[key] = listener
+        if topic not in self._watches and len(self._watches) < WATCHES_MAX and self._can_watch:
+            watch = _Watch(self._brokers, topic)
+            self._watches[topic] = watch, asyncio.create_task(self._watch(topic, watch), name=f"watch {topic}")
+
+        def end() -> None:
+            listeners.pop(key, None)
+            if not listeners and self._listeners.get(topic) is listeners:
+                del self._listeners[topic]
+                if (watched := self._watches.pop(topic, None)) is not None:
+                    watched[1].cancel()
+
+        return end
+
+    async def stop(self) -> None:
+        """End all watches, and the calls of `according_to`."""
+        tasks = [*(task for _, task in self._watches.values()), *self._confirming.values()]
+        self._watches = {}
+        self._can_watch = False
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _refresh(self, topic: str) -> Layout:
+        request = broker_pb2.ResolveRequest(topic=topic).SerializeToString()
+        answer = await self._brokers.ask_several(BROKER_SERVICE + "Resolve", request, math.inf, ATTEMPT_S_MAX)
+        layout = self._learn(broker_pb2.ResolveResponse.FromString(answer))
+        self._notify(topic, layout)
+        return layout
+
+    def _notify(self, topic: str, layout: Layout) -> None:
+        for listener in tuple(self._listeners.get(topic, {}).values()):
+            listener(layout)
+
+    def _refreshed(self, topic: str, task: asyncio.Task[Layout]) -> None:
+        self._refreshing.pop(topic, None)
+        if not task.cancelled():
+            # Marks the error as seen: callers that waited have it, too.
+            task.exception()
+
+    def _learn(self, answer: broker_pb2.ResolveResponse | broker_pb2.WatchLayoutResponse) -> Layout:
+        layout = Layout.of(answer.layout)
+        self._brokers.learn([*answer.brokers, *(shard.owner for shard in layout.shards)])
+        return layout
+
+    # --- pushed layouts ---
+
+    async def _watch(self, topic: str, watch: _Watch) -> None:
+        """Watch at one broker after the other until the last listener has gone."""
+        loop = asyncio.get_running_loop()
+        delays = ExponentialBackoff(random.random, max_s=WATCH_RETRY_S_MAX)
+        try:
+            while self._can_watch:
+                began = loop.time()
+                try:
+                    async for answer in watch.answers():
+                        self._notify(topic, self._learn(answer))
+                except BrokerRefusal as refused:
+                    if refused.reason == UNSUPPORTED:
+                        self._can_watch = False
+                if loop.time() - began >= WATCH_STEADY_S:
+                    delays.reset()
+                # Without a pause, two brokers that each see the other as a bystander would send the client to and fro.
+                await asyncio.sleep(delays.next_s(at_once=True))
+                if watch.exhausted:
+                    watch.start_over()
+        except Exception:
+            log.exception("watching a layout failed: topic=`%s`", topic)
+        finally:
+            await watch.close()
+
+
+class _Watch:
+    """A topic's layout, watched at one of the brokers."""
+
+    def __init__(self, brokers: Brokers, topic: str) -> None:
+        self._brokers = brokers
+        self._request = broker_pb2.WatchLayoutRequest(topic=topic).SerializeToString()
+        self._probe = broker_pb2.ResolveRequest(topic=topic).SerializeToString()
+        self._owners: frozenset[str] = frozenset()
+        self._tried: set[str] = set()
+        self._silent: set[str] = set()
+        self._better: str | None = None
+        """A bystander, a broker without a shard of the topic, that has just answered."""
+        self._address = ""
+        self._stream: RpcStream | None = None
+        self._suspecting: asyncio.Task[None] | None = None
+
+    @property
+    def exhausted(self) -> bool:
+        """Every known broker was tried, and none keeps pushing."""
+        return all(address in self._tried for address in self._brokers.known())
+
+    def start_over(self) -> None:
+        self._tried.clear()
+        self._silent.clear()
+
+    async def answers(self) -> AsyncIterator[broker_pb2.WatchLayoutResponse]:
+        """What the next broker pushes, until it ends or a better one is known. Raises BrokerRefusal."""
+        address = self._next()
+        self._better = None
+        self._tried.add(address)
+        self._address = address
+        stream = self._stream = self._brokers.watch(address, BROKER_SERVICE + "WatchLayout", self._request)
+        try:
+            async with asyncio.timeout(ATTEMPT_S_MAX):
+                frame = await stream.read()
+            while frame is not None:
+                answer = broker_pb2.WatchLayoutResponse.FromString(frame)
+                yield answer
+                self._owners = frozenset(shard.owner for shard in answer.layout.shards)
+                self._tried = {address}
+                frame = await self._following(stream, address)
+        except TimeoutError:
+            raise unavailable(f"the broker does not answer: broker=`{address}`") from None
+        finally:
+            self._stream = None
+            await stream.close()
+
+    def suspect(self) -> None:
+        """Leave the watched broker unless it answers soon: a broker that hangs closes no connection."""
+        if self._stream is not None and (self._suspecting is None or self._suspecting.done()):
+            self._suspecting = asyncio.create_task(self._leave_if_silent(self._address, self._stream))
+
+    async def close(self) -> None:
+        """End the check of the watched broker."""
+        if self._suspecting is not None:
+            self._suspecting.cancel()
+            await asyncio.gather(self._suspecting, return_exceptions=True)
+
+    async def _leave_if_silent(self, address: str, stream: RpcStream) -> None:
+        answers = await self._brokers.answers(address, BROKER_SERVICE + "Resolve", self._probe)
+        if not answers and stream is self._stream:
+            self._silent.add(address)
+            await stream.close()
+
+    async def _following(self, stream: RpcStream, address: str) -> bytes | None:
+        """The next frame; None at the end, or if the watched broker is an owner and a bystander answers.
+
+        A bystander that does not answer may be the owner that was lost. So the present watch is kept meanwhile.
+        """
+        bystanders = self._bystanders() if address in self._owners else []
+        if not bystanders:
+            return await stream.read()
+        reading = asyncio.create_task(stream.read())
+        probing = asyncio.create_task(self._brokers.answers(bystanders[0], BROKER_SERVICE + "Resolve", self._probe))
+        try:
+            await asyncio.wait({reading, probing}, return_when=asyncio.FIRST_COMPLETED)
+            if not probing.done():
+                return reading.result()
+            if probing.result():
+                self._better = bystanders[0]
+                return None
+            self._silent.add(bystanders[0])
+            return await reading
+        finally:
+            for task in (reading, probing):
+                task.cancel()
+            await asyncio.gather(reading, probing, return_exceptions=True)
+
+    def _next(self) -> str:
+        untried = [address for address in self._brokers.known() if address not in self._tried]
+        return self._better or next(iter(self._bystanders() or untried or self._brokers.known()))
+
+    def _bystanders(self) -> list[str]:
+        """Brokers that serve no shard of the topic, as far as known; in random order, to spread many clients."""
+        unfit = self._owners | self._tried | self._silent
+        known = [address for address in self._brokers.known() if address not in unfit]
+        random.shuffle(known)
+        return known

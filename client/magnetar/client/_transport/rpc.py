@@ -1,0 +1,318 @@
+"""How the client reaches brokers: calls and streams of bytes, with gRPC behind them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from typing import Any, Protocol, TypeAlias
+
+import grpc
+import grpc.aio
+
+from magnetar.client._core import forks
+from magnetar.client._transport.broker_error import (
+    UNAUTHENTICATED,
+    UNAVAILABLE,
+    UNSUPPORTED,
+    BrokerRefusal,
+    ClientEnded,
+    unavailable,
+)
+from magnetar.client._transport.credentials import Credentials, TokenSource
+from magnetar.client._transport.tls import obstacle
+from magnetar.rpc.address import BROKER_PORT
+from magnetar.rpc.channel import Channel, error_of, is_cancelled, open_channel, other_protocol
+from magnetar.rpc.version import VERSION
+from magnetar.v1 import common_pb2
+
+CLOSE_S_MAX = 1.0
+"""For gRPC to end a call that the client has cancelled."""
+
+PROBE_S = 2.0
+"""For a server to show whether it is a broker."""
+
+HUNG_UP = ("socket closed", "handshake failed", "reset by peer", "verification check failed")
+"""In gRPC's text when a connection ends before it is used, which happens if only one side speaks TLS."""
+
+BROKER_SERVICE = "/magnetar.v1.BrokerService/"
+ADMIN_SERVICE = "/magnetar.v1.AdminService/"
+ACCESS_SERVICE = "/magnetar.v1.AccessService/"
+SCHEMA_SERVICE = "/magnetar.v1.SchemaService/"
+
+CallMetadata: TypeAlias = tuple[tuple[str, str], ...]
+
+
+class RpcStream(Protocol):
+    """One bidirectional call, for one task that reads and one that writes. Every failure is a BrokerRefusal."""
+
+    async def write(self, frame: bytes) -> None: ...
+
+    async def read(self) -> bytes | None:
+        """The next frame; None when the broker sends no more."""
+
+    async def close(self) -> None:
+        """Cancel the call. On return it has nothing left in the event loop."""
+
+
+class BrokerRpc(Protocol):
+    """Calls and streams to brokers, by address."""
+
+    async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
+        """Raises BrokerRefusal."""
+
+    def stream(self, address: str, method: str) -> RpcStream: ...
+
+    def answers(self, address: str, method: str, request: bytes) -> RpcStream:
+        """A call with one request and a stream of answers."""
+
+    async def close(self) -> None: ...
+
+
+class GrpcRpc:
+    """One channel for each broker, opened at the first call to it. Raises ClientClosed where gRPC does not work.
+
+    All connections are encrypted, or none.
+    """
+
+    def __init__(self, credentials: Credentials = Credentials()) -> None:
+        forks.check()
+        self._credentials = credentials
+        self._channels: dict[str, Channel] = {}
+        self._is_closed = False
+
+    async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
+        time = asyncio.get_running_loop().time
+        deadline = time() + timeout_s
+        try:
+            response: bytes = await self._ask(address, method, request, timeout_s)
+        except BrokerRefusal as refused:
+            left_s = min(PROBE_S, deadline - time())
+            own = self._credentials
+            if refused.hung_up and (problem := await obstacle(address, own.tls, own.certificate, left_s)):
+                raise BrokerRefusal(UNAVAILABLE, problem, no_broker=True) from None
+            if refused.reason != UNSUPPORTED or await self._is_broker(address):
+                raise
+        else:
+            return response
+        raise BrokerRefusal(
+            UNAVAILABLE,
+            "this is the port of another server, such as a bookie or etcd: name that of a broker, by default "
+            f"{BROKER_PORT}: address=`{address}`",
+            no_broker=True,
+        )
+
+    async def _is_broker(self, address: str) -> bool:
+        """Whether the server knows a call that every broker knows."""
+        try:
+            await self._ask(address, BROKER_SERVICE + "Resolve", b"", PROBE_S)
+        except BrokerRefusal as refused:
+            return refused.reason != UNSUPPORTED
+        return True
+
+    async def _ask(self, address: str, method: str, request: bytes, timeout_s: float) -> Any:
+        """With a newer token if the broker refuses the first one."""
+        source = self._credentials.token
+        if source is None:
+            return await self._send(address, method, request, timeout_s, ())
+        time = asyncio.get_running_loop().time
+        deadline = time() + timeout_s
+        token = await _within(timeout_s, source.current())
+        try:
+            return await self._send(address, method, request, deadline - time(), bearing(token))
+        except BrokerRefusal as refused:
+            if refused.reason != UNAUTHENTICATED:
+                raise
+            newer = await _within(deadline - time(), source.instead_of(token))
+            if newer == token:
+                raise
+        return await self._send(address, method, request, deadline - time(), bearing(newer))
+
+    async def _send(self, address: str, method: str, request: bytes, timeout_s: float, metadata: CallMetadata) -> Any:
+        # No object of gRPC in a variable: see `_outcome`.
+        return await _outcome(
+            self._channel(address).unary_unary(method)(request, timeout=timeout_s, metadata=metadata), address
+        )
+
+    def stream(self, address: str, method: str) -> RpcStream:
+        self._channel(address)
+        return GrpcStream(
+            address,
+            lambda metadata: self._channel(address).stream_stream(method)(metadata=metadata),
+            self._credentials.token,
+        )
+
+    def answers(self, address: str, method: str, request: bytes) -> RpcStream:
+        self._channel(address)
+        return GrpcStream(
+            address,
+            lambda metadata: self._channel(address).unary_stream(method)(request, metadata=metadata),
+            self._credentials.token,
+        )
+
+    async def close(self) -> None:
+        self._is_closed = True
+        channels, self._channels = self._channels, {}
+        async with AsyncExitStack() as closing:
+            closing.callback(forks.disconnected, self)
+            for channel in channels.values():
+                closing.push_async_callback(channel.close)
+
+    def _channel(self, address: str) -> Channel:
+        if self._is_closed:
+            raise ClientEnded
+        channel = self._channels.get(address)
+        if channel is None:
+            forks.connects(self)
+            channel = self._channels[address] = self._open(address)
+        return channel
+
+    def _open(self, address: str) -> Channel:
+        channel: Channel = open_channel(address, tls=self._credentials.tls)
+        return channel
+
+
+async def _within(seconds: float, token: Awaitable[str]) -> str:
+    """Raises BrokerRefusal."""
+    try:
+        async with asyncio.timeout(seconds):
+            return await token
+    except TimeoutError:
+        raise unavailable("the function for token= has not returned in time") from None
+
+
+def bearing(token: str) -> CallMetadata:
+    """What a call carries with this token."""
+    return (("authorization", f"Bearer {token}"),)
+
+
+class GrpcStream:
+    """A call of grpc.aio with a stream of answers. It begins with the first write or read.
+
+    If its token has ended, the stream did: another one is opened with a newer token, as after a lost connection. Only
+    calls with one answer decide that there is none.
+    """
+
+    def __init__(self, address: str, begin: Callable[[CallMetadata], Any], source: TokenSource | None) -> None:
+        self._address = address
+        self._begin: Callable[[CallMetadata], Any] | None = begin
+        """None once it has begun, or is closed."""
+        self._source = source
+        self._token = ""
+        self._call: Any = None
+        """None before it begins, and once it is closed."""
+        self._has_answered = False
+
+    async def write(self, frame: bytes) -> None:
+        if self._call is None:
+            await self._start()
+        await _outcome(self._call.write(frame), self._address)
+
+    async def read(self) -> bytes | None:
+        if self._call is None:
+            await self._start()
+        try:
+            frame = await _outcome(self._call.read(), self._address)
+        except BrokerRefusal as refused:
+            if refused.reason == UNAUTHENTICATED and await self._can_go_on():
+                raise unavailable(refused.message) from None
+            raise
+        self._has_answered = True
+        return None if frame is grpc.aio.EOF else bytes(frame)
+
+    async def close(self) -> None:
+        self._begin = None
+        call, self._call = self._call, None
+        if call is None:
+            return
+        call.cancel()
+        with suppress(TimeoutError, asyncio.CancelledError):
+            async with asyncio.timeout(CLOSE_S_MAX):
+                await call.code()
+
+    async def _start(self) -> None:
+        """Raises BrokerRefusal if the stream is closed."""
+        if self._begin is not None and self._source is not None:
+            self._token = await self._source.current()
+        begin, self._begin = self._begin, None
+        if begin is not None:
+            self._call = begin(bearing(self._token) if self._token else ())
+        if self._call is None:
+            raise _broken(self._address)
+
+    async def _can_go_on(self) -> bool:
+        """Whether another stream may be accepted."""
+        return self._has_answered or (
+            self._source is not None and await self._source.instead_of(self._token) != self._token
+        )
+
+
+async def _outcome(work: Awaitable[Any], address: str) -> Any:
+    """The result of a call. Every failure is a BrokerRefusal.
+
+    No error refers to an object of gRPC, not even through its traceback: it may outlive the client, and then gRPC would
+    keep running (see `_core/forks.py`).
+    """
+    try:
+        return await work
+    except grpc.aio.AioRpcError as error:
+        refused = refused_by(address, error)
+    except asyncio.InvalidStateError:
+        refused = _broken(address)
+    except asyncio.CancelledError as error:
+        if is_cancelled():
+            error.__traceback__ = None
+            raise
+        refused = _broken(address)
+    finally:
+        del work
+    raise refused
+
+
+def _broken(address: str) -> BrokerRefusal:
+    return unavailable(f"the connection broke: broker=`{address}`")
+
+
+def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerRefusal:
+    """The broker's own error if it sent one, else that of gRPC."""
+    sent = error_of(error)
+    if sent is not None:
+        return BrokerRefusal.of(sent)
+    detail = f"{error.details() or 'no details'}: broker=`{address}` status=`{error.code().name}`"
+    match error.code():
+        case grpc.StatusCode.UNIMPLEMENTED:
+            return BrokerRefusal(
+                common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
+                f"the broker is too old for this client and does not know the call: upgrade it to {VERSION}, or use a "
+                f"client of its version: {detail}",
+            )
+        case grpc.StatusCode.UNAUTHENTICATED:
+            return BrokerRefusal(UNAUTHENTICATED, detail)
+        case grpc.StatusCode.PERMISSION_DENIED:
+            return BrokerRefusal(common_pb2.ERROR_REASON_NOT_AUTHORIZED, detail)
+        case grpc.StatusCode.INVALID_ARGUMENT:
+            return BrokerRefusal(common_pb2.ERROR_REASON_INVALID_ARGUMENT, detail)
+        case grpc.StatusCode.DEADLINE_EXCEEDED:
+            return BrokerRefusal(
+                common_pb2.ERROR_REASON_UNAVAILABLE,
+                "no answer in time, so the call may or may not have been carried out: `magnetar cluster health` shows "
+                f"whether the broker, bookies or the metadata store are missing: {detail}",
+                silence=True,
+            )
+        case grpc.StatusCode.UNAVAILABLE if spoken := other_protocol(error):
+            return BrokerRefusal(
+                UNAVAILABLE,
+                f"this port speaks {spoken} instead of gRPC: name a broker's port for clients, by default "
+                f"{BROKER_PORT}, one below that for HTTP: address=`{address}`",
+                no_broker=True,
+            )
+        case grpc.StatusCode.UNAVAILABLE if "SETTINGS frame" in detail:
+            return unavailable(f"a process listens there and does not answer: it hangs, or is not a broker: {detail}")
+        case grpc.StatusCode.UNAVAILABLE:
+            return BrokerRefusal(
+                UNAVAILABLE,
+                f"no broker answers: start one, or connect to another one: {detail}",
+                hung_up=any(words in detail.lower() for words in HUNG_UP),
+            )
+        case _:
+            return unavailable(detail)

@@ -1,0 +1,151 @@
+"""TLS of the client: whom it trusts, and what is wrong if no encrypted connection begins.
+
+gRPC says only that a handshake failed, or that the connection was closed. Python's `ssl` knows the cause.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from pathlib import Path
+
+from magnetar.client._transport.contexts import NamedFile
+from magnetar.client.errors import InvalidArgument
+from magnetar.rpc.address import split_address
+from magnetar.rpc.channel import ChannelTls
+
+CA_BYTES_MAX = 4 << 20
+OTHER_HOST = frozenset({62, 64})
+"""OpenSSL's codes for a certificate that does not have the name, or the IP address, of the host."""
+OUT_OF_TIME = frozenset({9, 10})
+"""For one that is not valid yet, or that has ended."""
+
+
+def read_roots(file: NamedFile) -> bytes:
+    """The certificates of the authorities that the client trusts, as PEM. Raises InvalidArgument."""
+    try:
+        with file.path.open("rb") as opened:
+            roots = opened.read(CA_BYTES_MAX)
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=_text(roots))
+    except OSError as error:
+        if isinstance(error, ssl.SSLError):
+            raise _no_certificate(file) from None
+        raise InvalidArgument(
+            f"cannot read the CA's certificate: {(error.strerror or str(error)).lower()}: {file}"
+        ) from None
+    except ValueError:
+        raise _no_certificate(file) from None
+    return roots
+
+
+def _text(roots: bytes) -> str:
+    """For `ssl`, which takes no other characters, not even in comments."""
+    return roots.decode("ascii", "ignore")
+
+
+def _no_certificate(file: NamedFile) -> InvalidArgument:
+    return InvalidArgument(f"this is not a certificate in PEM format: name the cluster's ca.crt: {file}")
+
+
+def system_roots() -> bytes:
+    """The authorities that the system trusts. Raises InvalidArgument.
+
+    gRPC has a list of its own, without the authorities that a company adds to its hosts.
+    """
+    paths = ssl.get_default_verify_paths()
+    files = [Path(paths.cafile)] if paths.cafile else sorted(Path(paths.capath or "/nowhere").glob("*.0"))
+    roots = b"\n".join(file.read_bytes() for file in files if file.is_file())
+    if not roots:
+        raise InvalidArgument("this system has no certificates of authorities: name the cluster's with ca=")
+    return roots
+
+
+async def obstacle(address: str, tls: ChannelTls | None, certificate: Path | None, timeout_s: float) -> str:
+    """Why no connection to a broker begins, if that is due to TLS; otherwise empty. Sends nothing but a handshake.
+
+    certificate   the folder of the client's own one
+    """
+    host, port = split_address(address)
+    host = host.strip("[]")
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await _try(host, port, tls, certificate)
+    except (OSError, TimeoutError):
+        return ""
+
+
+async def _try(host: str, port: int, tls: ChannelTls | None, certificate: Path | None) -> str:
+    where = f"address=`{host}:{port}`"
+    context = _context(tls, certificate)
+    try:
+        await _shake_hands(host, port, context)
+    except ssl.SSLCertVerificationError as error:
+        if error.verify_code in OTHER_HOST:
+            context.check_hostname = False
+            names = await _shake_hands(host, port, context)
+            return (
+                "the server's certificate is for other hosts: connect to one that it names, or issue a certificate for "
+                f"this one: {where} names=`{', '.join(names)}`"
+            )
+        if error.verify_code in OUT_OF_TIME:
+            return f"the server's certificate has ended, or is not valid yet: issue a new one: {where}"
+        return (
+            "the server's certificate is not from an authority that this client trusts: name the ca.crt of the "
+            f"cluster with ca= or --ca: {where} cause=`{error.verify_message}`"
+        )
+    except ssl.SSLError as error:
+        if tls is None or "WRONG_VERSION_NUMBER" not in str(error):
+            return ""
+        return (
+            "this port speaks plain text, and the client expects TLS: name the broker's port for TLS, its tls_listen, "
+            "or leave out what switches TLS on: --context, --ca, --token-file and --certificate, the arguments of "
+            f"connect() with these names, and their variables: {where}"
+        )
+    if tls is None:
+        return f"this port expects TLS: name the ca.crt of the cluster with ca= or --ca: {where}"
+    return await _refused_certificate(host, port, context, certificate)
+
+
+async def _refused_certificate(host: str, port: int, context: ssl.SSLContext, certificate: Path | None) -> str:
+    """What is wrong if the server ends the connection because of the client's certificate; otherwise empty."""
+    reader, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=host)
+    try:
+        if await reader.read(1):
+            return ""
+        cause = "closed"
+    except ssl.SSLError as error:
+        cause = error.reason or "closed"
+    finally:
+        writer.transport.abort()
+    where = f"address=`{host}:{port}`"
+    if certificate is None:
+        return (
+            "this port is for servers and operators, who have certificates: connect to the broker's port for clients, "
+            f"or name the folder of a certificate with certificate= or --certificate: {where}"
+        )
+    return (
+        "the server does not accept the client's certificate: issue one by the CA of this cluster: "
+        f"{where} certificate=`{certificate}` cause=`{cause.lower().replace('_', ' ')}`"
+    )
+
+
+def _context(tls: ChannelTls | None, certificate: Path | None) -> ssl.SSLContext:
+    """Without `tls` it trusts everybody: it is for finding out whether the server speaks TLS."""
+    context = ssl.create_default_context(cadata=None if tls is None else _text(tls.roots))
+    if tls is None:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    if certificate is not None:
+        context.load_cert_chain(certificate / "tls.crt", certificate / "tls.key", password="")
+    context.set_alpn_protocols(["h2"])
+    return context
+
+
+async def _shake_hands(host: str, port: int, context: ssl.SSLContext) -> list[str]:
+    """The hosts that the server's certificate names, if it was checked."""
+    _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=host)
+    try:
+        certificate = writer.get_extra_info("peercert") or {}
+        return [name for kind, name in certificate.get("subjectAltName", ()) if kind in ("DNS", "IP Address")]
+    finally:
+        writer.transport.abort()  # It would wait for the server's goodbye.

@@ -1,0 +1,141 @@
+"""Changes of brokers and bookies: drain them, and spread their load evenly."""
+
+from __future__ import annotations
+
+from typing import Literal, cast, get_args
+
+from magnetar.client import Client, RebalanceOperation, RebalancePlan
+from magnetar.console.actions.action import Changes, Outcome, PageChange, notes
+from magnetar.console.widgets.form import FormField, Values
+from magnetar.console.widgets.page import Cell, Section, command, measured, number
+from magnetar.text.format import human_bytes, human_seconds, number_of
+from magnetar.text.quantities import human_rate, parse_rate
+
+Goal = Literal["bytes", "segments", "brokers"]
+GOALS = get_args(Goal)
+THROTTLE = "50MB/s"
+
+
+def broker_changes(client: Client, broker: str) -> Changes:
+    brokers, back = client.admin.brokers, ("Brokers", "/brokers")
+
+    async def drain(_values: Values, dry_run: bool) -> Outcome:
+        found = await brokers.drain(broker, dry_run=dry_run)
+        rows = [(Cell(target), number(shards)) for target, shards in found.targets.items()]
+        shards = number_of(found.shards, "shard")
+        text = f"{broker} {'would hand' if dry_run else 'hands'} off {shards}, and gets no new ones"
+        targets = Section("", ("to broker", "shards"), rows, "It has none.")
+        return Outcome(text, "Drain it", [targets], command=command("brokers", "drain", broker))
+
+    async def undrain(_values: Values, dry_run: bool) -> Outcome:
+        was_draining = await brokers.undrain(broker, dry_run=dry_run)
+        text = (
+            f"{broker} {'may' if not dry_run else 'could'} have shards again" if was_draining else "It is not drained"
+        )
+        return Outcome(text, "Allow it" if was_draining else "", command=command("brokers", "undrain", broker))
+
+    return {
+        "drain": PageChange(f"Drain {broker}", drain, back),
+        "undrain": PageChange(f"Let {broker} have shards", undrain, back),
+    }
+
+
+def bookie_changes(client: Client, bookie: str) -> Changes:
+    bookies, back = client.admin.bookies, ("Storage", "/storage")
+
+    async def drain(_values: Values, dry_run: bool) -> Outcome:
+        found = await bookies.drain(bookie, dry_run=dry_run)
+        ledgers = number_of(found.ledgers, "ledger")
+        text = f"{ledgers} {'would move' if dry_run else 'move'} to other bookies, while it serves"
+        button = "Drain it" if found.changed else ""
+        remarks = notes([found.warning] if found.warning else [])
+        return Outcome(text, button, remarks=remarks, command=command("bookies", "drain", bookie))
+
+    async def undrain(_values: Values, dry_run: bool) -> Outcome:
+        found = await bookies.undrain(bookie, dry_run=dry_run)
+        text = (
+            f"{bookie} keeps {number_of(found.ledgers, 'ledger')}, and gets new ones"
+            if found.changed
+            else "It is not drained"
+        )
+        return Outcome(text, "Allow it" if found.changed else "", command=command("bookies", "undrain", bookie))
+
+    return {
+        "drain": PageChange(f"Drain {bookie}", drain, back),
+        "undrain": PageChange(f"Let {bookie} have ledgers", undrain, back),
+    }
+
+
+def cluster_changes(client: Client) -> Changes:
+    rebalance = client.admin.rebalance
+
+    async def spread(values: Values, dry_run: bool) -> Outcome:
+        goal, throttle = values.get("goal", GOALS[0]), parse_rate(values.get("throttle") or THROTTLE)
+        if goal not in GOALS:
+            raise ValueError(f"a goal is one of {', '.join(GOALS)}")
+        plan = await rebalance.plan(goal=cast("Goal", goal))
+        options = ["--goal", goal, *([] if plan.of_brokers else ["--throttle", values.get("throttle") or THROTTLE])]
+        words = command("rebalance", "apply", *options)
+        if dry_run or not plan.moves:
+            button = "Begin" if plan.moves else ""
+            return Outcome(_plan_text(plan, throttle), button, [_shares(plan)], notes(plan.notes), words)
+        operation = await rebalance.apply(plan, throttle=None if plan.of_brokers else throttle)
+        return Outcome(f"{operation.operation} has begun", link=("Its progress", "/storage"))
+
+    return {
+        "rebalance": PageChange(
+            "Spread the load evenly",
+            spread,
+            ("Storage", "/storage"),
+            [
+                FormField("goal", "goal", GOALS[0], "select", "what bookies store, or the load of brokers", GOALS),
+                FormField("throttle", "at most", THROTTLE, hint="for all copies together"),
+            ],
+        )
+    }
+
+
+def operation_changes(client: Client, operation: str) -> Changes:
+    rebalance = client.admin.rebalance
+
+    def change(verb: str, words: str) -> PageChange:
+        async def run(_values: Values, dry_run: bool) -> Outcome:
+            found: RebalanceOperation = await getattr(rebalance, verb)(operation, dry_run=dry_run)
+            text = f"{operation}: {found.moves_done} of {number_of(found.moves, 'move')} are done"
+            return Outcome(
+                text, f"{verb.capitalize()} it", notes_of(words), command=command("rebalance", verb, operation)
+            )
+
+        return PageChange(f"{verb.capitalize()} {operation}", run, ("Storage", "/storage"))
+
+    return {
+        "pause": change("pause", "Copies that have begun are completed."),
+        "resume": change("resume", "It goes on where it was."),
+        "cancel": change("cancel", "Unfinished copies are deleted. Moves that are done stay."),
+    }
+
+
+def notes_of(text: str) -> list[Section]:
+    return [Section("", empty=text)]
+
+
+def _plan_text(plan: RebalancePlan, throttle: int) -> str:
+    if not plan.moves:
+        return "It is even: there is nothing to move"
+    if plan.of_brokers:
+        return f"{number_of(len(plan.moves), 'shard')} would move between brokers"
+    time = f"{human_seconds(plan.seconds_at(throttle))} at {human_rate(throttle)}"
+    return f"{number_of(len(plan.moves), 'segment')} with {human_bytes(plan.bytes)} would move, in {time}"
+
+
+def _shares(plan: RebalancePlan) -> Section:
+    if plan.of_brokers:
+        rows = [(Cell(b.broker), number(b.shards_before), number(b.shards_after)) for b in plan.brokers]
+        return Section("", ("broker", "shards", "then"), rows)
+
+    def amount(stored: int) -> Cell:
+        return measured(human_bytes(stored)) if plan.goal == "bytes" else number(stored)
+
+    return Section(
+        "", ("bookie", "has", "then"), [(Cell(b.bookie), amount(b.before), amount(b.after)) for b in plan.bookies]
+    )

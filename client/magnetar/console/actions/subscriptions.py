@@ -1,0 +1,97 @@
+"""Changes of a subscription: move it, skip messages, delete it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from magnetar.client import Client, CursorDescription
+from magnetar.console.actions.action import Changes, Outcome, PageChange, whole_number
+from magnetar.console.widgets.form import FormField, Values
+from magnetar.console.widgets.page import Cell, Section, command, number, short, subscription_path, topic_path
+from magnetar.text.format import number_of
+from magnetar.text.position import HINT, message_id, parse_position, parse_time
+
+
+def subscription_changes(client: Client, topic: str, name: str) -> Changes:
+    subscriptions = client.admin.subscriptions
+    words = (short(topic), name)
+    back = (f"Subscription {name}", subscription_path(topic, name))
+
+    async def seek(values: Values, dry_run: bool) -> Outcome:
+        to = values.get("to", "")
+        position = parse_position(to)
+        before = {one.shard: one for one in (await subscriptions.describe(topic, name)).shards}
+        after = await subscriptions.seek(topic, name, position, dry_run=dry_run)
+        text = f"{name} {'would go' if dry_run else 'went'} to {to}"
+        return Outcome(
+            text, "Move it", [_moves(before, after)], command=command("subscriptions", "seek", *words, "--to", to)
+        )
+
+    async def skip(values: Values, dry_run: bool) -> Outcome:
+        count, until, id = whole_number(values, "count"), values.get("until", "").strip(), values.get("id", "").strip()
+        if [bool(count), bool(until), bool(id)].count(True) != 1:
+            raise ValueError("name the messages in one field: a number, a time or an id")
+        time, one = parse_time(until) if until else None, message_id(id) if id else None
+        if until and time is None:
+            raise ValueError(f"{until!r} is not a time: use one such as 2026-12-20 13:00")
+        if id and one is None:
+            raise ValueError(f"{id!r} is not a message id: use one such as 7:88123")
+        # The oldest are others once some were acknowledged: those would be lost.
+        seen = str(await acknowledged()) if count else ""
+        if not dry_run and seen != values.get("seen", ""):
+            raise ValueError("messages were acknowledged since the preview: look again, or name a time or an id")
+        skipped = await subscriptions.skip(topic, name, count=count, until=time, id=one, dry_run=dry_run)
+        option = ("--count", str(count)) if count else ("--id", id) if id else ("--until", until)
+        text = f"{name} {'would skip' if dry_run else 'has skipped'} {number_of(skipped, 'message')}"
+        button = f"Skip {number_of(skipped, 'message')}" if skipped else ""
+        words_of_it = command("subscriptions", "skip", *words, *option)
+        return Outcome(text, button, command=words_of_it, chosen={"seen": seen})
+
+    async def acknowledged() -> int:
+        shards = (await subscriptions.describe(topic, name)).shards
+        return sum(one.floor + one.acked_above_floor for one in shards)
+
+    async def delete(_values: Values, dry_run: bool) -> Outcome:
+        deleted = await subscriptions.delete(topic, name, dry_run=dry_run)
+        verb = "would be" if dry_run else "was"
+        text = (
+            f"{name} {verb} deleted, with {number_of(deleted.backlog_messages, 'message')} that it has not acknowledged"
+        )
+        link = None if dry_run else (f"Topic {short(topic)}", topic_path(topic))
+        return Outcome(text, "Delete it", command=command("subscriptions", "delete", *words), link=link)
+
+    return {
+        "move": PageChange(f"Move {name}", seek, back, [FormField("to", "to", "earliest", hint=HINT)]),
+        "skip": PageChange(
+            f"Skip messages of {name}",
+            skip,
+            back,
+            [
+                FormField("count", "the oldest", kind="number", hint="so many"),
+                FormField("until", "published before", hint="a time in UTC"),
+                FormField("id", "one message", hint="its id"),
+            ],
+        ),
+        "delete": PageChange(f"Delete {name}", delete, back, typed=name),
+    }
+
+
+def _moves(before: Mapping[int, CursorDescription], after: Sequence[CursorDescription]) -> Section:
+    return Section(
+        "",
+        ("shard", "acknowledged below", "then", "effect"),
+        [
+            (Cell(str(one.shard)), number(old.floor), number(one.floor), Cell(_effect(old, one)))
+            for one in after
+            if (old := before.get(one.shard, one))
+        ],
+        "It has no shard to move in.",
+    )
+
+
+def _effect(old: CursorDescription, new: CursorDescription) -> str:
+    if new.floor < old.floor or (new.floor == old.floor and old.acked_above_floor):
+        return number_of(old.floor - new.floor + old.acked_above_floor, "message comes again", "messages come again")
+    if new.floor > old.floor:
+        return f"{number_of(max(0, old.backlog_messages - new.backlog_messages), 'message')} left out"
+    return "no change"

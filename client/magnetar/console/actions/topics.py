@@ -1,0 +1,200 @@
+"""Changes of a topic: publish a test message, split and merge, its policy, dead letters, delete it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+from magnetar.client import Client, CutDescription
+from magnetar.console.actions.action import Changes, Outcome, PageChange, notes, whole_number
+from magnetar.console.widgets.form import FormField, Values
+from magnetar.console.widgets.page import Cell, Section, command, message_path, number, short, topic_path
+from magnetar.text.format import human_bytes, number_of
+from magnetar.text.quantities import human_period, human_size, parse_period, parse_size, parse_traffic
+
+PUBLISHED_BY = {"published-by": "console"}
+"""Properties of a test message."""
+
+REDRIVEN_MAX = 10_000
+"""Dead letters that are published while the page waits."""
+
+_POLICY = (
+    FormField("auto", "automatic shards", kind="select", choices=("", "on", "off", "by-use")),
+    FormField("min_shards", "shards, at least", kind="number"),
+    FormField("max_shards", "shards, at most", kind="number"),
+    FormField("split_above", "split a shard above", hint="such as 16MB/s"),
+    FormField("retention", "keep acknowledged messages", hint="such as 7d"),
+    FormField("retention_bytes", "of these, at most", hint="in a shard, such as 10GB"),
+    FormField("ttl", "drop messages after", hint="acknowledged or not, such as 30d"),
+    FormField("expire_subscriptions", "drop subscriptions after", hint="without a consumer, such as 90d"),
+)
+_PARSERS = {
+    "split_above": parse_traffic,
+    "retention": parse_period,
+    "retention_bytes": parse_size,
+    "ttl": parse_period,
+    "expire_subscriptions": parse_period,
+}
+
+
+def topic_changes(client: Client, topic: str) -> Changes:
+    return _OfTopic(client, topic).changes()
+
+
+class _OfTopic:
+    def __init__(self, client: Client, topic: str) -> None:
+        self._client = client
+        self._topics = client.admin.topics
+        self._topic = topic
+        self._name = short(topic)
+        self._back = (f"Topic {self._name}", topic_path(topic))
+
+    def changes(self) -> Changes:
+        return {
+            "publish": PageChange(
+                f"Publish a test message in {self._name}",
+                self.publish,
+                self._back,
+                [FormField("key", "key", hint="optional"), FormField("payload", "message", kind="lines")],
+                looks_first=True,
+            ),
+            "split": PageChange(
+                f"Split a shard of {self._name}",
+                self.split,
+                self._back,
+                [
+                    FormField("shard", "shard", kind="number", hint="empty: the busiest"),
+                    FormField("parts", "parts", "2", "number", hint="with equal traffic"),
+                    FormField("key", "or a shard for this key"),
+                ],
+            ),
+            "merge": PageChange(
+                f"Merge shards of {self._name}",
+                self.merge,
+                self._back,
+                [FormField("shards", "shards", hint="such as 7 9")],
+            ),
+            "policy": PageChange(f"Policy of {self._name}", self.policy, self._back, _POLICY, looks_first=True),
+            "redrive": PageChange(
+                f"Publish dead letters of {self._name} again",
+                self.redrive,
+                self._back,
+                [
+                    FormField("count", "the oldest", kind="number", hint=f"at most {REDRIVEN_MAX:,} at once"),
+                    FormField("to", "to another topic", hint="empty: where each failed"),
+                ],
+            ),
+            "delete": PageChange(f"Delete {self._name}", self.delete, self._back, typed=self._name),
+        }
+
+    async def publish(self, values: Values, dry_run: bool) -> Outcome:
+        payload, key = values.get("payload", "").replace("\r\n", "\n"), values.get("key") or None
+        receivers = await self._client.admin.subscriptions.list(self._topic)
+        if dry_run:
+            rows = [(Cell(one.subscription), number(one.consumers)) for one in receivers]
+            none = "No subscription: the message is stored, and delivered to none."
+            getting = Section("These subscriptions get it", ("subscription", "consumers now"), rows, none)
+            size = human_bytes(len(payload.encode()))
+            text = f"A message of {size} would be published in {self._name}"
+            return Outcome(text if payload else f"It is stored in {self._name}", "Publish it", [getting])
+        async with self._client.producer(self._topic, create=False) as producer:
+            id = await producer.send(payload.encode(), key=key, properties=PUBLISHED_BY)
+        return Outcome(f"Message {id} was published in {self._name}", link=(f"Message {id}", message_path(id)))
+
+    async def split(self, values: Values, dry_run: bool) -> Outcome:
+        shard, parts, key = whole_number(values, "shard"), whole_number(values, "parts") or 2, values.get("key") or None
+        cut = await self._topics.split(self._topic, shard, parts=parts, key=key, dry_run=dry_run)
+        chosen = str(cut.parents[0].shard)
+        options = ["--parts", str(parts)] if key is None else ["--key", key]
+        words = command("topics", "split", self._name, "--shard", chosen, *options)
+        return replace(_cut(cut, "split", words, dry_run=dry_run), chosen={"shard": chosen})
+
+    async def merge(self, values: Values, dry_run: bool) -> Outcome:
+        shards = values.get("shards", "").replace(",", " ").split()
+        if len(shards) < 2 or not all(map(str.isdecimal, shards)):
+            raise ValueError("name two neighbouring shards or more, such as 7 9")
+        cut = await self._topics.merge(self._topic, map(int, shards), dry_run=dry_run)
+        options = [word for shard in shards for word in ("--shard", shard)]
+        return _cut(cut, "merge", command("topics", "merge", self._name, *options), dry_run=dry_run)
+
+    async def policy(self, values: Values, dry_run: bool) -> Outcome:
+        given = {one.name: _policy_value(one.name, values) for one in _POLICY if values.get(one.name, "").strip()}
+        options = [word for one in given for word in (f"--{one.replace('_', '-')}", values[one].strip())]
+        found = await self._topics.policy(self._topic, dry_run=dry_run, **given)
+        rows = [
+            (Cell(one.label), Cell(_shown(one.name, getattr(found, one.name))), Cell(found.sources[one.name]))
+            for one in _POLICY
+        ]
+        text = "This applies now" if not given else "This would apply" if dry_run else "The policy was changed"
+        section = Section("", ("policy", "value", "from"), rows)
+        return Outcome(
+            text, "Change it" if given else "", [section], command=command("topics", "policy", self._name, *options)
+        )
+
+    async def redrive(self, values: Values, dry_run: bool) -> Outcome:
+        to = values.get("to", "").strip() or None
+        count = min(whole_number(values, "count") or REDRIVEN_MAX, REDRIVEN_MAX)
+        done = await self._topics.redrive(self._topic, to=to, count=count, dry_run=dry_run)
+        rows = [(Cell(short(one.topic)), Cell(one.subscription or "all"), number(one.messages)) for one in done.targets]
+        targets = Section("", ("topic", "subscription", "messages"), rows, "There is no dead letter.")
+        letters = number_of(done.messages, "dead letter")
+        options = ["--count", str(count), *(["--to", to] if to else [])]
+        return Outcome(
+            f"{'It would publish' if dry_run else 'Published'} {letters} again",
+            f"Publish {letters} again" if done.messages else "",
+            [targets],
+            command=command("topics", "redrive", self._name, *options),
+            chosen={"count": str(done.messages)},
+        )
+
+    async def delete(self, _values: Values, dry_run: bool) -> Outcome:
+        deleted = await self._topics.delete(self._topic, dry_run=dry_run)
+        what = f"{number_of(deleted.messages, 'message')}, {human_bytes(deleted.bytes)}, and all its subscriptions"
+        text = f"{self._name} {'would be' if dry_run else 'was'} deleted, with {what}"
+        link = None if dry_run else ("All topics", "/topics")
+        return Outcome(text, "Delete it", command=command("topics", "delete", self._name), link=link)
+
+
+def _cut(cut: CutDescription, verb: str, words: str, *, dry_run: bool) -> Outcome:
+    def parts(found: Sequence[Any], kind: str) -> list[tuple[Cell, ...]]:
+        return [
+            (
+                Cell(kind),
+                Cell("new" if one.shard is None else str(one.shard)),
+                Cell(f"{one.slots[0]} to {one.slots[1]}"),
+                Cell(
+                    "-" if one.share is None else f"{100 * one.share:.0f}",
+                    "%" * (one.share is not None),
+                    is_number=True,
+                ),
+            )
+            for one in found
+        ]
+
+    rows = [*parts(cut.parents, "before"), *parts(cut.children, "after")]
+    if dry_run:
+        text = f"It would {verb} shards while they are in use. Each key keeps its order"
+    else:
+        text = f"Done: producers paused for {1000 * cut.paused_s:.0f} ms"
+    section = Section("", ("", "shard", "slots", "of the traffic"), rows)
+    return Outcome(
+        text, f"{verb.capitalize()} {'it' if verb == 'split' else 'them'}", [section], notes(cut.notices), words
+    )
+
+
+def _policy_value(name: str, values: Values) -> Any:
+    """Raises ValueError."""
+    parse = _PARSERS.get(name)
+    if parse is not None:
+        return parse(values[name])
+    return values[name] if name == "auto" else whole_number(values, name)
+
+
+def _shown(name: str, value: object) -> str:
+    if not value:
+        return "none"
+    if isinstance(value, timedelta):
+        return human_period(value.total_seconds())
+    return human_size(value) if name in ("split_above", "retention_bytes") and isinstance(value, int) else str(value)

@@ -1,0 +1,64 @@
+"""Fills the history while the console runs, also when nothing looks: a chart is needed after the trouble began."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from datetime import UTC, datetime
+from pathlib import Path
+
+from magnetar.client import Client
+from magnetar.console.data.history import FINE, TrafficHistory
+from magnetar.console.data.history_clock import now_s
+from magnetar.console.data.query_cache import Answers
+from magnetar.console.data.saved_history import encoded, write_history
+
+log = logging.getLogger("magnetar.console.collector")
+
+BUSIEST = 200
+"""Topics and subscriptions, of each, that are remembered."""
+
+SAVED_S = 300.0
+"""Between two times at which the history is saved; also at the end."""
+
+OLD_S = 300.0
+"""A busy cluster is asked less often. Until then its last answer counts as the present one."""
+
+
+async def collect(client: Client, answers: Answers, history: TrafficHistory) -> None:
+    """Until it is cancelled. Pages get the same answers, so the cluster is asked once."""
+    while True:
+        await look(client, answers, history)
+        # In the middle of each step: none is left out, however long a look takes.
+        await asyncio.sleep(FINE.step_s - (now_s() - FINE.step_s / 2) % FINE.step_s)
+
+
+async def keep(history: TrafficHistory, folder: Path) -> None:
+    """Saves the history regularly, and once more when it is cancelled."""
+    is_ending = False
+    while not is_ending:
+        try:
+            await asyncio.sleep(SAVED_S)
+        except asyncio.CancelledError:
+            is_ending = True
+        await asyncio.to_thread(_save, folder, encoded(history))
+
+
+def _save(folder: Path, data: bytes) -> None:
+    try:
+        write_history(folder, data)
+    except OSError as error:
+        log.warning("the console cannot save its history: %s", error)
+
+
+async def look(client: Client, answers: Answers, history: TrafficHistory) -> None:
+    admin = client.admin
+    traffic, brokers, bookies = await asyncio.gather(
+        answers.get("traffic", lambda: admin.cluster.traffic(count=BUSIEST), FINE.step_s / 2),
+        answers.get("brokers", admin.brokers.list),
+        answers.get("bookies", admin.bookies.list),
+    )
+    if traffic.value is not None and not traffic.problem and traffic.age_s < OLD_S:
+        history.add(now_s(), traffic.value)
+    if brokers.value is not None and bookies.value is not None and not (brokers.problem or bookies.problem):
+        history.see_servers(datetime.now(UTC), brokers.value, bookies.value)

@@ -1,0 +1,185 @@
+"""Which messages of a topic a search reads next, and what it shows of them. Pure.
+
+1. A search goes through each shard in windows: from the newest message backwards, or from a position forwards. Windows
+   grow while nothing matches.
+2. It ends with as many matches as are wanted, at the end, or at a limit. What was not searched, or found and not shown,
+   is left for the next search, which begins exactly there.
+
+Messages of several shards are shown by publish time. Across windows this order is approximate.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import NamedTuple, TypeAlias
+
+from magnetar.client import MessageId, ShardDescription, TopicDescription
+from magnetar.console.data.decoding import SHOWN_BYTES_MAX
+from magnetar.wire.slots import slot_of
+
+SHOWN_MAX = 50
+DOWNLOADED_MAX = 10_000
+GROWTH = 8
+WINDOW_MESSAGES_MAX = 10_000
+WINDOW_BYTES = 4 << 20
+"""About what a window should have."""
+
+_REST = re.compile(r"[0-9]{1,19}:[0-9]{1,19}(,[0-9]{1,19}:[0-9]{1,19})*")
+
+
+class Range(NamedTuple):
+    """Offsets of a shard: start <= offset < end."""
+
+    start: int
+    end: int
+
+    @property
+    def messages(self) -> int:
+        return max(0, self.end - self.start)
+
+
+Left: TypeAlias = Mapping[int, Range]
+"""What is not searched, by shard."""
+
+
+@dataclass(frozen=True, slots=True)
+class FoundMessage:
+    """A message that matches.
+
+    payload   at most SHOWN_BYTES_MAX + 1 bytes of it
+    value     the same of the payload as its schema has it, in JSON; empty: it has none
+    line      all of it, for a download
+    """
+
+    id: MessageId
+    time: datetime
+    key: str | bytes | None
+    payload: bytes
+    size_bytes: int
+    properties: Mapping[str, str]
+    value: bytes = b""
+    line: bytes = b""
+
+    @property
+    def offset(self) -> int:
+        return self.id.offset or 0
+
+
+@dataclass(frozen=True, slots=True)
+class Search:
+    """How far a search is.
+
+    is_backward   the newest messages come first
+    window        messages that are read next of each shard, at most
+    wanted        matches, at most
+    """
+
+    left: Left
+    is_backward: bool
+    found: Sequence[FoundMessage] = ()
+    searched: int = 0
+    window: int = SHOWN_MAX
+    wanted: int = SHOWN_MAX
+
+    @property
+    def is_over(self) -> bool:
+        return len(self.found) >= self.wanted or not any(one.messages for one in self.left.values())
+
+    def windows(self, message_bytes: Callable[[int], int], messages_max: int, bytes_max: int) -> dict[int, Range]:
+        """What to read next. `message_bytes`: of a message of a shard, about. Together at most `messages_max` with
+        `bytes_max`, but one of each shard."""
+        shards = [shard for shard, left in self.left.items() if left.messages]
+        found = {}
+        for shard in shards:
+            start, end = self.left[shard]
+            window_bytes = min(WINDOW_BYTES, bytes_max // len(shards))
+            fitting = min(self.window, messages_max // len(shards), window_bytes // max(1, message_bytes(shard)))
+            size = min(max(1, fitting), end - start)
+            found[shard] = Range(end - size, end) if self.is_backward else Range(start, start + size)
+        return found
+
+    def after(self, windows: Mapping[int, Range], found: Iterable[FoundMessage]) -> Search:
+        """These windows were read, and had these matches."""
+        left = dict(self.left)
+        for shard, (start, end) in windows.items():
+            whole = left[shard]
+            left[shard] = Range(whole.start, start) if self.is_backward else Range(end, whole.end)
+        searched = self.searched + sum(window.messages for window in windows.values())
+        window = min(self.window * GROWTH, WINDOW_MESSAGES_MAX)
+        return replace(self, left=left, found=[*self.found, *found], searched=searched, window=window)
+
+    def smaller(self) -> Search:
+        """The last windows were too large to read."""
+        return replace(self, window=max(1, self.window // GROWTH))
+
+    def shown(self) -> Search:
+        """The wanted matches, in order. The others are left."""
+        order = sorted(self.found, key=lambda one: (one.time, one.offset), reverse=self.is_backward)
+        left = dict(self.left)
+        for one in order[self.wanted :]:
+            start, end = left[one.id.shard]
+            if self.is_backward:
+                left[one.id.shard] = Range(start, max(end, one.offset + 1))
+            else:
+                left[one.id.shard] = Range(min(start, one.offset), end)
+        return replace(self, left=left, found=order[: self.wanted])
+
+    def rest(self) -> str:
+        """Where the next search begins, for its address; empty if nothing is left."""
+        if not any(one.messages for one in self.left.values()):
+            return ""
+        return ",".join(f"{shard}:{one.end if self.is_backward else one.start}" for shard, one in self.left.items())
+
+
+def left_of(whole: Left, rest: str, *, is_backward: bool) -> Left:
+    """The ranges that `rest` leaves, of the shards that it names. Raises ValueError."""
+    if not _REST.fullmatch(rest):
+        raise ValueError("this address is not complete: begin a new search")
+    places = {int(shard): int(offset) for shard, _, offset in (part.partition(":") for part in rest.split(","))}
+    return {
+        shard: Range(start, min(end, places[shard])) if is_backward else Range(max(start, places[shard]), end)
+        for shard, (start, end) in whole.items()
+        if shard in places
+    }
+
+
+def ranges(topic: TopicDescription, key: str = "", shard: int | None = None) -> Left:
+    """What the topic has in this shard; with a key, in the shards that may have it."""
+    slot = slot_of(key.encode()) if key and not topic.partitions else None
+    return {
+        one.shard: Range(one.start_offset, one.end_offset)
+        for one in topic.shards
+        if shard in (None, one.shard) and (slot is None or one.slots[0] <= slot <= one.slots[1])
+    }
+
+
+def from_message(whole: Left, id: MessageId) -> Left:
+    """Its shard, from there on. Raises ValueError."""
+    if id.shard not in whole:
+        raise ValueError(f"the topic has no shard {id.shard}, or the key belongs to another one")
+    return {id.shard: Range(max(id.offset or 0, whole[id.shard].start), whole[id.shard].end)}
+
+
+def message_bytes(shard: ShardDescription) -> int:
+    """The approximate size of a message of this shard."""
+    messages = sum(segment.messages for segment in shard.segments)
+    return sum(segment.bytes for segment in shard.segments) // max(1, messages)
+
+
+@dataclass(frozen=True, slots=True)
+class Filter:
+    """What a message has to have: this key, and this text in its payload. Empty: any."""
+
+    key: str = ""
+    contains: str = ""
+
+    def matches(self, key: str | bytes | None, payload: bytes) -> bool:
+        return (not self.key or key == self.key) and self.contains.encode(errors="replace") in payload
+
+
+def beginning(payload: bytes) -> bytes:
+    """Enough to show, and to see that there is more."""
+    return payload[: SHOWN_BYTES_MAX + 1]

@@ -1,0 +1,242 @@
+"""Reads what `search.py` decides, by readers: they leave no trace in the cluster.
+
+A search ends after SEARCH_S, MESSAGES_MAX messages or BYTES_MAX bytes, also if its page was left before.
+SEARCHES_AT_ONCE run at a time; others are refused, since they would load the cluster as much as consumers do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Literal, TypeAlias, TypeVar
+
+from magnetar.client import LATEST, Client, MagnetarError, Message, MessageId, Reader, Schema, TopicDescription
+from magnetar.console.data.schema_decoding import registered_value
+from magnetar.console.data.search import (
+    DOWNLOADED_MAX,
+    SHOWN_MAX,
+    Filter,
+    FoundMessage,
+    Left,
+    Range,
+    Search,
+    beginning,
+    from_message,
+    left_of,
+    message_bytes,
+    ranges,
+)
+from magnetar.text.message_json import described
+
+SEARCH_S = 10.0
+MESSAGES_MAX = 50_000
+BYTES_MAX = 64 << 20
+"""That are read, and that are kept for a download."""
+SHARDS_AT_ONCE = 8
+WINDOW_BYTES_MAX = 16 << 20
+"""If a window has more bytes than this, a smaller one is read."""
+
+
+T = TypeVar("T")
+
+Start: TypeAlias = Literal["latest", "earliest"] | datetime | MessageId
+
+
+class TooBusy(Exception):
+    """SEARCHES_AT_ONCE run already."""
+
+
+class _TooLarge(Exception):
+    """The messages of a window have more bytes than expected."""
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """problem   why it stopped, if that was neither the end nor enough matches"""
+
+    search: Search
+    problem: str = ""
+
+
+@dataclass(slots=True)
+class _Budget:
+    messages: int
+    bytes: int
+
+
+class Searches:
+    def __init__(self, client: Client, slots: asyncio.Semaphore) -> None:
+        """slots: of all people, SEARCHES_AT_ONCE."""
+        self._client = client
+        self._slots = slots
+
+    async def run(
+        self,
+        topic: TopicDescription,
+        start: Start,
+        rest: str,
+        filter: Filter,
+        shard: int | None = None,
+        *,
+        is_download: bool = False,
+    ) -> Result:
+        """start: `latest`, which goes backwards, `earliest`, a time or a message. rest: where an earlier search ended.
+        shard: only this one. is_download: it finds DOWNLOADED_MAX messages, with their lines.
+
+        Raises TooBusy, ValueError for a place that the topic does not have, TimeoutError and MagnetarError.
+        """
+        ends = asyncio.get_running_loop().time() + SEARCH_S
+        whole = ranges(topic, filter.key, shard)
+        is_backward = start == "latest"
+        async with self._slot():
+            if rest:
+                left = left_of(whole, rest, is_backward=is_backward)
+                if not is_backward and not isinstance(start, MessageId):
+                    left = {**whole, **left}  # Shards that were created since have the newer messages.
+            elif isinstance(start, MessageId):
+                left = from_message(whole, start)
+            elif isinstance(start, datetime):
+                async with asyncio.timeout_at(ends):
+                    left = await self._since(topic.topic, start, whole)
+            else:
+                left = whole
+            wanted = DOWNLOADED_MAX if is_download else SHOWN_MAX
+            return await self._search(topic, Search(left, is_backward, wanted=wanted), filter, ends)
+
+    async def one(self, topic: str, id: MessageId) -> Message | None:
+        """This message; None if the topic no longer has it. Raises as `run`."""
+        async with self._slot(), asyncio.timeout(SEARCH_S), self._reader(topic, id.shard, id.offset or 0, 1) as reader:
+            async for message in reader:
+                return message if message.id == id else None
+        return None
+
+    @asynccontextmanager
+    async def _slot(self) -> AsyncIterator[None]:
+        if self._slots.locked():
+            raise TooBusy
+        async with self._slots:
+            yield
+
+    async def _search(self, topic: TopicDescription, search: Search, filter: Filter, ends: float) -> Result:
+        sizes = {one.shard: message_bytes(one) for one in topic.shards}
+        budget, problem = _Budget(MESSAGES_MAX, BYTES_MAX), ""
+        while not search.is_over and not problem:
+            windows = search.windows(sizes.__getitem__, budget.messages, budget.bytes)
+            try:
+                async with asyncio.timeout_at(ends):
+                    keep = _with_line if search.wanted > SHOWN_MAX else _found
+                    found = await self._windows(topic.topic, windows, filter, budget, keep)
+            except TimeoutError:
+                problem = f"a search ends after {SEARCH_S:g} s"
+            except _TooLarge:
+                search = search.smaller()
+            except MagnetarError as error:
+                problem = str(error)
+            else:
+                search = search.after(windows, found)
+            if not problem and (budget.messages <= 0 or budget.bytes <= 0):
+                problem = f"a search ends after {MESSAGES_MAX:,} messages or {BYTES_MAX >> 20} MiB"
+        return Result(search.shown(), "" if search.is_over else problem)
+
+    async def _windows(
+        self, topic: str, windows: Left, filter: Filter, budget: _Budget, keep: Callable[[Message], FoundMessage]
+    ) -> list[FoundMessage]:
+        slots = asyncio.Semaphore(SHARDS_AT_ONCE)
+
+        async def read(shard: int, window: Range) -> list[FoundMessage]:
+            async with slots:
+                return await self._window(topic, shard, window, filter, budget, keep)
+
+        return [one for found in await _all(read(*window) for window in windows.items()) for one in found]
+
+    async def _window(
+        self,
+        topic: str,
+        shard: int,
+        window: Range,
+        filter: Filter,
+        budget: _Budget,
+        keep: Callable[[Message], FoundMessage],
+    ) -> list[FoundMessage]:
+        found: list[FoundMessage] = []
+        size_bytes = 0
+        async with self._reader(topic, shard, window.start, window.messages) as reader:
+            async for message in reader:
+                offset = message.id.offset or 0
+                if offset >= window.end:
+                    break
+                budget.messages -= 1
+                budget.bytes -= len(message.payload)
+                size_bytes += len(message.payload)
+                if size_bytes > WINDOW_BYTES_MAX and window.messages > 1:
+                    raise _TooLarge
+                if filter.matches(message.key, message.payload):
+                    found.append(keep(message))
+                    budget.bytes -= len(found[-1].line)
+                if offset == window.end - 1:
+                    break
+        return found
+
+    async def _since(self, topic: str, time: datetime, whole: Left) -> Left:
+        """What was published at this time or later."""
+
+        async def first(shard: int, end: int) -> Range:
+            async with self._reader(topic, shard, time, 1) as reader:
+                async for message in reader:
+                    return Range(message.id.offset or 0, end)
+            return Range(end, end)
+
+        found = await _all(first(shard, one.end) for shard, one in whole.items())
+        return dict(zip(whole, found, strict=True))
+
+    def _reader(self, topic: str, shard: int, start: int | datetime, count: int) -> Reader:
+        first = {shard: start} if isinstance(start, int) else start
+        return self._client.reader(
+            topic, start=first, stop=LATEST, shards=(shard,), prefetch=count, schema=Schema.any()
+        )
+
+
+async def _all(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """The results in order. Raises the first failure, and ends the others."""
+    tasks = [asyncio.create_task(one) for one in work]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _found(message: Message) -> FoundMessage:
+    """With memory of its own: a message keeps its whole batch."""
+    payload = message.payload
+    return FoundMessage(
+        message.id,
+        message.publish_time,
+        message.key,
+        beginning(payload),
+        len(payload),
+        dict(message.properties),
+        beginning(registered_value(message) or b""),
+    )
+
+
+_CELL_OF_A_FORMULA = re.compile(rb"(?<=[,;|])[=+@-]")
+
+
+def _with_line(message: Message) -> FoundMessage:
+    """For a download: only with what that needs, since there are many.
+
+    A spreadsheet that opens the file takes a comma in a text for the end of a cell, and would run a formula behind it.
+    So the text has the first character of that as an escape. Outside of texts, a space follows each comma.
+    """
+    fields, value = described(message), registered_value(message)
+    if value is not None:
+        fields["value"] = json.loads(value, parse_constant=str)  # JSON has no NaN.
+    line = _CELL_OF_A_FORMULA.sub(lambda found: b"\\u%04x" % ord(found[0]), json.dumps(fields).encode())
+    return FoundMessage(message.id, message.publish_time, message.key, b"", len(message.payload), {}, line=line + b"\n")

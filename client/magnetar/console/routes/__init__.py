@@ -1,0 +1,1 @@
+"""The HTTP handlers of the console. Start with `live.py`, which serves the pages that show the cluster."""

@@ -1,0 +1,116 @@
+"""Pages that change the cluster: a form, its dry run, then the change.
+
+1. A GET shows the form, and begins the dry run of a change that needs no values for it.
+2. A POST brings the fields back, with a secret of this console that only its own pages have. It makes the dry run.
+3. The button under the dry run sends them again, with a mark that counts once: a second click changes nothing, and
+   shows what the first one has done.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from hmac import compare_digest
+from typing import TypeAlias
+
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+
+from magnetar.client import Client, MagnetarError
+from magnetar.console.actions.action import Changes, Outcome, PageChange
+from magnetar.console.actions.servers import bookie_changes, broker_changes, cluster_changes, operation_changes
+from magnetar.console.actions.subscriptions import subscription_changes
+from magnetar.console.actions.topics import topic_changes
+from magnetar.console.routes.request import is_from_elsewhere, is_sent_by_this_site, topic_of
+from magnetar.console.views.action import MARK, TOKEN, TYPED, change_page, done_page
+from magnetar.console.widgets.form import Values, parsed
+from magnetar.console.widgets.page import Page, remark
+
+BODY_BYTES_MAX = 8 << 20
+"""Bytes of a form; a message has at most 5 MiB."""
+
+MARKS_MAX = 1_000
+"""Remembered, with what their changes have done."""
+
+TWICE = "This was sent twice, and done once"
+
+
+ChangesOf: TypeAlias = Callable[[Request], Changes]
+"""What can be changed at an address."""
+
+
+class ChangePages:
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self.token = secrets.token_urlsafe()
+        """A secret in all forms, for as long as this console runs."""
+        self._made: OrderedDict[str, asyncio.Task[Result]] = OrderedDict()
+
+    def routes(self) -> Mapping[str, ChangesOf]:
+        client = self._client
+        topic = "/topics/{tenant}/{namespace}/{topic}"
+        return {
+            f"{topic}/change/{{change}}": lambda request: topic_changes(client, topic_of(request)),
+            f"{topic}/subscriptions/{{subscription}}/change/{{change}}": lambda request: subscription_changes(
+                client, topic_of(request), request.path_params["subscription"]
+            ),
+            "/brokers/{broker}/change/{change}": lambda request: broker_changes(client, request.path_params["broker"]),
+            "/bookies/{bookie}/change/{change}": lambda request: bookie_changes(client, request.path_params["bookie"]),
+            "/rebalancing/{operation}/change/{change}": lambda request: operation_changes(
+                client, request.path_params["operation"]
+            ),
+            "/cluster/change/{change}": lambda _request: cluster_changes(client),
+        }
+
+    async def show(self, request: Request, change: PageChange) -> Page:
+        if is_from_elsewhere(request) or (change.fields and not change.looks_first):
+            return change_page(change, {}, None)
+        page = await self._dry_run(change, {})
+        return replace(page, confirm=None) if change.fields else page
+
+    async def receive(self, request: Request, change: PageChange) -> Page | Response:
+        if not is_sent_by_this_site(request):
+            return PlainTextResponse("only pages of this console can change something: open it, and begin there\n", 403)
+        body = bytearray()
+        async for part in request.stream():
+            body += part
+            if len(body) > BODY_BYTES_MAX:
+                return PlainTextResponse(f"a form has at most {BODY_BYTES_MAX >> 20} MiB\n", 413)
+        try:
+            values = parsed(bytes(body))
+        except ValueError:
+            return PlainTextResponse("this is not a form of the console\n", 400)
+        if not compare_digest(values.pop(TOKEN, "").encode(), self.token.encode()):
+            return change_page(change, values, None, "The console was started again since: look, and send it once more")
+        mark, typed = values.pop(MARK, ""), values.pop(TYPED, "").strip()
+        if not mark:
+            return await self._dry_run(change, values)
+        if change.typed and typed != change.typed:
+            return await self._dry_run(change, values, f"Type {change.typed} to confirm it")
+        is_first = mark not in self._made
+        if is_first:
+            self._made[mark] = asyncio.create_task(_run(change, values, dry_run=False))
+            if len(self._made) > MARKS_MAX:
+                self._made.popitem(last=False)
+        outcome, failure = await asyncio.shield(self._made[mark])
+        if outcome is None:
+            return change_page(change, values, None, failure)
+        return done_page(change, outcome if is_first else replace(outcome, remarks=[remark("", TWICE)]))
+
+    async def _dry_run(self, change: PageChange, values: Values, problem: str = "") -> Page:
+        outcome, failure = await _run(change, values, dry_run=True)
+        return change_page(change, values, outcome, problem or failure, secrets.token_urlsafe())
+
+
+Result: TypeAlias = tuple[Outcome | None, str]
+"""What happened, or why it did not."""
+
+
+async def _run(change: PageChange, values: Values, *, dry_run: bool) -> Result:
+    try:
+        return await change.run(values, dry_run), ""
+    except (ValueError, MagnetarError) as error:
+        return None, str(error)

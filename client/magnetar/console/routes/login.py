@@ -1,0 +1,156 @@
+"""The way into a console that serves several people: the login, and behind it the pages of each person.
+
+The browser keeps the id of the login in a cookie that no script reads, and that it sends to this console alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from urllib.parse import quote
+
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, RedirectResponse, Response
+from starlette.routing import Mount
+from starlette.types import Receive, Scope, Send
+
+from magnetar.client import MagnetarError, NotAuthenticated
+from magnetar.console.http.site import Site
+from magnetar.console.rendering import rendered, static_files
+from magnetar.console.routes.login_throttle import WrongAttempts
+from magnetar.console.routes.request import is_sent_by_this_site
+from magnetar.console.routes.sessions import LOGIN_S, LoginRefused, People, WrongToken
+from magnetar.console.widgets.form import FormField, PageForm, parsed
+from magnetar.console.widgets.page import Page, Remark, remark
+
+LOGIN, LOGOUT = "/login", "/logout"
+BODY_BYTES_MAX = 16 << 10
+FORM_S = 10.0
+"""For a form to arrive."""
+
+FIELD = "secret"
+LOGINS_AT_ONCE = 8
+"""Each asks the cluster."""
+
+_TOKEN = re.compile(r"[\w.~+=-]+", re.ASCII)
+
+WRONG_TOKEN = "The token is not valid, or has expired: `magnetar access token create` makes a new one"
+
+
+class LoginPages:
+    """An ASGI application."""
+
+    def __init__(self, site: Site, people: People) -> None:
+        self._site = site
+        self._people = people
+        self._wrong = WrongAttempts(time.monotonic)
+        self._static = Starlette(routes=[Mount("/static", static_files())])
+        self._under_way = 0
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request = Request(scope, receive)
+        path = request.url.path
+        if path.startswith("/static/"):
+            await self._static(scope, receive, send)
+            return
+        id = request.cookies.get(self._site.cookie, "")
+        if path == LOGIN:
+            await (await self._log_in(request, id))(scope, receive, send)
+        elif path == LOGOUT:
+            await (await self._log_out(request, id))(scope, receive, send)
+        elif (pages := await self._people.pages(id)) is not None:
+            await pages(scope, receive, send)
+        else:
+            await _to_login(request)(scope, receive, send)
+
+    async def _log_in(self, request: Request, before: str) -> Response:
+        """before: the login that the browser has had."""
+        if request.method != "POST":
+            return _login_page(request)
+        if not is_sent_by_this_site(request):
+            return PlainTextResponse("log in on the page of this console\n", 403)
+        address = request.client.host if request.client else ""
+        if wait_s := self._wrong.wait_s(address):
+            return _login_page(request, f"Too many wrong tokens came from your address: wait {wait_s:.0f} s", 429)
+        try:
+            async with asyncio.timeout(FORM_S):
+                token = await _token(request)
+            id = await self._entered(token)
+        except (NotAuthenticated, WrongToken):
+            self._wrong.add(address)
+            return _login_page(request, WRONG_TOKEN, 403)
+        except (LoginRefused, MagnetarError) as error:
+            return _login_page(request, str(error), 503)
+        except TimeoutError:
+            return _login_page(request, f"The token did not arrive within {FORM_S:g} s: try again", 408)
+        await self._people.log_out(before)
+        response = RedirectResponse(_wanted(request), 303)
+        response.set_cookie(
+            self._site.cookie, id, int(LOGIN_S), secure=self._site.scheme == "https", httponly=True, samesite="lax"
+        )
+        return response
+
+    async def _entered(self, token: str) -> str:
+        """Raises as `People.log_in`."""
+        if self._under_way >= LOGINS_AT_ONCE:
+            raise LoginRefused("many people log in at this moment: try again")
+        self._under_way += 1
+        try:
+            return await self._people.log_in(token)
+        finally:
+            self._under_way -= 1
+
+    async def _log_out(self, request: Request, id: str) -> Response:
+        if request.method != "POST" or not is_sent_by_this_site(request):
+            return PlainTextResponse("log out with the button on the pages of this console\n", 403)
+        await self._people.log_out(id)
+        response = RedirectResponse(LOGIN, 303)
+        response.delete_cookie(self._site.cookie, secure=self._site.scheme == "https", httponly=True, samesite="lax")
+        return response
+
+
+def _login_page(request: Request, problem: str = "", status: int = 200) -> Response:
+    remarks: list[Remark] = [remark("bad", problem)] if problem else []
+    field = FormField(FIELD, "token", kind="password", hint="Yours, for this cluster")
+    page = Page(
+        "Log in",
+        "You see and change what your token allows.",
+        remarks=remarks,
+        form=PageForm([field], "Log in", is_change=True),
+        is_live=False,
+    )
+    return rendered(request, page, status=status)
+
+
+async def _token(request: Request) -> str:
+    """Raises WrongToken for what cannot be one."""
+    body = bytearray()
+    async for part in request.stream():
+        body += part
+        if len(body) > BODY_BYTES_MAX:
+            raise WrongToken
+    try:
+        token = parsed(bytes(body)).get(FIELD, "").strip()
+    except ValueError:
+        raise WrongToken from None
+    if not _TOKEN.fullmatch(token):
+        raise WrongToken
+    return token
+
+
+def _to_login(request: Request) -> Response:
+    """A page that updates itself learns that the login is over, and reloads."""
+    if request.headers.get("sec-fetch-dest", "document") != "document":
+        return PlainTextResponse("log in first\n", 401)
+    path = request.scope["raw_path"].decode("latin-1")  # As it was quoted: a name may have a slash.
+    wanted = f"{path}?{request.url.query}" if request.url.query else path
+    return RedirectResponse(LOGIN if wanted == "/" else f"{LOGIN}?next={quote(wanted, safe='')}", 303)
+
+
+def _wanted(request: Request) -> str:
+    """The page that led to the login; never one of another site."""
+    wanted = request.query_params.get("next", "/")
+    is_plain = wanted.isascii() and wanted.isprintable() and "\\" not in wanted
+    return wanted if is_plain and wanted.startswith("/") and not wanted.startswith("//") else "/"

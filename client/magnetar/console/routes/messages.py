@@ -1,0 +1,151 @@
+"""The pages that read messages: a search in a topic, one message, its payload as a file."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from typing import cast
+
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+
+from magnetar.client import EARLIEST, LATEST, Client, MagnetarError, Message, MessageLocation, SchemaMismatch
+from magnetar.console.data.downloads import file
+from magnetar.console.data.query_cache import SEARCHES_AT_ONCE
+from magnetar.console.data.schema_decoding import avro_value, registered_value
+from magnetar.console.data.search import Filter, ranges
+from magnetar.console.data.search_task import SEARCH_S, Result, Searches, Start, TooBusy
+from magnetar.console.routes.request import PageOf, is_from_elsewhere, topic_of
+from magnetar.console.views.messages import message_page, messages_page
+from magnetar.console.widgets.form import Values
+from magnetar.console.widgets.page import Page, Remark, remark
+from magnetar.text.position import message_id, parse_position
+
+_BUSY = f"{SEARCHES_AT_ONCE} searches run already: try again in a few seconds"
+_SILENT = f"The cluster did not answer within {SEARCH_S:g} s"
+
+
+class MessagePages:
+    """shows_messages   False: a message is located, and its content stays hidden"""
+
+    def __init__(self, client: Client, slots: asyncio.Semaphore, *, shows_messages: bool) -> None:
+        self._client = client
+        self._searches = Searches(client, slots)
+        self._shows_messages = shows_messages
+
+    def routes(self) -> Mapping[str, PageOf]:
+        listing = {"/topics/{tenant}/{namespace}/{topic}/messages": self.messages} if self._shows_messages else {}
+        return {**listing, "/messages/{id}": self.message}
+
+    async def messages(self, request: Request) -> Page:
+        topic, values = topic_of(request), dict(request.query_params)
+        if is_from_elsewhere(request):
+            note = remark("", "Another site has filled in this form. Look at it, then search.")
+            return messages_page(topic, values, None, remarks=[note])
+        began = time.monotonic()
+        try:
+            result, stored = await self._search(topic, values)
+        except (ValueError, TooBusy, TimeoutError, MagnetarError) as error:
+            return messages_page(topic, values, None, remarks=[_problem(error)])
+        return messages_page(
+            topic,
+            values,
+            result.search,
+            stored=stored,
+            took_s=time.monotonic() - began,
+            remarks=[remark("warn", f"The search is not complete: {result.problem}")] if result.problem else [],
+        )
+
+    async def download(self, request: Request) -> Response:
+        """What the same search finds, as a file with a JSON object a line."""
+        if not self._shows_messages or is_from_elsewhere(request):
+            return PlainTextResponse("open the messages of the topic, and download them there\n", 404)
+        topic = topic_of(request)
+        try:
+            result, _ = await self._search(topic, dict(request.query_params), is_download=True)
+        except (ValueError, TooBusy, TimeoutError, MagnetarError) as error:
+            return PlainTextResponse("".join(piece.text for piece in _problem(error).pieces) + "\n", 503)
+        # A file that lacks what the search has not reached says so by its name.
+        name = topic.rpartition("/")[2] + ("-part" if result.search.rest() else "")
+        found = result.search.found[::-1] if result.search.is_backward else result.search.found
+        return file([one.line for one in found], f"{name}.jsonl")
+
+    async def _search(self, topic: str, values: Values, *, is_download: bool = False) -> tuple[Result, int]:
+        """With the number of messages in the searched shards. Raises as `Searches.run`."""
+        start = _start(values.get("from") or "latest")
+        found, shard = Filter(values.get("key", ""), values.get("contains", "")), _shard(values.get("shard", ""))
+        described = await self._client.admin.topics.describe(topic, open_only=True)
+        result = await self._searches.run(
+            described, start, values.get("rest", ""), found, shard, is_download=is_download
+        )
+        return result, sum(one.messages for one in ranges(described, found.key, shard).values())
+
+    async def message(self, request: Request) -> Page:
+        id = message_id(request.path_params["id"])
+        if id is None:
+            return Page("Message", remarks=[remark("bad", "A message id looks like 7:88123")], is_live=False)
+        try:
+            found = await self._client.admin.subscriptions.locate(id)
+        except MagnetarError as error:
+            return Page(f"Message {id}", remarks=[remark("bad", str(error))], is_live=False)
+        remarks: list[Remark] = []
+        message = None
+        try:
+            message = await self._read(found)
+        except (TooBusy, TimeoutError, MagnetarError) as error:
+            remarks.append(_problem(error))
+        values, value = dict(request.query_params), None
+        try:
+            value = None if message is None else await _explained(message, values.get("avro", "").strip())
+        except (SchemaMismatch, ValueError) as error:
+            remarks.append(_problem(error))
+        return message_page(found, message, values, remarks, value)
+
+    async def payload(self, request: Request) -> Response:
+        """As a file that no browser opens by itself."""
+        id = message_id(request.path_params["id"])
+        if id is None or is_from_elsewhere(request):
+            return PlainTextResponse("open the page of the message, and download it there\n", 404)
+        try:
+            message = await self._read(await self._client.admin.subscriptions.locate(id))
+        except (TooBusy, TimeoutError, MagnetarError) as error:
+            return PlainTextResponse(f"{error or _SILENT}\n", 503)
+        if message is None:
+            return PlainTextResponse("the message was deleted\n", 404)
+        return file([message.payload], f"message-{id.shard}-{id.offset}")
+
+    async def _read(self, found: MessageLocation) -> Message | None:
+        if not found.stored or not self._shows_messages:
+            return None
+        return await self._searches.one(found.topic, found.id)
+
+
+async def _explained(message: Message, avro: str) -> bytes | None:
+    """What its schema makes of the payload. avro: one that a person has pasted. Raises SchemaMismatch, ValueError."""
+    if avro:
+        return await asyncio.to_thread(avro_value, avro, message.payload)
+    return registered_value(message)
+
+
+def _start(text: str) -> Start:
+    """Raises ValueError."""
+    position = parse_position(text)
+    if position in (EARLIEST, LATEST):
+        return "earliest" if position is EARLIEST else "latest"
+    return cast("Start", position)
+
+
+def _shard(text: str) -> int | None:
+    """Raises ValueError."""
+    if not text.strip():
+        return None
+    if not text.strip().isdecimal():
+        raise ValueError("a shard is a number: the topic's page has it")
+    return int(text)
+
+
+def _problem(error: Exception) -> Remark:
+    if isinstance(error, TooBusy):
+        return remark("warn", _BUSY)
+    return remark("bad", _SILENT if isinstance(error, TimeoutError) else str(error))

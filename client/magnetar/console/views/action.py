@@ -1,0 +1,44 @@
+"""The pages of a change: its form with the dry run, and what was done. Pure."""
+
+from __future__ import annotations
+
+from magnetar.console.actions.action import Outcome, PageChange
+from magnetar.console.widgets.form import FormField, PageForm, Values, hidden
+from magnetar.console.widgets.page import Page, Section, remark
+
+TOKEN, MARK, TYPED = "token", "mark", "typed"
+"""Fields that belong to the form, not to the change."""
+
+
+def change_page(change: PageChange, values: Values, planned: Outcome | None, problem: str = "", mark: str = "") -> Page:
+    """planned   what a dry run said; None: there was none, or it failed for this reason"""
+    fields = [field.filled(values) for field in change.fields]
+    form = PageForm(fields, "Preview", is_change=True) if fields or planned is None else None
+    remarks = [remark("bad", problem)] if problem else []
+    if planned is None:
+        return Page(change.title, remarks=remarks, form=form, links=[change.back], is_live=False)
+    confirm = None
+    if planned.button:
+        typed = [FormField(TYPED, f"type {change.typed}")] if change.typed else []
+        filled = [*hidden({**values, **planned.chosen}), *typed, FormField(MARK, value=mark, kind="hidden")]
+        confirm = PageForm(filled, planned.button, is_change=True, is_dangerous=bool(change.typed))
+    return Page(
+        change.title,
+        remarks=remarks,
+        form=form,
+        sections=[Section("Preview", remarks=[remark("", f"{planned.text}."), *planned.remarks]), *planned.sections],
+        confirm=confirm,
+        links=[change.back],
+        command=planned.command,
+        is_live=False,
+    )
+
+
+def done_page(change: PageChange, done: Outcome) -> Page:
+    return Page(
+        change.title,
+        remarks=[remark("", f"{done.text}."), *done.remarks],
+        sections=done.sections,
+        links=[done.link or change.back],
+        is_live=False,
+    )

@@ -1,0 +1,36 @@
+"""What a page says about an answer that is missing or old. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
+
+from magnetar.console.widgets.page import Remark, remark
+from magnetar.text.format import human_seconds
+
+if TYPE_CHECKING:
+    from magnetar.console.data.query_cache import Seen
+
+ASKING = "Asking the cluster ..."
+
+
+def missing(answers: Iterable[Seen[Any]]) -> list[Remark]:
+    """One line for each reason why there is no answer, or only an old one."""
+    found: dict[str, float] = {}
+    for answer in answers:
+        if answer.problem:
+            found[answer.problem] = max(found.get(answer.problem, 0.0), answer.age_s)
+    return [remark("bad", problem + _since(age_s)) for problem, age_s in found.items()]
+
+
+def _since(age_s: float) -> str:
+    return f" (shown as of {human_seconds(age_s)} ago)" if age_s else ""
+
+
+def empty(answer: Seen[Any], text: str) -> str:
+    """What to show in place of no rows."""
+    if answer.value is not None:
+        return text
+    if answer.is_refused:
+        return "Your token does not show it."
+    return "No answer." if answer.problem else ASKING

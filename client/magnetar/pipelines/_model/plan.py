@@ -1,0 +1,290 @@
+"""What a query reads, and whether it works row by row. Pure: DuckDB parses, and runs nothing.
+
+Without windows, a query gets the rows that have just arrived: one, or thousands. Its results must be the same in both
+cases. So what looks at several rows of a stream is refused: aggregates, window functions, DISTINCT, ORDER BY, LIMIT,
+joins of two streams, and joins that start from the rows of a table. Tables are not restricted.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import cache
+from typing import Any
+
+import duckdb
+
+from magnetar.client.errors import InvalidArgument
+from magnetar.pipelines._model.columns import INDEX
+from magnetar.pipelines._model.whole_rows import ROW, hide_index
+
+_Node = dict[str, Any]
+
+QUERY_BYTES_MAX = 100_000
+
+WINDOW_REMEDY = 'every="1 minute" runs the query for each minute'
+
+
+def tables_in(query: str) -> list[str]:
+    """The names that a query reads, without those that it defines itself. Raises InvalidArgument."""
+    names: dict[str, str] = {}
+    _read_tables(_parsed(query)["statements"][0]["node"], frozenset(), names)
+    return list(names.values())
+
+
+def row_by_row(query: str, is_stream: Callable[[str], bool], columns: Collection[str] | None = None) -> str:
+    """The query with one column more, INDEX: from which row of the stream a result comes.
+
+    columns   names of those of its topics; None: they are not known yet, and the query only checked
+
+    Raises InvalidArgument for what needs several rows.
+    """
+    parsed = _parsed(query)
+    if _uses_index(parsed):
+        raise InvalidArgument(f"the name {INDEX} belongs to the pipeline: give the column another one")
+    if not _carry(parsed["statements"][0]["node"], {}, is_stream):
+        raise InvalidArgument("the query reads no stream: a pipeline.table() alone gives no results")
+    if columns is not None:
+        hide_index(parsed["statements"][0]["node"], {name.lower() for name in columns}, _parsed_row, _text_of)
+    return _text(parsed)
+
+
+def _connection() -> duckdb.DuckDBPyConnection:
+    """It reads neither files nor the network."""
+    return duckdb.connect(":memory:", config={"enable_external_access": False, "threads": 1})
+
+
+def _parsed(query: str) -> _Node:
+    if not isinstance(query, str) or len(query) > QUERY_BYTES_MAX:
+        raise InvalidArgument(f"a query is text of at most {QUERY_BYTES_MAX} characters: type=`{type(query).__name__}`")
+    found = _serialized(query)
+    if found["error"]:
+        what = found["error_message"] + _with_quotes(query, int(found.get("position") or 0))
+        if found.get("error_type") == "not implemented":
+            what = "a step has a SELECT statement"
+        raise InvalidArgument(f"{what}: query=`{_shortened(query)}`")
+    if len(found["statements"]) != 1:
+        raise InvalidArgument(f"a step has one SELECT statement: statements=`{len(found['statements'])}`")
+    return found
+
+
+def _serialized(query: str) -> _Node:
+    with _connection() as connection:
+        [[text]] = connection.execute("SELECT json_serialize_sql(?)", [query]).fetchall()
+    found: _Node = json.loads(text)
+    return found
+
+
+def _with_quotes(query: str, position: int) -> str:
+    """The remedy if the word at this position, or the one before, is a name that SQL takes for a word of its own."""
+    words = [word for word in re.finditer(r"\w+", query) if word.start() <= position]
+    for word in words[:-3:-1]:
+        if not _serialized(f'{query[: word.start()]}"{word[0]}"{query[word.end() :]}')["error"]:
+            return f'; SQL has the word {word[0]}, so a column of this name is written "{word[0]}"'
+    return ""
+
+
+@cache
+def _parsed_row() -> _Node:
+    [found] = _parsed(ROW)["statements"][0]["node"]["select_list"]
+    return dict(found)
+
+
+def _text_of(expression: _Node) -> str:
+    parsed = _parsed("SELECT 1")
+    parsed["statements"][0]["node"]["select_list"] = [expression]
+    return _text(parsed).removeprefix("SELECT ")
+
+
+def _text(parsed: _Node) -> str:
+    with _connection() as connection:
+        [[text]] = connection.execute("SELECT json_deserialize_sql(?)", [json.dumps(parsed)]).fetchall()
+    return str(text)
+
+
+def _shortened(query: str) -> str:
+    words = " ".join(query.split())
+    return words if len(words) <= 100 else f"{words[:100]}..."
+
+
+# --- tables ---
+
+
+def _read_tables(node: Any, defined: frozenset[str], names: dict[str, str]) -> None:
+    """Adds to `names`. defined: names of CTEs, in lower case as DuckDB compares them."""
+    if isinstance(node, list):
+        for one in node:
+            _read_tables(one, defined, names)
+    if not isinstance(node, dict):
+        return
+    if node.get("type") == "BASE_TABLE":
+        _add_table(node, defined, names)
+    if node.get("type") == "RECURSIVE_CTE_NODE":
+        defined |= {node["cte_name"].lower()}
+    for key, query in _ctes(node):
+        _read_tables(query, defined, names)
+        defined |= {key}
+    for field, value in node.items():
+        if field != "cte_map":
+            _read_tables(value, defined, names)
+
+
+def _add_table(node: _Node, defined: frozenset[str], names: dict[str, str]) -> None:
+    name = node["table_name"]
+    if node["schema_name"]:
+        raise InvalidArgument(
+            f"a query has a topic's last name; "
+            f'pipeline.stream("tenant/namespace/{name}") says where it is: table=`{node["schema_name"]}.{name}`'
+        )
+    if name.lower() not in defined:
+        names.setdefault(name.lower(), name)
+
+
+def _ctes(node: _Node) -> Iterator[tuple[str, _Node]]:
+    """WITH name AS (query): name in lower case, and query."""
+    for one in (node.get("cte_map") or {}).get("map", ()):
+        query = one["value"]["query_node"] if "query_node" in one["value"] else one["value"]["query"]["node"]
+        yield one["key"].lower(), query
+
+
+# --- row by row ---
+
+
+def _uses_index(node: Any) -> bool:
+    """Whether a column of the query, or one that it reads, is named INDEX."""
+    if isinstance(node, list):
+        return any(map(_uses_index, node))
+    if not isinstance(node, dict):
+        return False
+    names = [node.get("alias"), *(node.get("column_names") or ())]
+    return any(str(name).lower() == INDEX for name in names) or any(map(_uses_index, node.values()))
+
+
+def _carry(node: _Node, defined: Mapping[str, bool], is_stream: Callable[[str], bool]) -> bool:
+    """Let a query put out INDEX, if it reads a stream. Returns whether it does.
+
+    defined   names of CTEs -> whether they read a stream
+    """
+    scope = dict(defined)
+    for key, query in _ctes(node):
+        scope[key] = _carry(query, scope, is_stream)
+    if node["type"] == "SET_OPERATION_NODE":
+        carried = [_carry(one, scope, is_stream) for one in node["children"]]
+        if any(carried):
+            if not all(carried) or node["setop_type"] != "UNION" or not node["setop_all"]:
+                raise _needs_rows(f"{node['setop_type']} of a stream")
+            _check_modifiers(node)
+        return any(carried)
+    if node["type"] != "SELECT_NODE":
+        names: dict[str, str] = {}
+        _read_tables(node, frozenset(key for key, streams in scope.items() if not streams), names)
+        if any(scope.get(key) or is_stream(name) for key, name in names.items()):
+            raise _needs_rows("WITH RECURSIVE over a stream")
+        return False
+    source = _source(node["from_table"], scope, is_stream)
+    _check_subqueries({**node, "from_table": None, "cte_map": None}, scope, is_stream)
+    if source is None:
+        return False
+    _check_select(node)
+    for star in _stars(node["select_list"]):
+        if not star["relation_name"] or star["relation_name"].lower() == source.lower():
+            star["exclude_list"].append(INDEX)
+    node["select_list"].append(
+        {"class": "COLUMN_REF", "type": "COLUMN_REF", "alias": INDEX, "column_names": [source, INDEX]}
+    )
+    return True
+
+
+def _source(node: _Node, scope: Mapping[str, bool], is_stream: Callable[[str], bool]) -> str | None:
+    """The name in a FROM clause that has the rows of a stream; None: there is none."""
+    match node["type"]:
+        case "BASE_TABLE":
+            name = node["table_name"]
+            reads = scope[name.lower()] if name.lower() in scope else is_stream(name)
+            if reads and node["sample"]:
+                raise _needs_rows("TABLESAMPLE")
+            return (node["alias"] or name) if reads else None
+        case "SUBQUERY":
+            if not _carry(node["subquery"]["node"], scope, is_stream):
+                return None
+            node["alias"] = node["alias"] or "_rows"
+            return str(node["alias"])
+        case "JOIN":
+            left, right = _source(node["left"], scope, is_stream), _source(node["right"], scope, is_stream)
+            if left is None and right is None:
+                return None
+            if left is not None and right is not None:
+                raise _needs_rows("a join of streams")
+            kept = ("INNER", "LEFT", "SEMI", "ANTI") if left is not None else ("INNER", "RIGHT")
+            if node["join_type"] not in kept:
+                raise _needs_rows(f"a {node['join_type']} JOIN that starts from the rows of a table")
+            if node["ref_type"] == "POSITIONAL" or (node["ref_type"] == "ASOF" and left is None):
+                raise _needs_rows(f"a {node['ref_type']} JOIN of a stream")
+            return left if left is not None else right
+    _check_subqueries(node, scope, is_stream)
+    return None
+
+
+def _check_select(node: _Node) -> None:
+    _check_modifiers(node)
+    if node["group_expressions"] or node["aggregate_handling"] == "FORCE_AGGREGATES":
+        raise _needs_rows(next(_aggregates(node), "GROUP BY"))
+    if node["sample"]:
+        raise _needs_rows("SAMPLE")
+    for name in _aggregates(node):
+        raise _needs_rows(name)
+
+
+def _check_modifiers(node: _Node) -> None:
+    names = {"DISTINCT_MODIFIER": "DISTINCT", "ORDER_MODIFIER": "ORDER BY"}
+    for one in node["modifiers"]:
+        raise _needs_rows(names.get(one["type"], "LIMIT"))
+
+
+def _check_subqueries(node: Any, scope: Mapping[str, bool], is_stream: Callable[[str], bool]) -> None:
+    """A subquery in an expression may read tables only."""
+    if isinstance(node, dict) and node.get("class") == "SUBQUERY":
+        names: dict[str, str] = {}
+        _read_tables(node["subquery"], frozenset(key for key, streams in scope.items() if not streams), names)
+        for key, name in names.items():
+            if scope.get(key) or (key not in scope and is_stream(name)):
+                raise _needs_rows(f"a subquery of the stream {name}")
+    for one in node.values() if isinstance(node, dict) else node if isinstance(node, list) else ():
+        _check_subqueries(one, scope, is_stream)
+
+
+def _aggregates(node: Any) -> Iterator[str]:
+    """Aggregates and window functions in the expressions of a SELECT, but not in its subqueries."""
+    if isinstance(node, list):
+        for one in node:
+            yield from _aggregates(one)
+    if not isinstance(node, dict) or node.get("class") == "SUBQUERY":
+        return
+    is_function = node.get("class") == "FUNCTION"
+    if node.get("class") == "WINDOW" or (is_function and node["function_name"] in _aggregate_names()):
+        yield f"{node['function_name'].removesuffix('_star')}()"
+    for field, value in node.items():
+        if field not in ("from_table", "cte_map"):
+            yield from _aggregates(value)
+
+
+@cache
+def _aggregate_names() -> frozenset[str]:
+    with _connection() as connection:
+        found = connection.execute(
+            "SELECT function_name FROM duckdb_functions() GROUP BY ALL HAVING bool_and(function_type = 'aggregate')"
+        ).fetchall()
+    return frozenset(name for (name,) in found)
+
+
+def _stars(node: Any) -> Iterator[_Node]:
+    if isinstance(node, dict) and node.get("class") == "STAR":
+        yield node
+    elif not (isinstance(node, dict) and node.get("class") == "SUBQUERY"):
+        for one in node.values() if isinstance(node, dict) else node if isinstance(node, list) else ():
+            yield from _stars(one)
+
+
+def _needs_rows(what: str) -> InvalidArgument:
+    return InvalidArgument(f"{what} needs several rows: {WINDOW_REMEDY}")

@@ -1,0 +1,308 @@
+"""What an instance of a pipeline does while no other one runs: takes rows, lets steps work, commits, publishes results.
+
+Why each row counts once: the new positions, what changed in the state, and the results are one commit. Results are
+published after it, with their numbers, and a topic takes each number once. So after a crash the next instance takes
+rows from the committed positions on, and publishes again what may not have arrived.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AsyncExitStack
+from typing import TypeVar
+
+from magnetar.client import EARLIEST, Client, Message
+from magnetar.pipelines._model.functions import StepFailed
+from magnetar.pipelines._runtime.outage_monitor import AnswerWatch
+from magnetar.pipelines._runtime.publishing import Publishing
+from magnetar.pipelines._runtime.removed_steps import (
+    drop_steps,
+    drop_topics,
+    note_topics,
+    report_lost_state,
+    report_needless_drops,
+)
+from magnetar.pipelines._runtime.run_state import RunOptions, RunStatistics
+from magnetar.pipelines._runtime.sources import PipelineSources
+from magnetar.pipelines._runtime.steps import DEAD_LETTERS, MISSING_ROWS, StepsOfRun
+from magnetar.pipelines._state.changelog import RUN, PipelineLog
+from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.store import PIPELINE, POSITIONS, TABLES, PipelineState, names_in
+from magnetar.pipelines.pipeline import Pipeline
+
+IDLE_S = 1.0
+"""How long positions alone wait for their commit."""
+
+ACK_S = 1.0
+"""Between two acknowledgements: the cluster stores each one, and positions are in commits already."""
+
+TRIM_S = 30.0
+
+DEAD_LETTERS_S = 60.0
+"""Between two lines about dead letters."""
+
+AHEAD_S = 60.0
+"""Rows that are further ahead of this machine's clock are reported."""
+
+T = TypeVar("T")
+
+
+class PipelineInstance:
+    """After each failure a new one takes its place: only the log is trusted."""
+
+    def __init__(
+        self,
+        client: Client,
+        pipeline: Pipeline,
+        options: RunOptions,
+        statistics: RunStatistics,
+        waiting: AnswerWatch,
+        stack: AsyncExitStack,
+    ) -> None:
+        self._options = options
+        self._statistics = statistics
+        self._client = client
+        self._waiting = waiting
+        self._pipeline = pipeline
+        self._stack = stack
+        self._log = PipelineLog(client, pipeline.name, waiting.progressed)
+        self._publishing: Publishing
+        self._has_failed = self._rows_are_ahead = False
+        self._steps: StepsOfRun
+        self._sources: PipelineSources
+        self._committed_at = self._acked_at = self._trimmed_at = time.monotonic()
+
+    @property
+    def _state(self) -> PipelineState:
+        return self._log.state
+
+    async def run(self) -> None:
+        # Others see by this consumer that an instance runs. It takes no message.
+        presence = self._client.stream_consumer(self._log.topic, subscription=RUN, create=False)
+        with self._waiting.on("its state was read"):
+            await self._stack.enter_async_context(presence)
+            await self._stack.enter_async_context(self._log)
+        await self._begin(self._options.drop)
+        tables = self._pipeline.tables
+        streams = [topic for topic in self._pipeline.topics if topic not in tables]
+        await self._sources.open(tables, EARLIEST)
+        await self._sources.open(streams, EARLIEST if self._options.start is None else self._options.start)
+        # After the subscriptions: while a target is away, they keep the rows and show the lag.
+        await self._publishing.open(self._commit)
+        self._statistics.starts += 1
+        await self._publishing.publish()
+        await self._publishing.arrived()
+        if self._pipeline.queries and not await self._learn_columns():
+            return
+        self._sources.look()
+        await self._read_tables(tables)
+        ends = None if self._options.wait else await self._sources.ends(self._pipeline.topics)
+        if not self._options.stopping:
+            self._options.report(f"{self._pipeline.name} runs: it reads {', '.join(self._pipeline.topics)}")
+        while not self._options.stopping:
+            messages = await self._receive(*tables[:1], timeout_s=0.0)
+            messages += await self._receive(*streams[:1], timeout_s=0.0 if messages else IDLE_S)
+            await self._work_on(messages)
+            await self._close_windows()
+            if not messages:
+                await self._commit()
+                await self._publishing.publish()
+            if not messages and ends is not None and self._steps.has_reached(ends):
+                break
+            if time.monotonic() - self._trimmed_at >= TRIM_S:
+                self._trimmed_at = time.monotonic()
+                self._steps.forget_retired(time.time())
+                with self._waiting.on("the state is trimmed"):
+                    await self._log.trim()
+        await self._commit()
+        await self._finish()
+
+    async def _finish(self) -> None:
+        """What waits for databases and lakes is written at the end."""
+        await self._publishing.finish()
+        await self._commit()
+        self._acknowledge()
+        self._report_dead_letters(0.0)
+        self._statistics.has_open_windows = self._steps.has_open_windows
+
+    async def _learn_columns(self) -> bool:
+        """Wait until each topic of a query has shown its columns. False: the run ends before."""
+        from magnetar.pipelines._runtime.samples import registered_columns, sample_of
+        from magnetar.pipelines._sql.queries import Queries
+
+        queries = await asyncio.to_thread(
+            Queries, self._pipeline, self._state, self._publishing.columns, self._options.memory
+        )
+        for topic in set(queries.topics) - set(queries.without_columns):
+            with self._waiting.on(f"{topic} has shown its schema"):
+                registered = await registered_columns(self._client, topic)
+            await asyncio.to_thread(queries.add_columns, topic, registered)
+        waiting: list[str] = []
+        while missing := queries.without_columns:
+            for topic in missing:
+                with self._waiting.on(f"{topic} has shown its first rows"):
+                    sample = await sample_of(self._client, topic)
+                await asyncio.to_thread(queries.learn, topic, *sample)
+            if (missing := queries.without_columns) and missing != waiting:
+                self._options.report(
+                    f"no rows yet in {', '.join(missing)}: queries need one, or columns= in a declaration"
+                )
+                waiting = missing
+            if missing:
+                if self._options.stopping or not self._options.wait:
+                    return False
+                await asyncio.sleep(IDLE_S)
+        self._steps.queries = queries
+        return True
+
+    async def _read_tables(self, topics: Sequence[str]) -> None:
+        """Up to their present ends, before any stream: else the first rows would find nothing to join."""
+        new = [one for one in topics if not self._state.rows(POSITIONS + one) and not self._state.rows(TABLES + one)]
+        for topic in await self._sources.trimmed(new):
+            self._options.report(
+                f"the first messages of {topic} were deleted, or skipped by a seek, so queries do not see their rows: "
+                "publish them again, and set the topic's --retention for the next pipeline"
+            )
+        ends = await self._sources.ends(topics)
+        while not self._options.stopping and not self._steps.has_reached(ends):
+            await self._work_on(await self._receive(topics[0], timeout_s=IDLE_S))
+
+    async def _receive(self, *topic: str, timeout_s: float) -> list[Message]:
+        messages = await self._sources.receive(*topic, timeout_s=timeout_s)
+        self._statistics.behind = self._sources.behind
+        return messages
+
+    async def _begin(self, drop: Collection[str]) -> None:
+        """Names of producers and subscriptions are stored before they are used."""
+        if not self._state.rows(PIPELINE):
+            with self._waiting.on("it is known whether its state was deleted"):
+                await report_lost_state(self._client, self._pipeline, self._options.report)
+            self._state.put(PIPELINE, "life", StateRow(secrets.token_hex(4).encode()))
+            self._state.put(PIPELINE, "generation", StateRow(b"1"))
+        elif self._options.start is not None and not self._statistics.starts:
+            # No error: a program that is started again, or stands by, has the arguments of the first start.
+            self._options.report(
+                f"{self._pipeline.name} goes on where it stopped: --from counts for new topics alone, and "
+                f"`magnetar pipelines reset {self._pipeline.name} --from ...` for all"
+            )
+        if self._state.rows(PIPELINE).get("host") != (host := StateRow(socket.gethostname().encode())):
+            self._state.put(PIPELINE, "host", host)
+        life, subscription = names_in(self._state, self._pipeline.name)
+        self._publishing = Publishing(
+            self._client, self._pipeline, f"{self._pipeline.name}.{life}", self._state, self._stack,
+            self._options.report, lambda: self._options.stopping or self._has_failed, self._waiting,
+        )  # fmt: skip
+        report_needless_drops(self._pipeline, self._state, drop, self._options.report)
+        with self._waiting.on("it is known which topics the pipeline holds"):
+            await drop_topics(self._client, self._pipeline, self._state, drop)
+            await note_topics(self._client, self._pipeline, self._state, self._options.report)
+        if self._state.has_changed:
+            await self._store()
+        drop_steps(self._pipeline, self._state, drop)
+        self._publishing.check_targets(drop)
+        if drop:  # Once: after an outage this run starts again, and what waits then are new results.
+            if self._state.has_changed:
+                await self._store()
+            self._options.drop = ()
+        self._steps = StepsOfRun(
+            self._pipeline, self._state, self._publishing.columns, subscription, self._statistics.counts
+        )
+        self._sources = PipelineSources(self._client, subscription, self._steps, self._waiting, self._stack)
+
+    # --- rows ---
+
+    async def _work_on(self, messages: Sequence[Message]) -> None:
+        """Calls functions, runs queries, commits and publishes, in groups. Raises StepFailed.
+
+        What came before a row for which a function fails is done.
+        """
+        at = 0
+        while at < len(messages) and not self._options.stopping:
+            missing = self._statistics.counts[MISSING_ROWS]
+            at, failure = await self._in_thread(self._steps.handle, messages, at)
+            if missing := self._statistics.counts[MISSING_ROWS] - missing:
+                self._options.report(
+                    f"{missing:,} rows were deleted, or skipped by a seek, before this pipeline read them"
+                )
+            if self._state.has_changed or failure is not None or time.monotonic() - self._committed_at >= IDLE_S:
+                await self._commit()
+                await self._publishing.publish()
+            if failure is not None:
+                self._has_failed = True
+                await self._finish()
+                raise failure
+
+    async def _in_thread(self, work: Callable[..., T], *arguments: object) -> T:
+        """A slow function must not keep connections from answering.
+
+        Before it raises StepFailed, earlier results arrive: they are committed, and what the step has changed is not.
+        """
+        try:
+            return await asyncio.to_thread(work, *arguments)
+        except StepFailed:
+            self._has_failed = True
+            await self._publishing.finish()
+            raise
+
+    async def _close_windows(self) -> None:
+        """All messages that were received have been handled."""
+        if self._options.stopping or not self._steps.has_windows:
+            return
+        # Not the present time: while slow steps worked, a shard that was at its end may have got rows.
+        self._steps.received(self._sources.looked_at)
+        self._report_clock()
+        while not self._options.stopping and await self._in_thread(
+            self._steps.close_windows, self._sources.ends_known_at
+        ):
+            await self._commit()
+            await self._publishing.publish()
+
+    async def _commit(self) -> None:
+        self._publishing.note_arrivals()
+        self._steps.save()
+        if self._state.has_changed:
+            began = time.monotonic()
+            await self._store()
+            self._statistics.commits += 1
+            self._statistics.commits_s += time.monotonic() - began
+            self._statistics.state_bytes = self._state.living_bytes
+        self._statistics.pending_results = self._publishing.pending
+        self._statistics.event_time = self._steps.event_time
+        self._committed_at = time.monotonic()
+        if self._committed_at - self._acked_at >= ACK_S:
+            self._acknowledge()
+        self._report_dead_letters(DEAD_LETTERS_S)
+
+    def _acknowledge(self) -> None:
+        """All positions are stored: else rows could be lost."""
+        self._acked_at = time.monotonic()
+        for topic, id in self._steps.passed():
+            self._sources.ack(topic, id)
+
+    async def _store(self) -> None:
+        with self._waiting.on("a commit is stored"):
+            await self._log.commit()
+
+    def _report_clock(self) -> None:
+        """Once, until the clocks have agreed again."""
+        ahead_s = self._steps.ahead_s
+        if ahead_s >= AHEAD_S and not self._rows_are_ahead:
+            self._rows_are_ahead = True
+            self._options.report(
+                f"rows were published {ahead_s:,.0f} s ahead of this machine's clock, and their windows wait for it: "
+                "check this clock and those of the brokers"
+            )
+        elif not ahead_s:
+            self._rows_are_ahead = False
+
+    def _report_dead_letters(self, pause_s: float) -> None:
+        statistics, now = self._statistics, time.monotonic()
+        if (
+            new := statistics.counts[DEAD_LETTERS] - statistics.dead_reported
+        ) and now - statistics.dead_reported_at >= pause_s:
+            statistics.dead_reported, statistics.dead_reported_at = statistics.counts[DEAD_LETTERS], now
+            self._options.report(f"new dead letters: {new:,}; the last one is in {self._steps.last_dead}")

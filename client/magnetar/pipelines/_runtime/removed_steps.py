@@ -1,0 +1,136 @@
+"""What a pipeline's file had before: the topics, tables and steps that the state still knows."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Collection
+from contextlib import suppress
+
+from magnetar.client import Client, InvalidArgument, NotAuthorized, SubscriptionNotFound, TopicNotFound
+from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.outbox import is_sink, results_waiting
+from magnetar.pipelines._state.store import (
+    COLUMNS,
+    PIPELINE,
+    POSITIONS,
+    TABLES,
+    VERSIONS,
+    WINDOWS,
+    PipelineState,
+    names_in,
+    topics_in,
+)
+from magnetar.pipelines.pipeline import Pipeline
+
+
+async def report_lost_state(client: Client, pipeline: Pipeline, report: Callable[[str], None]) -> None:
+    """A pipeline without state that has subscriptions: its state topic was deleted, and they hold back messages."""
+    former = re.compile(rf"{re.escape(pipeline.name)}\.[0-9a-f]{{8}}\.\d+")
+    for topic in pipeline.topics:
+        with suppress(TopicNotFound, NotAuthorized):
+            for one in await client.admin.subscriptions.list(topic):
+                if former.fullmatch(one.subscription):
+                    report(
+                        f"{pipeline.name} starts over, since its state was deleted. {topic} keeps messages for it "
+                        f"until you run: magnetar subscriptions delete {topic} {one.subscription}"
+                    )
+
+
+def report_needless_drops(
+    pipeline: Pipeline, state: PipelineState, drop: Collection[str], report: Callable[[str], None]
+) -> None:
+    """Call it before anything is dropped. No errors: a program that is started again has the same arguments."""
+    held = {*topics_in(state), *(target for target in results_waiting(state) if is_sink(target))}
+    for kind, _, rest in (space.partition("/") for space in state.spaces):
+        if f"{kind}/" in ("state/", WINDOWS, POSITIONS, TABLES):
+            held.add(rest)
+        elif f"{kind}/" == VERSIONS:
+            held.add(rest.partition("/")[0])
+    used = {*pipeline.topics, *(step.name for step in pipeline.steps)}
+    for name in sorted({*drop} - (held - used)):
+        reason = "a step still has this name, or reads it" if name in used else "the pipeline has nothing of this name"
+        others = f"; it has {', '.join(sorted(held - used))}" if held - used else ""
+        report(f"--drop {name} deletes nothing: {reason}{others}")
+
+
+async def drop_topics(client: Client, pipeline: Pipeline, state: PipelineState, drop: Collection[str]) -> None:
+    """Delete what the pipeline has of these topics, if no step reads them: their subscriptions, and then their state.
+
+    In this order a crash in between loses no rows of a table that comes back.
+    """
+    spaces = [space for space in state.spaces if space.startswith((POSITIONS, TABLES, VERSIONS))]
+    held = {*topics_in(state), *map(_topic_of, spaces)}
+    for topic in {*drop} & held - {*pipeline.topics}:
+        with suppress(TopicNotFound, SubscriptionNotFound):
+            await client.admin.subscriptions.delete(topic, names_in(state, pipeline.name)[1])
+        for space in spaces:
+            if _topic_of(space) == topic:
+                _forget(state, space)
+        if topic in state.rows(COLUMNS):
+            state.put(COLUMNS, topic, None)
+
+
+def _topic_of(space: str) -> str:
+    return space.split("/", 2 if space.startswith(VERSIONS) else 1)[-1]
+
+
+async def note_topics(client: Client, pipeline: Pipeline, state: PipelineState, report: Callable[[str], None]) -> None:
+    """Put into the state which topics the pipeline reads from now on.
+
+    Raises InvalidArgument for a table whose older rows were read when it was no table.
+    """
+    topics = [*pipeline.topics, *await _topics_without_step(client, pipeline, state, report)]
+    known = topics_in(state, "tables")
+    for topic in pipeline.tables:
+        if topic not in known and state.rows(f"position/{topic}"):
+            raise InvalidArgument(
+                f"the pipeline has read {topic} before, but not as a table: give it another name, or let it begin "
+                f"again: magnetar pipelines reset {pipeline.name} --from earliest"
+            )
+    # A table that no query reads now may come back: what the state has of it stays true until it is a stream.
+    former = [topic for topic in known if topic not in pipeline.topics and state.rows(POSITIONS + topic)]
+    tables = [*pipeline.tables, *former]
+    for key, value in (("topics", topics), ("tables", tables)):
+        row = StateRow(json.dumps(value).encode())
+        if state.rows(PIPELINE).get(key) != row:
+            state.put(PIPELINE, key, row)
+
+
+async def _topics_without_step(
+    client: Client, pipeline: Pipeline, state: PipelineState, report: Callable[[str], None]
+) -> list[str]:
+    """The topics where the pipeline still has a subscription."""
+    subscription, found = names_in(state, pipeline.name)[1], []
+    for topic in topics_in(state):
+        if topic not in pipeline.topics:
+            with suppress(TopicNotFound, SubscriptionNotFound):
+                await client.admin.subscriptions.describe(topic, subscription)
+                found.append(topic)
+                report(f"no step reads {topic}, but the pipeline keeps its messages: --drop {topic} lets them go")
+    return found
+
+
+def drop_steps(pipeline: Pipeline, state: PipelineState, drop: Collection[str]) -> None:
+    """Delete the state of steps that are gone. Raises InvalidArgument if a function has state and `drop` does not name
+    it: it may have another name now."""
+    names = {step.name for step in pipeline.steps}
+    histories = {f"{step.name}/{table.topic}" for step in pipeline.queries for table in step.histories}
+    with_windows = {step.name for step in pipeline.queries if step.every_us is not None}
+    for space in state.spaces:
+        kind, _, rest = space.partition("/")
+        if kind == "state" and rest not in names:
+            if rest not in drop:
+                raise InvalidArgument(
+                    f'{rest} has state and no step: name="{rest}" in each() keeps it, --drop {rest} deletes it'
+                )
+            _forget(state, space)
+        if f"{kind}/" == WINDOWS and rest not in with_windows:
+            _forget(state, space)
+        if f"{kind}/" == VERSIONS and rest not in histories and rest.partition("/")[0] in {*drop} | names:
+            _forget(state, space)
+
+
+def _forget(state: PipelineState, space: str) -> None:
+    for key in list(state.rows(space)):
+        state.put(space, key, None)

@@ -1,0 +1,67 @@
+"""Messages as rows."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import repeat
+
+from magnetar.client import EARLIEST, LATEST, Client, Message, Schema
+from magnetar.client._schema.codecs import value_as_json
+from magnetar.client.schema import schema_id_of
+from magnetar.pipelines._model.functions import InputRow
+from magnetar.pipelines._model.row_group import RowGroup
+from magnetar.pipelines.pipeline import SAMPLE_ROWS
+
+
+def row_of(message: Message, *, is_new: bool = True) -> InputRow:
+    """The message as a step reads it."""
+    batch, index = message.batch, message.index
+    times = batch.event_time_column
+    sent = message.payload if schema_id_of(message.payload) else None
+    payload = message.payload if sent is None else value_as_json(message)
+    return InputRow(
+        payload, message.key, times[index] if times else None, "", message.properties, batch.publish_time_us,
+        batch.shard, batch.offsets[index], is_new, sent, batch.topic,
+    )  # fmt: skip
+
+
+SAMPLE_BYTES = 32 << 20
+"""Fewer rows than `SAMPLE_ROWS` decide about the columns if they have this many bytes."""
+
+
+class ReceivedRows(RowGroup):
+    """Messages of a topic. Each becomes a row when it is asked for: most are used as columns alone."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._messages: list[Message] = []
+
+    def add(self, messages: Sequence[Message], old: int) -> None:
+        """Consecutive ones of one batch. old: so many of them were handled by an earlier start."""
+        batch, count = messages[0].batch, len(messages)
+        part = slice(messages[0].index, messages[0].index + count)
+        times = batch.event_time_column
+        self._messages += messages
+        self.payloads += batch.payloads[part]
+        self.shards += repeat(batch.shard, count)
+        self.offsets += batch.offsets[part]
+        self.publish_times_us += repeat(batch.publish_time_us, count)
+        self.event_times_us += times[part] if times else repeat(None, count)
+        self.is_new += repeat(False, old)
+        self.is_new += repeat(True, count - old)
+
+    def _row(self, index: int) -> InputRow:
+        return row_of(self._messages[index], is_new=self.is_new[index])
+
+
+async def first_rows(client: Client, topic: str) -> list[InputRow]:
+    """The first ones that are stored: they decide about the columns."""
+    found: list[InputRow] = []
+    size = 0
+    async with client.reader(topic, start=EARLIEST, stop=LATEST, schema=Schema.any()) as reader:
+        async for message in reader:
+            found.append(row_of(message))
+            size += len(message.payload)
+            if len(found) == SAMPLE_ROWS or size >= SAMPLE_BYTES:
+                break
+    return found

@@ -1,0 +1,216 @@
+"""Writes the results of a pipeline to one database or lake.
+
+1. A result is committed with its number before it is written. So a number means the same row for all instances.
+2. The sink writes only while it is at the number that the writer knows. So an instance that was replaced does no harm.
+3. After an error it is unknown whether the rows are stored. The next write finds out: it is a Conflict if they are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Awaitable, Callable, Mapping
+
+import pyarrow as pa
+
+from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.outbox import confirm, last_number, set_last_number
+from magnetar.pipelines._state.result_columns import ResultColumns, to_table
+from magnetar.pipelines._state.store import RESULTS, PipelineState
+from magnetar.pipelines.sinks import Conflict, Sink, SinkAway, SinkRefused
+
+WRITE_BYTES_MAX = 128 << 20
+"""Bytes of results in one write. A lake gets them before its pause is over."""
+
+PENDING_BYTES_MAX = 256 << 20
+"""Bytes of results that wait for one target. Then the pipeline takes no more rows."""
+
+RETRY_S = 1.0
+PAUSES_MAX = 32
+"""The pause after a failure is RETRY_S, then twice as long, up to so many. Some lakes keep files of failed writes."""
+
+REPORT_S = 60.0
+"""Between two lines about a target that is away."""
+
+
+class SinkWriter:
+    """For the instance that runs the pipeline. All but the write itself happens between its groups of rows.
+
+    has         number of the last result that the target has
+    is_away     the last attempt to reach the target has failed
+    is_ending   whether the pipeline ends: then a target that is away is not waited for
+    task        the write that is under way
+    _counted    the last number whose size is in `pending_bytes`
+    """
+
+    def __init__(
+        self,
+        sink: Sink,
+        writer: str,
+        state: PipelineState,
+        columns: ResultColumns,
+        report: Callable[[str], None],
+        is_ending: Callable[[], bool],
+    ) -> None:
+        self.sink = sink
+        self.has = 0
+        self.is_away = False
+        self.pending_bytes = 0
+        self._is_ending = is_ending
+        self._writer, self._state, self._columns, self._report = writer, state, columns, report
+        self._counted = 0
+        self.task: asyncio.Task[int] | None = None
+        self._wrote_at = time.monotonic()
+        self._reported_at = -REPORT_S
+        self._pauses = 1
+
+    @property
+    def pending(self) -> int:
+        """How many results the target may not have."""
+        return len(self._rows)
+
+    @property
+    def _rows(self) -> Mapping[str, StateRow]:
+        return self._state.rows(RESULTS + self.sink.name)
+
+    @property
+    def is_full(self) -> bool:
+        return self.pending_bytes > PENDING_BYTES_MAX
+
+    async def open(self, when_away: Callable[[], Awaitable[None]]) -> None:
+        """Ask the target for its last number, behind which results are numbered. Waits while it is away.
+
+        Raises SinkRefused.
+        """
+        name = self.sink.name
+        given = last_number(self._state, name)
+        known = min(map(int, self._rows), default=given + 1) - 1
+        self.has = self._counted = known
+        has = await self._ask(when_away)
+        if has is None:
+            return
+        if has > given:  # The pipeline knows this table by another name, such as another path.
+            set_last_number(self._state, name, has)
+        self._look_for_gap(has, known)
+        if has:
+            self._columns.fix(name)
+        self._note(has)
+
+    def note_arrivals(self) -> None:
+        """Note what has been written. Raises SinkRefused."""
+        if self.task is not None and self.task.done():
+            task, self.task = self.task, None
+            self._note(task.result())
+
+    def start(self, *, at_once: bool = False) -> bool:
+        """Begin a write if it is due, and none is under way. All results are committed."""
+        given = last_number(self._state, self.sink.name)
+        rows = self._rows
+        for number in range(self._counted + 1, given + 1):
+            self.pending_bytes += rows[str(number)].size_bytes
+        self._counted = max(self._counted, given)
+        pause_s = 0 if at_once or self.pending_bytes >= WRITE_BYTES_MAX else self.sink.pause_s
+        if self.task is not None or not rows or time.monotonic() - self._wrote_at < pause_s:
+            return False
+        self._wrote_at = time.monotonic()
+        self._columns.fix(self.sink.name)
+        self.task = asyncio.create_task(self._write(self._next_rows()))
+        return True
+
+    async def close(self) -> None:
+        """A write that is under way may still succeed: the next instance asks the target."""
+        if self.task is not None:
+            self.task.cancel()
+            await asyncio.wait([self.task])
+            if not self.task.cancelled():
+                self.task.exception()  # Else asyncio logs it as forgotten.
+
+    def _note(self, has: int) -> None:
+        rows = self._rows
+        arrived = [number for number in map(int, rows) if number <= has]
+        self.pending_bytes -= sum(rows[str(number)].size_bytes for number in arrived if number <= self._counted)
+        confirm(self._state, self.sink.name, arrived)
+        self.has, self._counted = has, max(self._counted, has)
+
+    def _next_rows(self) -> list[tuple[int, StateRow]]:
+        found, size = [], 0
+        for number, row in sorted((int(number), row) for number, row in self._rows.items()):
+            found.append((number, row))
+            size += row.size_bytes
+            if size >= WRITE_BYTES_MAX:
+                break
+        return found
+
+    async def _write(self, results: list[tuple[int, StateRow]]) -> int:
+        """Returns the number of the last result that the target has then. Raises SinkRefused."""
+        types, last, has = dict(self._columns.types(self.sink.name)), results[-1][0], self.has
+        while has < last:
+            try:
+                await asyncio.to_thread(self._write_once, types, has, results)
+                self._pauses, self.is_away = 1, False
+                return last
+            except Conflict:
+                found = await self._ask()
+                if found is None:
+                    break
+                if found == has:  # Others write to the table, too.
+                    await asyncio.sleep(random.uniform(0, RETRY_S))
+                self._look_for_gap(found, has)
+                has = found
+            except SinkAway as error:
+                self.is_away = True
+                if not await self._wait(error):
+                    break
+        return has
+
+    def _write_once(self, types: dict[str, str], has: int, results: list[tuple[int, StateRow]]) -> None:
+        try:
+            rows = self._table(types, [row.value for number, row in results if number > has])
+            self.sink.write(self._writer, has, results[-1][0], rows)
+        except SinkRefused as error:  # Each start would end with it.
+            raise SinkRefused(
+                f"{error}; change the table, or delete the results that wait: --drop '{self.sink.name}'"
+            ) from None
+
+    def _table(self, types: dict[str, str], rows: list[bytes]) -> pa.Table:
+        try:
+            return to_table(types, rows)
+        except ValueError as error:
+            raise SinkRefused(f"{self.sink.name}: {error}") from None
+
+    def _look_for_gap(self, has: int, known: int) -> None:
+        if has < known:
+            self._report(
+                f"{self.sink.name} has no results {has + 1} to {known}: "
+                f"they were dropped, or it was emptied, restored or replaced"
+            )
+
+    async def _ask(self, when_away: Callable[[], Awaitable[None]] | None = None) -> int | None:
+        """The number of the last result that the target has; None: the pipeline ends, and the target is away."""
+        while True:
+            try:
+                has = await asyncio.to_thread(self.sink.last, self._writer)
+                self.is_away = False
+                return has
+            except Conflict:
+                await asyncio.sleep(random.uniform(0, RETRY_S))
+            except SinkAway as error:
+                self.is_away = True
+                if when_away is not None:
+                    await when_away()
+                if not await self._wait(error):
+                    return None
+
+    async def _wait(self, error: SinkAway) -> bool:
+        """False: the pipeline ends."""
+        if self._is_ending():
+            return False
+        if time.monotonic() - self._reported_at >= REPORT_S:
+            self._reported_at = time.monotonic()
+            self._report(f"waiting for {error}")
+        for _ in range(self._pauses):
+            if not self._is_ending():
+                await asyncio.sleep(RETRY_S)
+        self._pauses = min(2 * self._pauses, PAUSES_MAX)
+        return True

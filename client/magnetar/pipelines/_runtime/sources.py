@@ -1,0 +1,147 @@
+"""The topics that an instance of a pipeline reads: their messages, and how far they go."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+
+from magnetar.client import (
+    Client,
+    MagnetarError,
+    Message,
+    MessageId,
+    Position,
+    RetriableError,
+    Schema,
+    StreamConsumer,
+)
+from magnetar.client._admin.results import CursorDescription
+from magnetar.client._consumer.topic_consumer import Intake
+from magnetar.client.consumer import intake_of
+from magnetar.client.positions import ReceivedShard
+from magnetar.pipelines._runtime.end_offsets import KnownEnds
+from magnetar.pipelines._runtime.outage_monitor import AnswerWatch
+from magnetar.pipelines._runtime.steps import StepsOfRun
+from magnetar.pipelines._state.cursors import describe_all_shards
+
+GROUP_ROWS_MAX = 10_000
+
+COUNT_S = 2.0
+"""Between two looks how far behind it is."""
+
+
+class PipelineSources:
+    """For the instance that runs the pipeline.
+
+    subscription   its name in all topics
+    steps          know how far each shard was handled, and get the shards that there are
+    stack          closes the consumers
+    """
+
+    def __init__(
+        self, client: Client, subscription: str, steps: StepsOfRun, waiting: AnswerWatch, stack: AsyncExitStack
+    ) -> None:
+        self._client, self._subscription, self._steps = client, subscription, steps
+        self._waiting, self._stack = waiting, stack
+        self._sources: dict[str, StreamConsumer] = {}
+        """Consumers by topic. Tables of queries have one of their own: they are read first."""
+        self.behind: int | None = None
+        """Messages that the topics have and the steps have not handled, as counted last."""
+        self.looked_at = self._counted_at = time.monotonic()
+        self._ends = KnownEnds(self.looked_at)
+        self._counting: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._counting.set_result(True)
+        stack.callback(lambda: self._counting.cancel())
+
+    async def open(self, topics: Sequence[str], start: Position) -> None:
+        if topics:
+            source = self._client.stream_consumer(
+                topics, subscription=self._subscription, start=start, schema=Schema.any()
+            )
+            with self._waiting.on(f"{', '.join(topics)} can be read"):
+                self._sources |= dict.fromkeys(topics, await self._stack.enter_async_context(source))
+
+    async def receive(self, *topic: str, timeout_s: float) -> list[Message]:
+        """Messages of the topics that are read together with this one."""
+        if not topic:
+            return []
+        found = await self._sources[topic[0]].receive_batch(GROUP_ROWS_MAX, timeout=timeout_s)
+        self.look()
+        is_reached = self._is_reached()
+        if found or is_reached:
+            self._waiting.answered()
+        else:
+            self._waiting.begin(f"{', '.join(self._sources)} can be read")
+        return found
+
+    def look(self) -> None:
+        """Note which shards the topics have, and which of them are read to their ends."""
+        self.looked_at = time.monotonic()
+        self._steps.layout({intake.topic: self._received(intake) for intake in self._intakes})
+
+    def _received(self, intake: Intake) -> dict[int, ReceivedShard]:
+        return {
+            shard: one._replace(at_end=one.at_end and not self._ends.has_more((intake.topic, shard)))
+            for shard, one in intake.received().items()
+        }
+
+    @property
+    def ends_known_at(self) -> float:
+        """Until then, shards that are read to their ends had no other messages. Of the monotonic clock."""
+        return self._ends.known_at
+
+    @property
+    def _intakes(self) -> list[Intake]:
+        return [intake for source in set(self._sources.values()) for intake in intake_of(source).by_topic]
+
+    def _is_reached(self) -> bool:
+        """Whether all shards are open, and the cluster answers how far they go, which it is asked now and then."""
+        now = time.monotonic()
+        if self._counting.done():
+            answers = self._counting.result()
+            if now - self._counted_at >= COUNT_S:
+                self._counted_at, self._counting = now, asyncio.create_task(self._count_behind())
+        else:
+            answers = now - self._counted_at < COUNT_S
+        return answers and all(feed.is_open for intake in self._intakes for feed in intake.feeds.values())
+
+    def ack(self, topic: str, id: MessageId) -> None:
+        """No start needs the shard up to this message again."""
+        self._sources[topic].ack(id)
+
+    async def ends(self, topics: Sequence[str]) -> dict[tuple[str, int], int]:
+        """The next offset of each shard that has messages to handle."""
+        return {(topic, cursor.shard): cursor.end_offset for topic, cursor in await self._cursors(topics)}
+
+    async def trimmed(self, topics: Sequence[str]) -> list[str]:
+        """The topics that have deleted messages. None was handled yet."""
+        return list(dict.fromkeys(topic for topic, cursor in await self._cursors(topics) if cursor.floor))
+
+    async def _cursors(self, topics: Sequence[str]) -> list[tuple[str, CursorDescription]]:
+        with self._waiting.on("the topics have shown their ends"):
+            return [
+                (topic, cursor)
+                for topic in topics
+                for cursor in (await describe_all_shards(self._client, topic, self._subscription)).shards
+            ]
+
+    async def _count_behind(self) -> bool:
+        """False: the cluster does not answer."""
+        asked_at, behind, ends = time.monotonic(), 0, {}
+        for topic in self._sources:
+            try:
+                shards = (await describe_all_shards(self._client, topic, self._subscription)).shards
+            except RetriableError:
+                return False
+            except MagnetarError:  # No broker will say more, such as about a topic that was deleted.
+                continue
+            for one in shards:
+                place = max(one.floor, self._steps.next_in(topic, one.shard))
+                if one.end_offset > place:
+                    behind += one.end_offset - place
+                    ends[topic, one.shard] = one.end_offset
+        self._ends.answered(asked_at, ends)
+        self.behind = behind
+        return True

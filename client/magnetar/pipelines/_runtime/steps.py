@@ -1,0 +1,342 @@
+"""Lets the steps of a pipeline handle messages, and knows how far each shard was handled. Changes go to the state."""
+
+from __future__ import annotations
+
+import json
+import time
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from magnetar.client import Message, MessageId
+from magnetar.client._fetcher.ancestors import ancestors_of
+from magnetar.client.positions import ReceivedShard
+from magnetar.pipelines._model.event_time import SECOND_US, closed_at
+from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call
+from magnetar.pipelines._model.steps import EachStep
+from magnetar.pipelines._runtime.rows import ReceivedRows, row_of
+from magnetar.pipelines._sql.watermark import NEVER
+from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.outbox import add_results, dead_letter
+from magnetar.pipelines._state.result_columns import ResultColumns
+from magnetar.pipelines._state.store import COUNTS, PipelineState, StoredValues
+from magnetar.pipelines.pipeline import Pipeline
+
+if TYPE_CHECKING:
+    from magnetar.pipelines._sql.queries import Queries
+
+GROUP_S = 0.2
+"""A group ends after the row with which its functions have taken so long."""
+
+GROUP_BYTES = 32 << 20
+"""It also ends after the row with which their results have so many bytes: all of a group are in memory at once."""
+
+RETIRED_S = 7 * 86_400
+"""How long the position in a deleted shard is kept: an old layout may still name it."""
+
+ROWS, RESULTS = "rows", "results"
+DEAD_LETTERS, LATE_ROWS, MISSING_ROWS = "dead_letters", "late_rows", "missing_rows"
+"""These are counted in the state, too. Missing rows were deleted before the pipeline could read them."""
+
+
+class StepsOfRun:
+    """All steps, for one instance.
+
+    queries   None: the pipeline has functions alone
+    counts    of this process
+    """
+
+    def __init__(
+        self, pipeline: Pipeline, state: PipelineState, columns: ResultColumns, subscription: str, counts: Counter[str]
+    ) -> None:
+        self.queries: Queries | None = None
+        self._pipeline, self._state, self._columns = pipeline, state, columns
+        self._functions = {
+            topic: [step for step in pipeline.functions if step.topic == topic] for topic in pipeline.topics
+        }
+        self._targets = {step.target for step in pipeline.steps}
+        """Without the topics of dead letters."""
+        self._subscription, self._counts = subscription, counts
+        self._next: dict[tuple[str, int], int] = {}
+        """The next offset of each shard: messages below it were handled by an earlier instance, or by this one."""
+        self._moved: set[tuple[str, int]] = set()
+        """Shards of which messages were handled since the last commit."""
+        self._taken: dict[tuple[str, int], int] = {}
+        """The last offset of each shard that came here."""
+        self._passed: dict[tuple[str, int], int] = {}
+        self._needed: dict[tuple[str, int], int] = {}
+        """The first offset of each shard that open windows need, as the state has it."""
+        self._received: Mapping[str, Mapping[int, ReceivedShard]] = {}
+        self._ends, self._bytes = 0.0, 0
+        """Until when functions are called for the present group of rows, and the bytes of their results."""
+        self.last_dead = ""
+        """Topic and reason of the last dead letter."""
+
+    # --- positions ---
+
+    def next_in(self, topic: str, shard: int) -> int:
+        """Also for the event loop while steps handle messages in a thread: what these have noted stays."""
+        if (following := self._next.get((topic, shard))) is None:
+            row = self._state.rows(f"position/{topic}").get(str(shard))
+            following = self._next.setdefault((topic, shard), 0 if row is None else json.loads(row.value)["next"])
+        return following
+
+    def save(self) -> None:
+        """Put into the state how far the shards were handled."""
+        for topic, shard in self._moved:
+            position = json.dumps({"next": self._next[topic, shard]})
+            self._state.put(f"position/{topic}", str(shard), StateRow(position.encode()))
+        if self._moved or self._state.has_changed:
+            self._needed = {}
+            for step in self.queries.windows if self.queries else ():
+                step.save()
+                for topic in step.topics:
+                    for shard, row in step.needed(topic).items():
+                        first = self.next_in(topic, shard) if step.is_done(topic, shard) else row.offset
+                        self._needed[topic, shard] = min(first, self._needed.get((topic, shard), first))
+        self._moved = set()
+
+    def forget_retired(self, now_s: float) -> None:
+        """Positions in shards that were split or merged long ago. now_s: Unix time."""
+        for topic, shards in self._received.items():
+            space = f"position/{topic}"
+            for shard, row in list(self._state.rows(space).items()):
+                position = json.loads(row.value)
+                retired_at = None if int(shard) in shards else position.get("retired", int(now_s))
+                if retired_at is not None and now_s - retired_at >= RETIRED_S:
+                    self._state.put(space, shard, None)
+                    for known in (self._next, self._taken, self._passed, self._needed):
+                        known.pop((topic, int(shard)), None)
+                elif position.get("retired") != retired_at:
+                    kept = {"next": position["next"], "retired": retired_at}
+                    kept = {name: value for name, value in kept.items() if value is not None}
+                    self._state.put(space, shard, StateRow(json.dumps(kept).encode()))
+
+    def passed(self) -> list[tuple[str, MessageId]]:
+        """Messages up to which no start needs their shard again, now that the positions are stored. Each once.
+
+        A window that has closed without results is not stored yet: the next start opens it again, and needs its rows.
+        """
+        found = []
+        for (topic, shard), taken in self._taken.items():
+            following = self.next_in(topic, shard)
+            last = min(taken, following - 1, self._needed_in(topic, shard) - 1)
+            if last > self._passed.get((topic, shard), -1) and all(
+                self._needed_in(topic, one) >= self.next_in(topic, one) for one in self._above(topic, shard)
+            ):
+                self._passed[topic, shard] = last
+                found.append((topic, MessageId(shard, last)))
+        return found
+
+    def _needed_in(self, topic: str, shard: int) -> int:
+        in_windows = self.queries is not None and any(topic in step.topics for step in self.queries.windows)
+        return self._needed.get((topic, shard), 0 if in_windows else self.next_in(topic, shard))
+
+    def has_reached(self, ends: Mapping[tuple[str, int], int]) -> bool:
+        """Whether everything below these offsets was handled, or is no longer there."""
+        return all(self.next_in(*shard) >= end or self._has_no_more(*shard) for shard, end in ends.items())
+
+    def _has_no_more(self, topic: str, shard: int) -> bool:
+        received = self._received[topic]
+        if shard not in received:  # It was deleted, or it is newer than what the client knows of the topic.
+            return shard < max(received, default=0)
+        return received[shard].at_end or received[shard].finished
+
+    def _above(self, topic: str, shard: int) -> Sequence[int]:
+        """Shards that this one continues, and those above them: an acknowledgement counts for them, too."""
+        shards = self._received.get(topic, {})
+        return ancestors_of(shard, {id: one.parents for id, one in shards.items()}) if shard in shards else ()
+
+    # --- rows ---
+
+    def handle(self, messages: Sequence[Message], start: int) -> tuple[int, StepFailed | None]:
+        """Returns the index of the next message, and why a function cannot handle it. Raises StepFailed for a query."""
+        results: dict[str, list[StepResult]] = {}
+        for_queries = {topic: ReceivedRows() for topic in self.queries.topics} if self.queries else {}
+        failure, has_functions = None, bool(self._pipeline.functions)
+        at, self._ends, self._bytes = start, time.monotonic() + GROUP_S, 0
+        while at < len(messages) and failure is None:
+            if at > start and has_functions and self._is_full:
+                break
+            some = _of_one_batch(messages, at)
+            topic, shard, offsets = some[0].topic, some[0].batch.shard, _offsets_of(some)
+            if again := bisect_right(offsets, self._taken.get((topic, shard), -1)):
+                # They come again after a seek. Open windows have them, and they have to be acknowledged again.
+                self._passed.pop((topic, shard), None)
+                at += again
+                continue
+            old = bisect_left(offsets, self.next_in(topic, shard))
+            if functions := self._functions[topic]:
+                done, failure = self._call_functions(functions, some, old, results)
+                some, offsets = some[:done], offsets[:done]
+            if some:
+                self._note(topic, shard, offsets, old)
+                if topic in for_queries:
+                    for_queries[topic].add(some, old)
+            at += len(some)
+        for topic, rows in for_queries.items():
+            if rows:
+                self._query(topic, rows, results)
+        self._add(results)
+        return at, failure
+
+    @property
+    def _is_full(self) -> bool:
+        """The group of rows that is being handled ends here."""
+        return self._bytes >= GROUP_BYTES or time.monotonic() >= self._ends
+
+    def _note(self, topic: str, shard: int, offsets: Sequence[int], old: int) -> None:
+        """These messages were handled. An earlier start has handled the first `old` ones."""
+        if (topic, shard) not in self._taken:
+            first = min(offsets[0], self.next_in(topic, shard))
+            self._count(MISSING_ROWS, max(0, first - self._read_again_from(topic, shard, first)))
+        if new := len(offsets) - old:
+            following = self.next_in(topic, shard) or offsets[old]
+            self._count(MISSING_ROWS, offsets[-1] + 1 - following - new)
+            self._next[topic, shard] = offsets[-1] + 1
+            self._moved.add((topic, shard))
+            self._counts[ROWS] += new
+        self._taken[topic, shard] = offsets[-1]
+
+    def _read_again_from(self, topic: str, shard: int, default: int) -> int:
+        """The first offset that open windows need from this start."""
+        needed = [step.needed(topic).get(shard) for step in (self.queries.windows if self.queries else ())]
+        return min((row.offset for row in needed if row is not None and row.watermark != NEVER), default=default)
+
+    def _add(self, results: Mapping[str, Sequence[StepResult]]) -> None:
+        for target, some in results.items():
+            self._counts[RESULTS] += len(some) if target in self._targets else 0
+            add_results(self._state, target, some)
+
+    def _query(self, topic: str, rows: Sequence[InputRow], results: dict[str, list[StepResult]]) -> None:
+        assert self.queries is not None
+        answers = self.queries.handle(topic, rows)
+        for target, some in answers.results:
+            results.setdefault(target, []).extend(some)
+        self._count(LATE_ROWS, answers.late)
+        for index, reason in answers.dead:
+            letter = self._letter(topic, rows[index], reason)
+            results.setdefault(self._pipeline.dead_letters_of(topic), []).append(letter)
+
+    def _call_functions(
+        self,
+        functions: Sequence[EachStep],
+        messages: Sequence[Message],
+        old: int,
+        results: dict[str, list[StepResult]],
+    ) -> tuple[int, StepFailed | None]:
+        """For the messages behind the first `old` ones. Returns how many are done, and why the next one cannot be."""
+        for at in range(old, len(messages)):
+            try:
+                self._call_for_row(functions, row_of(messages[at]), results)
+            except StepFailed as error:
+                return at, error
+            if self._is_full:
+                return at + 1, None
+        return len(messages), None
+
+    def _call_for_row(self, functions: Sequence[EachStep], row: InputRow, results: dict[str, list[StepResult]]) -> None:
+        """All functions of a row, or none."""
+        found: list[tuple[str, list[StepResult]]] = []
+        changed: list[tuple[str, dict[str, bytes | None]]] = []
+        for step in functions:
+            some, changes = self._call(step, row)
+            found.append(some)
+            changed.append((f"state/{step.name}", changes))
+        for target, of_step in found:
+            results.setdefault(target, []).extend(of_step)
+            self._bytes += sum(len(result.payload) for result in of_step)
+        for space, changes in changed:
+            for key, value in changes.items():
+                self._state.put(space, key, None if value is None else StateRow(value))
+
+    def _call(self, step: EachStep, row: InputRow) -> tuple[tuple[str, list[StepResult]], dict[str, bytes | None]]:
+        """Target and results, and changes of the state."""
+        state = FunctionState(StoredValues(self._state, f"state/{step.name}"))
+        try:
+            results, changes = call(step, row, state, self._columns.check)
+        except StepFailed as error:
+            if step.errors == "stop":
+                raise
+            letter = self._letter(step.topic, row, str(error))
+            return (self._pipeline.dead_letters_of(step.topic), [letter]), {}
+        return (step.target or "", results), changes
+
+    def _letter(self, topic: str, row: InputRow, reason: str) -> StepResult:
+        self._count(DEAD_LETTERS, 1)
+        self.last_dead = f"{self._pipeline.dead_letters_of(topic)}: {reason}"
+        return dead_letter(
+            row, MessageId(row.shard, row.offset), topic=topic, subscription=self._subscription, reason=reason,
+            time=datetime.fromtimestamp(time.time(), UTC).isoformat(),
+        )  # fmt: skip
+
+    def _count(self, what: str, number: int) -> None:
+        if number:
+            self._counts[what] += number
+            self._state.put(COUNTS, what, StateRow(str(counted(self._state, what) + number).encode()))
+
+    # --- windows ---
+
+    @property
+    def has_windows(self) -> bool:
+        return self.queries is not None and bool(self.queries.windows)
+
+    def layout(self, received: Mapping[str, Mapping[int, ReceivedShard]]) -> None:
+        """The shards of each topic. Call it before `handle` gets messages of new ones."""
+        self._received = received
+        for step in self.queries.windows if self.queries else ():
+            for topic, shards in received.items():
+                step.layout(topic, {shard: one.parents for shard, one in shards.items()})
+
+    def received(self, now_s: float) -> None:
+        """All that was received when `layout` was called has been handled."""
+        for step in self.queries.windows if self.queries else ():
+            step.marks.clock_us = time.time_ns() // 1000
+            for topic, shards in self._received.items():
+                for shard, one in shards.items():
+                    step.received(topic, shard, at_end=one.at_end, finished=one.finished, now_s=now_s)
+
+    @property
+    def ahead_s(self) -> float:
+        """How far rows of windows are ahead of this machine's clock."""
+        return max((step.marks.ahead_us for step in self.queries.windows), default=0) / SECOND_US if self.queries else 0
+
+    @property
+    def has_open_windows(self) -> bool:
+        """Whether rows wait for their windows to close."""
+        return any(step.marks.has_open_windows for step in self.queries.windows) if self.queries else False
+
+    @property
+    def event_time(self) -> datetime | None:
+        """The windows of all queries up to here have closed; None: there are none, or none has."""
+        return closed_at(step.marks.closed_us for step in self.queries.windows) if self.queries else None
+
+    def close_windows(self, now_s: float) -> bool:
+        """Add the results of the next windows that can close. False: there is none left. Raises StepFailed."""
+        closed = self.queries.close_windows(now_s) if self.queries else []
+        for target, results in closed:
+            self._add({target: results})
+        return bool(closed)
+
+
+def _offsets_of(messages: Sequence[Message]) -> Sequence[int]:
+    """The offsets of consecutive messages of a batch."""
+    first = messages[0].index
+    return messages[0].batch.offsets[first : first + len(messages)]
+
+
+def _of_one_batch(messages: Sequence[Message], start: int) -> Sequence[Message]:
+    """The messages from this one on that follow each other in its batch; perhaps not all."""
+    batch, first = messages[start].batch, messages[start].index
+    count = min(len(batch) - first, len(messages) - start)
+    while messages[start + count - 1].batch is not batch or messages[start + count - 1].index != first + count - 1:
+        count = (count + 1) // 2
+    return messages[start : start + count]
+
+
+def counted(state: PipelineState, what: str) -> int:
+    """Since the pipeline's first start."""
+    row = state.rows(COUNTS).get(what)
+    return 0 if row is None else int(row.value)

@@ -1,0 +1,87 @@
+"""The history of a table, for queries that ask for the row of a key as it was at a time: `ASOF JOIN prices_history`.
+
+Windows see all versions before their end. Kept are those since the oldest open window began, and the last one of each
+key before: an older one is not an answer to any time that is left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypeAlias
+
+import duckdb
+import pyarrow as pa
+
+from magnetar.pipelines._model.columns import INDEX, TIME
+from magnetar.pipelines._model.value_types import quoted
+from magnetar.pipelines._sql.watermark import StepWatermarks
+from magnetar.pipelines._sql.window_buffer import AFTER, KEY, WINDOW, OpenRows
+
+GARBAGE_VERSIONS_MIN = 1000
+"""With so many, and twice those that were left then, old ones are looked for."""
+
+VersionId: TypeAlias = tuple[str, int]
+"""Key and time."""
+
+
+class TableVersions(OpenRows):
+    """Rows with their key in the column KEY. A later row takes the place of one with the same key and time."""
+
+    def __init__(self, step: str, stream: str, of: StepWatermarks, connection: duckdb.DuckDBPyConnection) -> None:
+        super().__init__(step, stream, of, connection)
+        self._rows_max = GARBAGE_VERSIONS_MIN
+        self._new: list[tuple[int, VersionId, int]] = []
+        self._forgotten: list[VersionId] = []
+
+    def _create_views(self, names: Sequence[str]) -> None:
+        columns = "".join(f"{quoted(name)}, " for name in names)
+        self._connection.execute(
+            f"CREATE OR REPLACE TEMP VIEW {self.shown} AS SELECT {columns}{WINDOW} FROM {self._stored} "
+            f"JOIN {self._panes} ON {TIME} < make_timestamp({WINDOW})"
+        )
+        self._connection.execute(
+            f"CREATE OR REPLACE TEMP VIEW {quoted(self.stream)} AS SELECT * EXCLUDE ({WINDOW}) FROM {self.shown}"
+        )
+
+    @property
+    def weight(self) -> int:
+        return 1 + self._rows // 100
+
+    def show(self, ends: Sequence[int]) -> None:
+        self._connection.register(self._panes[1:-1], pa.table({WINDOW: pa.array(ends, pa.int64())}))
+
+    def store(self) -> None:
+        if self._waiting:
+            new = pa.concat_tables(self._waiting)
+            places = {
+                place: at for at, place in enumerate(zip(new[KEY].to_pylist(), new[TIME].to_pylist(), strict=True))
+            }
+            self._waiting = [new.take(pa.array(places.values(), pa.int64()))]
+            self._connection.register("_new", self._waiting[0])
+            self._execute(f"DELETE FROM {self._stored} WHERE ({KEY}, {TIME}) IN (SELECT ({KEY}, {TIME}) FROM _new)")
+        super().store()
+
+    def forget(self, closed_us: int) -> None:
+        if self._rows > self._rows_max:
+            following = f"lead({TIME}) OVER (PARTITION BY {KEY} ORDER BY {TIME})"
+            is_old = f"coalesce({following} <= make_timestamp({self._size.needed_from(closed_us)}), false)"
+            self._forgotten += self._execute(f"SELECT {KEY}, epoch_us({TIME}) FROM {self._stored} QUALIFY {is_old}")
+            self._execute(f"CREATE OR REPLACE TABLE {self._stored} AS FROM {self._stored} QUALIFY NOT {is_old}")
+            [[self._rows]] = self._execute(f"SELECT count(*) FROM {self._stored}")
+            self._rows_max = max(GARBAGE_VERSIONS_MIN, 2 * self._rows)
+
+    def add(self, rows: pa.Table) -> None:
+        times = rows[TIME].cast(pa.int64()).to_pylist()
+        ids = zip(rows[KEY].to_pylist(), times, strict=True)
+        self._new += zip(rows[INDEX].to_pylist(), ids, rows[AFTER].to_pylist(), strict=True)
+        super().add(rows)
+
+    def load(self, rows: pa.Table) -> None:
+        """Versions that an earlier start had."""
+        super().add(rows)
+
+    def take_changes(self) -> tuple[list[tuple[int, VersionId, int]], list[VersionId]]:
+        """Since the last call: INDEX, id and AFTER of new versions, and the ids of those that no window needs."""
+        changes = self._new, self._forgotten
+        self._new, self._forgotten = [], []
+        return changes

@@ -1,0 +1,164 @@
+"""The rows of a stream that open windows may have, in DuckDB."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import duckdb
+import pyarrow as pa
+
+from magnetar.pipelines._model.columns import INDEX, OWN, TIME
+from magnetar.pipelines._model.event_time import StreamTime, WindowSize
+from magnetar.pipelines._model.functions import StepFailed
+from magnetar.pipelines._model.value_types import quoted
+from magnetar.pipelines._sql.watermark import StepWatermarks
+
+WAITING_ROWS_MAX, WAITING_BYTES_MAX = 10_000, 16 << 20
+"""New rows wait for each other on their way to DuckDB, where each statement takes a millisecond."""
+
+GARBAGE_ROWS_MIN = 100_000
+"""A table is rewritten when it has this many rows, and twice as many as after the last time."""
+
+PANE, AFTER, WINDOW, KEY = (f"{OWN}{name}" for name in ("pane", "after", "window", "key"))
+HIDDEN = {TIME, INDEX, PANE, AFTER, WINDOW, KEY}
+"""Columns that queries do not see."""
+
+
+class OpenRows:
+    """The rows of a stream that open windows may have.
+
+    AFTER    of a row: it belongs to those of its windows that end later
+    PANE     of a row: windows begin and end at multiples of `every`, and this is the one before its time
+    """
+
+    def __init__(self, step: str, stream: str, of: StepWatermarks, connection: duckdb.DuckDBPyConnection) -> None:
+        self.stream = stream
+        self.time: StreamTime = of.inputs[stream]
+        self._step = step
+        self._size: WindowSize = of.size
+        self._connection = connection
+        self._stored, self._panes = quoted(f"_open {step} {stream}"), quoted(f"_panes {stream}")
+        self.shown = quoted(f"_shown {stream}")
+        self._schema: pa.Schema | None = None
+        self._waiting: list[pa.Table] = []
+        self._waiting_rows = self._waiting_bytes = 0
+        self._rows, self._rows_max = 0, GARBAGE_ROWS_MIN
+
+    @property
+    def has_columns(self) -> bool:
+        return self._schema is not None
+
+    def use(self, schema: pa.Schema) -> None:
+        """The stream has these columns from now on: new ones, or with a wider type."""
+        if schema == self._schema:
+            return
+        self.store()
+        self._connection.register("_new", schema.empty_table())
+        columns = f"SELECT * EXCLUDE ({INDEX}), 0::BIGINT AS {AFTER}, 0::BIGINT AS {PANE} FROM _new"
+        former = "" if self._schema is None else f"FROM {self._stored} UNION ALL BY NAME "
+        self._connection.execute(f"CREATE OR REPLACE TABLE {self._stored} AS {former}{columns}")
+        self._schema = schema
+        self.show([])
+        self._create_views([name for name in schema.names if name not in HIDDEN])
+
+    def _create_views(self, names: Sequence[str]) -> None:
+        """One with the rows of all windows that `show` names, and one for the query, without WINDOW."""
+        over, around = self._size.over_us, self.time.around_us
+        of_window, limits = "", ""
+        if self.time.is_cut:
+            names = [name for name in names if name.lower() not in ("window_start", "window_end")]
+            of_window = f"make_timestamp({WINDOW} - {over}) AS window_start, make_timestamp({WINDOW}) AS window_end, "
+        else:
+            limits = (
+                f" AND {TIME} >= make_timestamp({WINDOW} - {over + around})"
+                f" AND {TIME} < make_timestamp({WINDOW} + {around})"
+            )
+        columns = "".join(f"{quoted(name)}, " for name in names)
+        self._connection.execute(
+            f"CREATE OR REPLACE TEMP VIEW {self.shown} AS SELECT {columns}{of_window}{WINDOW} "
+            f"FROM {self._stored} JOIN {self._panes} USING ({PANE}) WHERE {AFTER} < {WINDOW}{limits}"
+        )
+        self._connection.execute(
+            f"CREATE OR REPLACE TEMP VIEW {quoted(self.stream)} AS SELECT * EXCLUDE ({WINDOW}) FROM {self.shown}"
+        )
+
+    def add(self, rows: pa.Table) -> None:
+        """With TIME and AFTER."""
+        self.use(rows.drop_columns([AFTER]).schema)
+        self._waiting.append(rows.drop_columns([INDEX]))
+        self._waiting_rows += len(rows)
+        self._waiting_bytes += rows.nbytes
+        if self._waiting_rows >= WAITING_ROWS_MAX or self._waiting_bytes >= WAITING_BYTES_MAX:
+            self.store()
+
+    def store(self) -> None:
+        """Give DuckDB the rows that wait."""
+        if self._waiting:
+            every = self._size.every_us
+            shift = 10**17 // every * every  # Division rounds to zero, also below 1970.
+            pane = f"(epoch_us({TIME}) + {shift}) // {every} * {every} - {shift}"
+            self._connection.register("_new", pa.concat_tables(self._waiting))
+            self._execute(f"INSERT INTO {self._stored} BY NAME SELECT *, {pane} AS {PANE} FROM _new")
+            self._rows += self._waiting_rows
+            self._waiting, self._waiting_rows, self._waiting_bytes = [], 0, 0
+
+    def _execute(self, statement: str) -> list[Any]:
+        """Returns its rows. Raises StepFailed if there is no room."""
+        try:
+            return self._connection.execute(statement).fetchall()
+        except (duckdb.OutOfMemoryException, duckdb.TransactionException) as error:
+            raise no_room(self._step, error) from None
+
+    def ends(self, closed_us: int) -> list[int]:
+        """The ends of all windows that are open and have rows."""
+        panes = self._execute(
+            f"SELECT {PANE}, min({AFTER}) FROM {self._stored} WHERE {PANE} >= {self._size.needed_from(closed_us)} "
+            f"GROUP BY ALL"
+        )
+        every, over = self._size.every_us, self._size.over_us
+        return sorted(
+            {
+                end
+                for pane, after in panes
+                for end in range(pane + every, pane + over + every, every)
+                if end > max(after, closed_us)
+            }
+        )
+
+    def panes_of(self, end: int) -> range:
+        """Where the rows are that this window shows."""
+        every, around = self._size.every_us, self.time.around_us
+        return range((end - self._size.over_us - around) // every * every, end + around, every)
+
+    @property
+    def weight(self) -> int:
+        """What one more window costs in a statement, as a multiple of a row."""
+        return len(self.panes_of(0))
+
+    def show(self, ends: Sequence[int]) -> None:
+        """Let the view have the rows of these windows."""
+        pairs = [(pane, end) for end in ends for pane in self.panes_of(end)]
+        panes, windows = zip(*pairs, strict=True) if pairs else ((), ())
+        shown = pa.table({PANE: pa.array(panes, pa.int64()), WINDOW: pa.array(windows, pa.int64())})
+        self._connection.register(self._panes[1:-1], shown)
+
+    def forget(self, closed_us: int) -> None:
+        """Rows that no open window has can go."""
+        if self._rows > self._rows_max:
+            needed = self._size.needed_from(closed_us) - self.time.around_us
+            living = f"FROM {self._stored} WHERE {TIME} >= make_timestamp({needed})"
+            self._execute(f"CREATE OR REPLACE TABLE {self._stored} AS {living}")
+            [[self._rows]] = self._execute(f"SELECT count(*) FROM {self._stored}")
+            self._rows_max = max(GARBAGE_ROWS_MIN, 2 * self._rows)
+
+
+def no_room(step: str, error: Exception) -> StepFailed:
+    return StepFailed(
+        f"open windows need more room: --memory gives more, and a shorter `every`, `over` or `late` needs less: "
+        f"{first_line(error)}: step=`{step}`"
+    )
+
+
+def first_line(error: Exception) -> str:
+    return str(error).partition("\n")[0]

@@ -1,0 +1,242 @@
+"""The windows of a running step, and what the next start needs to open them again.
+
+Rows of open windows are not in the state: their topic has them. The state has, for each shard, the first row that an
+open window has, and the watermark there. The next start reads from that row on. Up to the committed position, such rows
+only fill windows again.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from operator import ge, lt
+
+import duckdb
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from magnetar.pipelines._model.columns import INDEX, TIME, TopicColumns, to_rows
+from magnetar.pipelines._model.event_time import FIRST_US, StreamTime, WindowSize
+from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult
+from magnetar.pipelines._model.row_group import RowGroup
+from magnetar.pipelines._model.steps import SqlStep
+from magnetar.pipelines._sql.first_windows import Beginnings
+from magnetar.pipelines._sql.query_results import results_of
+from magnetar.pipelines._sql.watermark import NEVER, NeededRow, StepWatermarks
+from magnetar.pipelines._sql.window_buffer import AFTER, KEY
+from magnetar.pipelines._sql.windows import Windows
+from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.result_columns import ResultColumns
+from magnetar.pipelines._state.store import BEGINS, CLOSED, POSITIONS, VERSIONS, WINDOWS, PipelineState
+
+LOADED_ROWS = 10_000
+"""Rows of the state that become columns at once."""
+
+
+class WindowStep:
+    """A step whose query runs once for each window."""
+
+    def __init__(
+        self, step: SqlStep, state: PipelineState, connection: duckdb.DuckDBPyConnection, results: ResultColumns
+    ) -> None:
+        assert step.every_us is not None
+        self.step = step
+        self._state, self._results = state, results
+        self._space = WINDOWS + step.name
+        closed = state.rows(self._space).get(CLOSED)
+        times = {one.name: StreamTime(one.late_us, step.within_us.get(one.name)) for one in step.streams}
+        times |= {one.history: StreamTime(versions=True) for one in step.histories}
+        size = WindowSize(step.every_us, step.over_us or step.every_us)
+        # All results have a `window_start` that is a time, whatever times rows have.
+        closed_us = max(size.last_end(FIRST_US), NEVER if closed is None else int(closed.value))
+        self.marks = StepWatermarks(size, times, closed_us)
+        self.windows = Windows(step.name, step.query, self.marks, connection.cursor())
+        self._names = {one.topic: one.name for one in step.streams}
+        """Topic -> its name in the query."""
+        self._names |= {one.topic: one.history for one in step.histories}
+        self._parents: dict[str, Mapping[int, Sequence[int]]] = {}
+        """Topic -> its shards, and those that each continues."""
+        self._started: set[int] = set()
+        """Shards of which rows have come."""
+        self._begun: dict[int, int] = {}
+        """Shard -> offset of the first row that counts: earlier ones are in closed windows alone."""
+        topics = [one.topic for one in step.streams]
+        begins = state.rows(self._space).get(BEGINS)
+        self._begins = Beginnings(
+            topics,
+            [topic for topic in topics if state.rows(POSITIONS + topic)],
+            self.marks.closed_us,
+            None if begins is None else begins.value,
+            is_new=closed is None,
+        )
+
+    @property
+    def topics(self) -> Sequence[str]:
+        """Topics whose shards have to reach the limit of a window: its streams, and tables with a history."""
+        return list(self._names)
+
+    def layout(self, topic: str, parents: Mapping[int, Sequence[int]]) -> None:
+        """The topic has these shards. Those that an earlier start knew go on from there."""
+        if topic not in self._names:
+            return
+        stream = self._names[topic]
+        self._parents[topic] = parents
+        self.marks.layout(stream, parents)
+        for shard in parents.keys() - self._begun.keys():
+            row = self._state.rows(self._space).get(str(shard))
+            needed = NeededRow(0, NEVER) if row is None else NeededRow(*json.loads(row.value))
+            self._begun[shard] = needed.offset
+            if row is not None:
+                self._begins.shows(shard)
+                self.marks.resume(stream, shard, needed)
+
+    def received(self, topic: str, shard: int, *, at_end: bool, finished: bool, now_s: float) -> None:
+        """What the pipeline has handled of a shard."""
+        if topic not in self._names:
+            return
+        stream = self._names[topic]
+        if finished or at_end:
+            self._begins.shows(shard)
+        if finished:
+            self.marks.finished(stream, shard)
+        elif at_end:
+            self.marks.at_end(stream, shard, now_s)
+        else:
+            self.marks.behind(stream, shard)
+
+    def add(self, topic: str, table: pa.Table, rows: RowGroup) -> list[tuple[int, str]]:
+        """The table of some rows. Returns index and reason of those that are late for all their windows."""
+        if topic not in self._names:
+            return []
+        self.marks.came(self._names[topic], dict(zip(rows.shards, rows.offsets, strict=True)))
+        begun = [self._begun[shard] for shard in rows.shards]
+        if any(map(lt, rows.offsets, begun)):
+            table = table.filter(pa.array(map(ge, rows.offsets, begun), pa.bool_()).take(table[INDEX]))
+        if not len(table):
+            return []
+        times, around_us = table[TIME], self.marks.inputs[self._names[topic]].around_us
+        if self._begins.needs_rows(topic, rows.shards, self.marks.closed_us):
+            self._begin(table, rows.shards, around_us)
+        if (end := self._begins.ends[topic]) != NEVER:
+            first = pa.scalar(self.marks.size.needed_from(end) - around_us, pa.timestamp("us"))
+            if pc.less(pc.min(times), first).as_py():
+                table = table.filter(pc.greater_equal(times, first))
+        return self._add(topic, table, rows)
+
+    def _begin(self, table: pa.Table, shards: Sequence[int], around_us: int) -> None:
+        first: dict[int, int] = {}
+        for index, time in zip(table[INDEX].to_pylist(), table[TIME].cast(pa.int64()).to_pylist(), strict=True):
+            first[shards[index]] = min(time, first.get(shards[index], time))
+        last = self._begins.begin({shard: self.marks.size.last_end(time + around_us) for shard, time in first.items()})
+        if last is not None:
+            self.marks.close(last)
+
+    def _add(self, topic: str, table: pa.Table, rows: RowGroup) -> list[tuple[int, str]]:
+        published = [time or 0 for time in rows.publish_times_us]
+        dead: list[tuple[int, str]] = []
+        for part in self._parts(topic, table, rows.shards):
+            dead += self.windows.add(self._names[topic], part, rows.shards, rows.offsets, published)
+        return dead
+
+    def load(self, topic: str, columns: TopicColumns) -> None:
+        """The topic is a table. Queries see its history with these columns, and with what an earlier start had."""
+        if topic not in self._names:
+            return
+        history = self.windows.versions(self._names[topic])
+        empty, _ = to_rows(columns, [])
+        is_first = not history.has_columns
+        self.windows.use(history.stream, empty.append_column(KEY, pa.array([], pa.string())))
+        if is_first and not (CLOSED in self._state.rows(self._space) and self._state.rows(self._versions(topic))):
+            self._begin_history(topic, columns)
+        stored = iter(self._state.rows(self._versions(topic)).items() if is_first else ())
+        while some := list(islice(stored, LOADED_ROWS)):
+            table, _ = to_rows(columns, [InputRow(row.value, event_time_us=row.event_time_us) for _, row in some])
+            kept = [some[index] for index in table[INDEX].to_pylist()]
+            keys = [id.partition(" ")[2] for id, _ in kept]
+            after = [json.loads(row.properties or "0") for _, row in kept]
+            table = table.append_column(KEY, pa.array(keys, pa.string()))
+            history.load(table.append_column(AFTER, pa.array(after, pa.int64())))
+
+    def _begin_history(self, topic: str, columns: TopicColumns) -> None:
+        """With the newest row of each key: the pipeline may have read the table before this step did."""
+        newest = iter(self._state.rows(f"table/{topic}").items())
+        while some := list(islice(newest, LOADED_ROWS)):
+            table, _ = to_rows(columns, [InputRow(row.value, event_time_us=row.event_time_us) for _, row in some])
+            times = table[TIME].cast(pa.int64()).to_pylist()
+            for index, time in zip(table[INDEX].to_pylist(), times, strict=True):
+                key, row = some[index]
+                version = row._replace(event_time_us=time, properties=json.dumps(self.marks.closed_us))
+                self._state.put(self._versions(topic), f"{time} {key}", version)
+
+    def change(self, topic: str, versions: pa.Table, rows: Sequence[InputRow]) -> list[tuple[int, str]]:
+        """New versions of the rows of a table. Returns index and reason of those that cannot be used."""
+        if topic not in self._names:
+            return []
+        self.marks.came(self._names[topic], {row.shard: row.offset for row in rows})
+        if not len(versions):
+            return []
+        dead = self._add(topic, versions, RowGroup.of(rows))
+        self._keep_versions(topic, rows)
+        return dead
+
+    def _keep_versions(self, topic: str, rows: Sequence[InputRow] = ()) -> None:
+        """The topic may delete its rows, so the state has those that a window can ask for."""
+        new, forgotten = self.windows.versions(self._names[topic]).take_changes()
+        for index, (key, time), after in new:
+            row = StateRow(rows[index].payload, event_time_us=time, properties=json.dumps(after))
+            self._state.put(self._versions(topic), f"{time} {key}", row)
+        for key, time in forgotten:
+            self._state.put(self._versions(topic), f"{time} {key}", None)
+
+    def _versions(self, topic: str) -> str:
+        return f"{VERSIONS}{self.step.name}/{topic}"
+
+    def _parts(self, topic: str, table: pa.Table, shards: Sequence[int]) -> Iterator[pa.Table]:
+        """A shard that continues others begins with their watermarks: so the rows of these are added before."""
+        start = 0
+        if {*shards} - self._started:
+            for at, index in enumerate(table[INDEX].to_pylist()):
+                shard = shards[index]
+                if shard in self._started:
+                    continue
+                self._started.add(shard)
+                if parents := self._parents[topic].keys() & set(self._parents[topic][shard]):
+                    yield table.slice(start, at - start)
+                    start = at
+                    for parent in parents:
+                        self.marks.finished(self._names[topic], parent)
+        yield table.slice(start)
+
+    def close(self, now_s: float) -> list[StepResult] | None:
+        """Results of the next windows that can close. None: there is none left. Raises StepFailed."""
+        closed = self.windows.close(now_s)
+        if closed is None:
+            return None
+        for table in self.step.histories:
+            self._keep_versions(table.topic)
+        try:
+            return results_of(self.step, closed.results, closed.types, closed.starts_us, self._results)
+        except (ArithmeticError, TypeError, ValueError) as error:
+            raise StepFailed(f"{error}: step=`{self.step.name}`") from None
+
+    def needed(self, topic: str) -> Mapping[int, NeededRow]:
+        """From where each shard of the topic has to be read again."""
+        return self.marks.needed(self._names[topic]) if topic in self._names else {}
+
+    def is_done(self, topic: str, shard: int) -> bool:
+        """No start needs the shard again: also if its last rows fit into no window, or came before this step."""
+        return self.marks.is_done(self._names[topic], shard)
+
+    def save(self) -> None:
+        """Put into the state what the next start needs."""
+        self._begins.looked(self._parents)
+        rows = {CLOSED: str(self.marks.closed_us), BEGINS: self._begins.encode()}
+        for topic in self._names:
+            rows |= {str(shard): json.dumps(row) for shard, row in self.needed(topic).items() if row.watermark != NEVER}
+        stored = self._state.rows(self._space)
+        for key, value in rows.items():
+            if key not in stored or stored[key].value != value.encode():
+                self._state.put(self._space, key, StateRow(value.encode()))
+        for key in stored.keys() - rows.keys():
+            self._state.put(self._space, key, None)

@@ -1,0 +1,221 @@
+"""Runs the query of a step once for each window. DuckDB has the rows of open windows.
+
+    marks = StepWatermarks(WindowSize(MINUTE_US, MINUTE_US), {"clicks": StreamTime()}, closed_us)
+    windows = Windows("views", "SELECT window_start, count(*) AS views FROM clicks GROUP BY ALL", marks, connection)
+    windows.use("clicks", to_rows(columns, [])[0])          # their columns, before the first rows
+    dead = windows.add("clicks", table, shards, offsets, published)
+    while closed := windows.close(now_s):                   # a part of them at a time
+        ...
+    commit(marks.closed_us, marks.needed("clicks"))         # with the results
+
+The query sees a view with the name of each stream, which has the rows of the window alone. While many windows close at
+once, one statement computes them all: a window costs some milliseconds, which is more than its rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import compress, groupby
+from typing import NamedTuple
+
+import duckdb
+import pyarrow as pa
+
+from magnetar.client.message import from_microseconds
+from magnetar.pipelines._model.columns import INDEX, TIME
+from magnetar.pipelines._model.event_time import AHEAD_US_MAX
+from magnetar.pipelines._model.functions import StepFailed
+from magnetar.pipelines._model.value_types import quoted
+from magnetar.pipelines._sql.table_versions import TableVersions
+from magnetar.pipelines._sql.watermark import StepWatermarks
+from magnetar.pipelines._sql.window_buffer import AFTER, WINDOW, OpenRows, first_line, no_room
+from magnetar.pipelines._sql.window_order import read_order
+
+WINDOWS_AT_ONCE = 1000
+WEIGHT_AT_ONCE = 100_000
+"""Windows that close at once, and their parts of the length `every`."""
+
+LATE = "the windows of its time have closed"
+AHEAD = "its time is more than a day ahead of the time at which it was published"
+
+
+class ClosedWindows(NamedTuple):
+    """Results of windows that have closed, in order.
+
+    results    their columns are those of the query
+    types      of these columns, as DuckDB names them
+    starts_us  of each result: where its window begins
+    """
+
+    results: pa.Table
+    types: Mapping[str, str]
+    starts_us: Sequence[int]
+
+
+class Windows:
+    """The open windows of a step. One of its streams is cut into windows, the others are seen around them.
+
+    connection   of a database that has the tables of the query. It is used here alone: take `connection.cursor()`
+    """
+
+    def __init__(self, step: str, query: str, marks: StepWatermarks, connection: duckdb.DuckDBPyConnection) -> None:
+        self.marks = marks
+        self._step = step
+        self._connection = connection
+        self._query, self._order = read_order(query, connection)
+        self._streams = {
+            stream: (TableVersions if time.versions else OpenRows)(step, stream, marks, connection)
+            for stream, time in marks.inputs.items()
+        }
+        [self._cut] = [rows for rows in self._streams.values() if rows.time.is_cut]
+        self._next_end: int | None = None
+        """End of the first open window that has rows. None: there is none."""
+        self._together: str | None = None
+        """A statement for several windows."""
+
+    def use(self, stream: str, columns: pa.Table) -> None:
+        """The stream has these columns. Call it for each before the first rows, then only if they change."""
+        self._streams[stream].use(columns.schema)
+        self._together = None
+
+    def versions(self, stream: str) -> TableVersions:
+        """The versions in a table's history."""
+        found = self._streams[stream]
+        assert isinstance(found, TableVersions)
+        return found
+
+    def types(self) -> dict[str, str]:
+        """The columns of the results. Raises duckdb.Error if the query does not fit the columns of its streams."""
+        found = self._connection.sql(self._query)
+        return dict(zip(found.columns, map(str, found.types), strict=True))
+
+    def add(
+        self, stream: str, rows: pa.Table, shards: Sequence[int], offsets: Sequence[int], published: Sequence[int]
+    ) -> list[tuple[int, str]]:
+        """New rows of a stream, those of a shard in its order. Returns index and reason of those that no window has.
+
+        rows   with the columns TIME, and INDEX: the place of each row in `shards`, `offsets` and `published`.
+               Versions of a table have KEY, too
+        """
+        dead: list[tuple[int, str]] = []
+        rows, indexes, times = _with_times(rows)
+        holds_windows = not self._streams[stream].time.versions
+        if holds_windows and times and max(times) > min(published) + AHEAD_US_MAX:
+            ahead = [time > published[index] + AHEAD_US_MAX for index, time in zip(indexes, times, strict=True)]
+            dead += [(index, AHEAD) for index in compress(indexes, ahead)]
+            rows, indexes, times = _with_times(rows.filter(pa.array([not one for one in ahead], pa.bool_())))
+        bounds: list[int | None] = []
+        for shard, group in groupby(map(shards.__getitem__, indexes)):
+            start = len(bounds)
+            stop = start + len(list(group))
+            some = indexes[start:stop]
+            of_shard = offsets[some[0]], offsets[some[-1]], times[start:stop], [published[index] for index in some]
+            bounds += self.marks.rows(stream, shard, *of_shard)
+        if None in bounds:
+            dead += [(index, LATE) for index, bound in zip(indexes, bounds, strict=True) if bound is None]
+            rows, _, times = _with_times(rows.filter(pa.array([bound is not None for bound in bounds], pa.bool_())))
+            bounds = [bound for bound in bounds if bound is not None]
+        if times:
+            self._keep(self._streams[stream], rows.append_column(AFTER, pa.array(bounds, pa.int64())), min(times))
+        return sorted(dead)
+
+    def _keep(self, stream: OpenRows, rows: pa.Table, first_us: int) -> None:
+        stream.add(rows)
+        if stream is self._cut:
+            end = max(self.marks.size.first_end(first_us), self.marks.size.first_end(self.marks.closed_us))
+            self._next_end = end if self._next_end is None else min(end, self._next_end)
+
+    def close(self, now_s: float) -> ClosedWindows | None:
+        """Run the query for the next windows that can close. None: there is none left. Raises StepFailed."""
+        reached = self.marks.reached(now_s)
+        if self._next_end is None or reached < self._next_end:
+            self._closed(reached)
+            return None
+        self._cut.store()
+        open_ends = self._cut.ends(self.marks.closed_us)
+        weight = max(rows.weight for rows in self._streams.values())
+        closing = [end for end in open_ends if end <= reached][: min(WINDOWS_AT_ONCE, max(1, WEIGHT_AT_ONCE // weight))]
+        found = self._run(closing) if closing else None
+        self._closed(closing[-1] if closing else reached)
+        self._next_end = next((end for end in open_ends if end > self.marks.closed_us), None)
+        return found
+
+    def _closed(self, end_us: int) -> None:
+        self.marks.close(end_us)
+        for rows in self._streams.values():
+            rows.forget(self.marks.closed_us)
+
+    def _run(self, ends: Sequence[int]) -> ClosedWindows:
+        for rows in self._streams.values():
+            rows.store()
+        if len(ends) > 1:
+            self._together = self._together or self._for_several()
+            if self._together:
+                try:
+                    return self._run_together(self._together, ends)
+                except duckdb.Error:
+                    self._together = ""  # One after the other needs less memory, and shows in which one an error is.
+        return self._run_each(ends)
+
+    def _run_each(self, ends: Sequence[int]) -> ClosedWindows:
+        found: list[pa.Table] = []
+        types: dict[str, str] = {}
+        for end in ends:
+            for rows in self._streams.values():
+                rows.show([end])
+            try:
+                relation = self._connection.sql(self._query)
+                found.append(relation.to_arrow_table())
+            except duckdb.OutOfMemoryException as error:
+                raise no_room(self._step, error) from None
+            except duckdb.Error as error:
+                start = from_microseconds(end - self.marks.size.over_us).isoformat()
+                raise StepFailed(f"{first_line(error)}: step=`{self._step}` window_start=`{start}`") from None
+            types = dict(zip(relation.columns, map(str, relation.types), strict=True))
+        starts = [
+            end - self.marks.size.over_us for end, table in zip(ends, found, strict=True) for _ in range(len(table))
+        ]
+        return ClosedWindows(pa.concat_tables(found), types, starts)
+
+    def _run_together(self, statement: str, ends: Sequence[int]) -> ClosedWindows:
+        for rows in self._streams.values():
+            rows.show(ends)
+        self._connection.register("_windows", pa.table({WINDOW: pa.array(ends, pa.int64())}))
+        relation = self._connection.sql(statement)
+        found = relation.to_arrow_table()
+        types = dict(zip(relation.columns, map(str, relation.types), strict=True))
+        last = found.num_columns - 1
+        del types[WINDOW]
+        starts = [end - self.marks.size.over_us for end in found.column(last).to_pylist()]
+        return ClosedWindows(found.remove_column(last), types, starts)
+
+    def _for_several(self) -> str:
+        """A statement that runs the query for each of several windows. Empty: this query has to run for each alone."""
+        if self._order is None:
+            return ""
+        streams = ", ".join(
+            f"{quoted(name)} AS NOT MATERIALIZED (SELECT * EXCLUDE ({WINDOW}) FROM {rows.shown} AS shown "
+            f"WHERE shown.{WINDOW} = closing.{WINDOW})"
+            for name, rows in self._streams.items()
+        )
+        names = list(self.types())
+        order = "".join(
+            f", results.{quoted(name)}{direction}"
+            for column, direction in self._order
+            for name in (names if column is None else [column])
+        )
+        statement = (
+            f"SELECT results.*, closing.{WINDOW} FROM _windows AS closing, "
+            f"LATERAL (WITH {streams} SELECT * FROM ({self._query})) AS results ORDER BY closing.{WINDOW}{order}"
+        )
+        self._connection.register("_windows", pa.table({WINDOW: pa.array([], pa.int64())}))
+        try:
+            self._connection.sql(statement)
+        except duckdb.Error:  # For example, it orders by what it does not put out.
+            return ""
+        return statement
+
+
+def _with_times(rows: pa.Table) -> tuple[pa.Table, list[int], list[int]]:
+    """The rows with INDEX and TIME of each."""
+    return rows, rows[INDEX].to_pylist(), rows[TIME].cast(pa.int64()).to_pylist()

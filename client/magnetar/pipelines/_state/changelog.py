@@ -1,0 +1,206 @@
+"""The state topic: one instance of a pipeline opens it, reads the state, and alone can commit from then on.
+
+1. Open the topic's producer `run`: brokers refuse commits of every older instance from now on.
+2. Send a `begin` with a random mark.
+3. Read until it comes back. All before it is the state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack, suppress
+from types import TracebackType
+from typing import Self, TypeVar
+
+from magnetar.client import (
+    EARLIEST,
+    AlreadyExists,
+    Client,
+    Message,
+    MessageId,
+    OrderRefused,
+    Producer,
+    RetriableError,
+    SubscriptionNotFound,
+    TopicNotFound,
+)
+from magnetar.pipelines._state.checkpoint import (
+    BEGIN,
+    COMMIT,
+    RESET,
+    Change,
+    CommitAssembly,
+    CommitPart,
+    StateUnreadable,
+    decode_part,
+    encode,
+)
+from magnetar.pipelines._state.cursors import describe_all_shards
+from magnetar.pipelines._state.store import PipelineState
+from magnetar.pipelines._state.summary import StateSummary
+
+NAMESPACE = "public/pipelines"
+RUN = "run"
+"""The subscription that keeps the log, and the name of the producer."""
+
+READ_TIMEOUT_S = 30.0
+"""Without a message for so long, the instance begins again."""
+
+READ_MESSAGES = 100
+
+ROWS_AT_ONCE = 1000
+"""A commit with more is prepared in a thread: else connections would not be answered meanwhile."""
+
+T = TypeVar("T")
+
+
+def state_topic(pipeline: str) -> str:
+    """The topic that has the state of this pipeline."""
+    return f"{NAMESPACE}/{pipeline}"
+
+
+async def create_state_topic(client: Client, pipeline: str) -> None:
+    """Does nothing if it exists. The policy keeps it whole: one shard, and nothing expires.
+
+    The subscription comes last, so it shows that the rest was done. Later starts need no `admin` right.
+    """
+    topic = state_topic(pipeline)
+    with suppress(TopicNotFound, SubscriptionNotFound):
+        await client.admin.subscriptions.describe(topic, RUN)
+        return
+    with suppress(AlreadyExists):
+        await client.admin.topics.create(topic)
+    with suppress(OrderRefused):  # A cluster that knows no such policy splits nothing by itself.
+        await client.admin.topics.policy(topic, auto="off", ttl=0, quota_bytes=0, expire_subscriptions=0)
+    with suppress(AlreadyExists):
+        await client.admin.subscriptions.create(topic, RUN, type="stream", start=EARLIEST)
+
+
+async def is_running(client: Client, pipeline: str) -> bool:
+    """Whether an instance runs the pipeline. Raises RetriableError."""
+    try:
+        return bool((await describe_all_shards(client, state_topic(pipeline), RUN)).consumers)
+    except (TopicNotFound, SubscriptionNotFound):
+        return False
+
+
+class PipelineLog:
+    """The state and its log, for the instance that runs the pipeline. Use it with `async with`.
+
+    After an error of `commit` it is unknown whether the commit is stored: open the log again.
+
+    progressed   called whenever a part of the state was read, which takes minutes if it is large
+    """
+
+    def __init__(self, client: Client, pipeline: str, progressed: Callable[[], None] = lambda: None) -> None:
+        self.topic = state_topic(pipeline)
+        self.state = PipelineState()
+        self._client = client
+        self._progressed = progressed
+        self._mark = secrets.token_hex(8)
+        self._number = 0
+        self._shard = 0
+        self._stored_oldest = 0
+        """What the last stored commit names as the oldest message that is needed."""
+        self._kept_from = 0
+        self._stack = AsyncExitStack()
+        self._producer: Producer | None = None
+
+    async def __aenter__(self) -> Self:
+        """Raises MagnetarError, StateUnreadable."""
+        async with AsyncExitStack() as stack:
+            producer = self._client.producer(self.topic, name=RUN, create=False)
+            self._producer = await stack.enter_async_context(producer)
+            [begin] = encode(BEGIN, self._mark, 0, 0, [])
+            await self._producer.send(begin)
+            await self._read()
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._stack.__aexit__(kind, error, traceback)
+
+    async def commit(self) -> None:
+        """Store what has changed in the state, as one unit. It is durable on return."""
+        assert self._producer is not None
+        rows = self.state.changed_rows
+        changes, oldest, messages = await _computed(rows, self._prepare)
+        # Flushed: else it would wait a moment for the answer to the results before it, which go to the same broker.
+        ids, _ = await asyncio.gather(self._producer.send_many(messages), self._producer.flush())
+        offset = ids[0].offset
+        if offset is None:
+            raise RetriableError(f"the broker does not know where it has stored a commit: topic=`{self.topic}`")
+        await _computed(rows, lambda: self.state.committed(changes, offset, sum(map(len, messages))))
+        self._shard, self._stored_oldest = ids[0].shard, oldest
+
+    def _prepare(self) -> tuple[list[Change], int, list[bytes]]:
+        changes, oldest = self.state.take_changes(), self.state.oldest
+        self._number += 1
+        summary = StateSummary.of(self.state, changes)
+        return changes, oldest, encode(COMMIT, self._mark, self._number, oldest, changes, summary._asdict())
+
+    async def trim(self) -> None:
+        """Let the broker delete what the state needs no more."""
+        if self._stored_oldest > self._kept_from:
+            self._kept_from = self._stored_oldest
+            await self._client.admin.subscriptions.seek(self.topic, RUN, MessageId(self._shard, self._kept_from))
+
+    async def _read(self) -> None:
+        replay = StateReplay(self.topic)
+        async with self._client.reader(self.topic, start=EARLIEST) as reader:
+            while messages := await reader.receive_batch(READ_MESSAGES, timeout=READ_TIMEOUT_S):
+                self._progressed()
+                # In a thread: a large state must not keep connections from answering.
+                if await asyncio.to_thread(replay.add_until, self._mark, messages):
+                    self.state = replay.whole()
+                    return
+        raise RetriableError(f"the state was not read to its end within {READ_TIMEOUT_S:g} s: topic=`{self.topic}`")
+
+
+async def _computed(rows: int, work: Callable[[], T]) -> T:
+    """What the work returns, which takes longer with more rows."""
+    return work() if rows <= ROWS_AT_ONCE else await asyncio.to_thread(work)
+
+
+class StateReplay:
+    """Makes the state from the messages of its topic, in their order."""
+
+    def __init__(self, topic: str) -> None:
+        self.topic = topic
+        self._state = PipelineState()
+        self._assembly = CommitAssembly()
+        self._first: int | None = None
+        self._oldest = 0
+        """What the last commit names as the oldest message that is needed."""
+        self._start = self._size_bytes = 0
+        """First offset and bytes of the commit whose parts are being read."""
+
+    def add(self, message: Message) -> CommitPart:
+        """Raises StateUnreadable."""
+        part, offset = decode_part(message.payload), message.id.offset or 0
+        if self._first is None:
+            self._first = offset
+        if part.part == 0:
+            self._start, self._size_bytes = offset, 0
+        self._size_bytes += len(message.payload)
+        if part.kind != BEGIN and (changes := self._assembly.add(part)) is not None:
+            self._state.replay(changes, self._start, self._size_bytes, is_reset=part.kind == RESET)
+            self._oldest = part.oldest
+        return part
+
+    def add_until(self, mark: str, messages: Iterable[Message]) -> bool:
+        """Stops behind the `begin` with this mark. Whether it was there. Raises StateUnreadable."""
+        return any(part.kind == BEGIN and part.mark == mark for part in map(self.add, messages))
+
+    def whole(self) -> PipelineState:
+        """Raises StateUnreadable if the beginning of what is needed is gone."""
+        if self._first is not None and self._first > self._oldest:
+            raise StateUnreadable(
+                f"a part of the state was deleted, so the pipeline cannot go on: `magnetar pipelines delete` lets it "
+                f"start over: topic=`{self.topic}` first_offset=`{self._first}` needed=`{self._oldest}`"
+            )
+        return self._state

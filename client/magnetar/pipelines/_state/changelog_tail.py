@@ -1,0 +1,90 @@
+"""Reads the end of a pipeline's log, for commands: a state may have gigabytes, and its newest commit has a summary."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from typing import NamedTuple
+
+from magnetar.client import LATEST, Client, MessageId, SubscriptionNotFound
+from magnetar.pipelines._state.changelog import RUN, state_topic
+from magnetar.pipelines._state.checkpoint import PIECE, CommitAssembly, CommitPart, StateUnreadable, decode_part
+from magnetar.pipelines._state.cursors import describe_all_shards
+from magnetar.pipelines._state.store import PipelineState
+from magnetar.pipelines._state.summary import StateSummary
+
+MORE_MESSAGES = 8
+"""Behind the newest commit there may be parts of one that was interrupted. Each look goes so many times as far back."""
+
+
+class NewestCommit(NamedTuple):
+    """The last one that is complete.
+
+    start    offset of its first message
+    oldest   offset of the oldest message that the state needs
+    """
+
+    start: int
+    shard: int
+    oldest: int
+    summary: StateSummary
+
+
+async def newest_commit(client: Client, pipeline: str, end: MessageId | None = None) -> NewestCommit | None:
+    """None: there is none. end: only those before this message count. Raises TopicNotFound, StateUnreadable."""
+    topic = state_topic(pipeline)
+    try:
+        [cursor] = (await describe_all_shards(client, topic, RUN)).shards
+    except SubscriptionNotFound:  # Its first start was interrupted.
+        return None
+    end = end or MessageId(cursor.shard, cursor.end_offset)
+    upper, count = end.offset or 0, 1
+    while upper > cursor.floor:  # What is below it may be deleted.
+        found = None
+        start = max(cursor.floor, upper - count)
+        async with client.reader(topic, start=MessageId(end.shard, start), stop=LATEST) as reader:
+            async for message in reader:
+                if (offset := message.id.offset or 0) >= upper:
+                    break
+                part = decode_part(message.payload, with_changes=False)
+                if part.ends_commit:
+                    found = _newest(topic, MessageId(end.shard, offset), part)
+        if found is not None:
+            return found
+        upper, count = start, count * MORE_MESSAGES
+    return None
+
+
+def _newest(topic: str, last: MessageId, part: CommitPart) -> NewestCommit:
+    if part.summary is None:
+        raise StateUnreadable(f"an older version wrote the newest commit: run the pipeline once: topic=`{topic}`")
+    return NewestCommit((last.offset or 0) - part.part, last.shard, part.oldest, StateSummary.decode(part.summary))
+
+
+async def read_columns(client: Client, pipeline: str) -> PipelineState:
+    """What the state has of names, positions and columns. It is empty if there is none.
+
+    Raises TopicNotFound, StateUnreadable.
+    """
+    newest = await newest_commit(client, pipeline)
+    if newest is None:
+        return PipelineState()
+    state = newest.summary.state()
+    wanted = defaultdict(set)
+    for space, key, offset in newest.summary.columns:
+        wanted[newest.start if offset is None else offset].add((space, key))
+    for offset, keys in wanted.items():
+        assembly = CommitAssembly()
+        start = MessageId(newest.shard, offset)
+        async with client.reader(state_topic(pipeline), start=start, stop=LATEST) as reader:
+            async for message in reader:
+                # In a thread, and without rows that are not asked for: a commit may have many, and other requests wait.
+                part = await asyncio.to_thread(decode_part, message.payload)
+                some = [change for change in part.changes if change[0] == PIECE or change[:2] in keys]
+                changes = assembly.add(part._replace(changes=some))
+                if changes is not None:
+                    for space, key, row in changes:
+                        if (space, key) in keys:
+                            state.put(space, key, row)
+                    break
+    return state

@@ -1,0 +1,198 @@
+"""The format of the state topic: commits, each in one or more messages. Pure.
+
+A message is an Arrow IPC stream. Its rows are changes of the state, and its metadata says to which commit it belongs. A
+commit counts when its last part is there, which also has a summary of the state. A row that no message has room for is
+stored in pieces.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, TypeAlias
+
+import pyarrow as pa
+
+from magnetar.client.errors import MagnetarError
+
+FORMAT = 1
+PART_BYTES_MAX = 1 << 20
+"""Bytes of the rows of a part, unless a single row has more."""
+
+WHOLE_BYTES_MAX = 1 << 20
+"""A row that has more is stored in pieces of this size: with its key and columns it may have more than a message."""
+
+ROW_BYTES = 64
+"""Counted for each row beside its values."""
+
+PIECE = "piece"
+"""Space of a piece. Its key is `more`, or `last` for the last one of the row."""
+
+BEGIN, COMMIT, RESET = "begin", "commit", "reset"
+"""A reset is a commit that first empties the spaces which `store.py` names."""
+
+SCHEMA = pa.schema(
+    [
+        ("space", pa.string()),
+        ("key", pa.string()),
+        ("value", pa.binary()),
+        ("message_key", pa.binary()),
+        ("event_time", pa.int64()),
+        ("properties", pa.string()),
+    ]
+)
+
+
+class StateUnreadable(MagnetarError):
+    """The state topic has what this version cannot read, or a part of the state is missing."""
+
+
+class StateRow(NamedTuple):
+    """A value of the state; for a result, its payload and the rest of its message. properties: a JSON object."""
+
+    value: bytes
+    message_key: bytes | None = None
+    event_time_us: int | None = None
+    properties: str | None = None
+
+    @property
+    def size_bytes(self) -> int:
+        return ROW_BYTES + len(self.value) + len(self.message_key or b"") + len(self.properties or "")
+
+
+Change: TypeAlias = tuple[str, str, StateRow | None]
+"""Space, key, and the new row; None: it is deleted."""
+
+
+class CommitPart(NamedTuple):
+    """One message of the state topic.
+
+    mark      of the instance that wrote it
+    number    of the commit, by this instance
+    part      from 0 on, of `parts`
+    oldest    offset of the oldest message that the state needs
+    summary   of the state after the commit: see `summary.py`. Its last part has it
+    """
+
+    kind: str
+    mark: str
+    number: int
+    part: int
+    parts: int
+    oldest: int
+    changes: Sequence[Change]
+    summary: Mapping[str, Any] | None = None
+
+    @property
+    def ends_commit(self) -> bool:
+        """Whether the commit is complete with this part: brokers store none without those before it."""
+        return self.kind != BEGIN and self.part + 1 == self.parts
+
+
+def encode(
+    kind: str,
+    mark: str,
+    number: int,
+    oldest: int,
+    changes: Sequence[Change],
+    summary: Mapping[str, Any] | None = None,
+) -> list[bytes]:
+    """The messages of a commit."""
+    groups = list(_groups(changes)) or [[]]
+    last = len(groups) - 1
+    return [
+        encode_part(CommitPart(kind, mark, number, part, len(groups), oldest, group, summary if part == last else None))
+        for part, group in enumerate(groups)
+    ]
+
+
+def encode_part(part: CommitPart) -> bytes:
+    """The inverse of `decode_part`."""
+    facts = {**part._asdict(), "format": FORMAT}
+    del facts["changes"]
+    return _stream(part.changes, json.dumps(facts))
+
+
+def _stream(changes: Sequence[Change], facts: str) -> bytes:
+    rows = [(space, key, *(row or (None,) * 4)) for space, key, row in changes]
+    columns = [pa.array([row[index] for row in rows], field.type) for index, field in enumerate(SCHEMA)]
+    schema = SCHEMA.with_metadata({"magnetar": facts})
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, schema) as writer:
+        writer.write_batch(pa.record_batch(columns, schema=schema))
+    return bytes(sink.getvalue())
+
+
+def decode_part(payload: bytes, *, with_changes: bool = True) -> CommitPart:
+    """Raises StateUnreadable. Without its changes it is read much faster."""
+    try:
+        with pa.ipc.open_stream(payload) as reader:
+            facts = json.loads((reader.schema.metadata or {})[b"magnetar"])
+            if facts.pop("format") > FORMAT:
+                raise StateUnreadable("the state was written by a newer version: run the pipeline with that version")
+            return CommitPart(**facts, changes=_changes(reader) if with_changes else ())
+    except (pa.ArrowException, KeyError, TypeError, ValueError) as error:
+        raise StateUnreadable(f"a message of the state topic is not a commit: {error}") from None
+
+
+def _changes(reader: pa.ipc.RecordBatchStreamReader) -> list[Change]:
+    columns = reader.read_all().to_pydict()
+    rows = zip(*(columns[name] for name in SCHEMA.names), strict=True)
+    return [(space, key, None if row[0] is None else StateRow(*row)) for space, key, *row in rows]
+
+
+class CommitAssembly:
+    """Joins parts. A commit that an instance did not finish is dropped."""
+
+    def __init__(self) -> None:
+        self._parts: list[CommitPart] = []
+
+    def add(self, part: CommitPart) -> list[Change] | None:
+        """The changes of the commit that this part completes."""
+        continued = bool(self._parts) and (part.mark, part.number) == (self._parts[-1].mark, self._parts[-1].number)
+        if not continued:
+            self._parts = []
+        if part.part != len(self._parts):
+            return None
+        self._parts.append(part)
+        if len(self._parts) < part.parts:
+            return None
+        whole, self._parts = self._parts, []
+        return list(_joined(change for one in whole for change in one.changes))
+
+
+def _groups(changes: Sequence[Change]) -> Iterator[Sequence[Change]]:
+    start, size = 0, 0
+    for index, (space, key, row) in enumerate(changes):
+        cost = len(space) + len(key) + (row.size_bytes if row else ROW_BYTES)
+        if size + cost > PART_BYTES_MAX and index > start:
+            yield changes[start:index]
+            start, size = index, 0
+        size += cost
+        if cost > WHOLE_BYTES_MAX:
+            for piece in _pieces(changes[index]):
+                yield [piece]
+            start, size = index + 1, 0
+    if start < len(changes):
+        yield changes[start:]
+
+
+def _pieces(change: Change) -> Iterator[Change]:
+    """The inverse of `_joined` for one change."""
+    whole = _stream([change], "")
+    for at in range(0, len(whole), WHOLE_BYTES_MAX):
+        is_last = at + WHOLE_BYTES_MAX >= len(whole)
+        yield PIECE, "last" if is_last else "more", StateRow(whole[at : at + WHOLE_BYTES_MAX])
+
+
+def _joined(changes: Iterable[Change]) -> Iterator[Change]:
+    pieces: list[bytes] = []
+    for space, key, row in changes:
+        if space != PIECE or row is None:
+            yield space, key, row
+            continue
+        pieces.append(row.value)
+        if key == "last":
+            with pa.ipc.open_stream(b"".join(pieces)) as reader:
+                yield from _changes(reader)
+            pieces = []

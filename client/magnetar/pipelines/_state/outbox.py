@@ -1,0 +1,82 @@
+"""Numbers results, and keeps them in the state until their topic has them. Pure."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+from magnetar.client._core.dead_letters import copied_properties
+from magnetar.client._producer.batching import properties_size
+from magnetar.client._producer.validation import MESSAGE_BYTES_MAX
+from magnetar.client.message_id import MessageId
+from magnetar.pipelines._model.functions import InputRow, StepResult, size_with_key
+from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.store import RESULTS, PipelineState
+from magnetar.wire.slots import slot_of
+
+TARGETS = "target"
+
+
+def is_sink(target: str) -> bool:
+    """Whether it is a database or a lake. Names of topics have no colon."""
+    return ":" in target
+
+
+def add_results(state: PipelineState, target: str, results: Sequence[StepResult]) -> None:
+    """Give each result the next number of its target.
+
+    Those for a topic are sorted by slot first, since a batch has consecutive numbers: else each would be a batch of its
+    own. The order of a key stays.
+    """
+    if not results:
+        return
+    number = last_number(state, target)
+    for result in results if is_sink(target) else sorted(results, key=_slot):
+        number += 1
+        key = result.key.encode() if isinstance(result.key, str) else result.key
+        properties = json.dumps(dict(result.properties)) if result.properties else None
+        state.put(RESULTS + target, str(number), StateRow(result.payload, key, result.event_time_us, properties))
+    set_last_number(state, target, number)
+
+
+def last_number(state: PipelineState, target: str) -> int:
+    """The number of the last result for this target; 0: there was none."""
+    row = state.rows(TARGETS).get(target)
+    return 0 if row is None else json.loads(row.value)
+
+
+def set_last_number(state: PipelineState, target: str, number: int) -> None:
+    state.put(TARGETS, target, StateRow(str(number).encode()))
+
+
+def results_waiting(state: PipelineState) -> list[str]:
+    """Targets that may not have all their results."""
+    return [space.removeprefix(RESULTS) for space in state.spaces if space.startswith(RESULTS)]
+
+
+def unconfirmed(state: PipelineState, target: str) -> list[tuple[int, StateRow]]:
+    """The results that may not have arrived, in the order of their numbers."""
+    return sorted((int(number), row) for number, row in state.rows(RESULTS + target).items())
+
+
+def confirm(state: PipelineState, target: str, numbers: Sequence[int]) -> None:
+    """The target has these results."""
+    for number in numbers:
+        state.put(RESULTS + target, str(number), None)
+
+
+def dead_letter(row: InputRow, id: MessageId, *, topic: str, subscription: str, reason: str, time: str) -> StepResult:
+    """The row as it was, with why it was given up. `time`: ISO 8601 text."""
+    properties = copied_properties(
+        row.properties, topic=topic, subscription=subscription, id=id, deliveries=1, reason=reason, time=time
+    )
+    payload = row.payload if row.sent is None else row.sent
+    if size_with_key(payload, row.key) + properties_size(properties) > MESSAGE_BYTES_MAX:
+        properties = dict(row.properties)  # With these alone it was a message before.
+    return StepResult(payload, row.key, row.event_time_us, properties)
+
+
+def _slot(result: StepResult) -> int:
+    if result.key is None:
+        return -1
+    return slot_of(result.key.encode() if isinstance(result.key, str) else result.key)

@@ -1,0 +1,243 @@
+"""The state of a pipeline in memory, and which part of its log is needed. Pure.
+
+Spaces:
+
+    pipeline          life, generation: names of its producers and subscriptions; topics that it reads, tables; host
+    position/<topic>  shard id -> the next offset
+    state/<step>      key of the function's dict -> value, both in JSON
+    columns           topic -> its columns, as queries see them
+    result-columns    database or lake -> the columns of its results
+    table/<topic>     key -> the newest row
+    windows/<step>    shard -> the first row that an open window has; `closed` -> end of the last closed window;
+                      `begins` -> see `_sql/first_windows.py`
+    versions/<step>/<topic>   time and key -> a row in the history of a table
+    counts            what `magnetar pipelines list` shows
+    target            topic -> number of the last result
+    result/<target>   number -> a result that may not have arrived
+"""
+
+from __future__ import annotations
+
+import heapq
+import json
+from collections import Counter, OrderedDict, deque
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+
+from magnetar.pipelines._state.checkpoint import Change, StateRow
+from magnetar.pipelines._state.spill_file import RowsInFile, StateFile, StateFull
+
+PIPELINE, POSITIONS, WINDOWS = "pipeline", "position/", "windows/"
+TABLES, VERSIONS = "table/", "versions/"
+COUNTS, RESULTS = "counts", "result/"
+COLUMNS, RESULT_COLUMNS = "columns", "result-columns"
+
+CLOSED = "closed"
+"""Key of the end of the last closed window, beside the shards with the first row that each needs."""
+
+BEGINS = "begins"
+"""Key of what `_sql/first_windows.py` stores."""
+
+AWAY = "away"
+"""Key of the names of the targets that cannot be reached, beside the other facts of the pipeline."""
+
+LOG_BYTES_MIN = 64 << 20
+"""A smaller log is not shortened."""
+
+BESIDE_ROWS_MAX = 64 << 10
+"""A commit has so many bytes beside its rows at most. What is more are their keys."""
+
+MEMORY_BYTES_MAX = 64 << 20
+"""Bytes of rows in memory; small ones take up to ten times as much. Beyond it, those that users make many of are in a
+file."""
+
+STATE_BYTES_MAX = 10 << 30
+
+LARGE = ("state/", TABLES, VERSIONS)
+"""What the names of spaces begin with that grow with the users' data."""
+
+FORGOTTEN = (POSITIONS, "state/", WINDOWS)
+"""What a reset empties. Tables stay, since their topics may have deleted their rows."""
+
+
+class PipelineState:
+    """Rows by space and key. What changes is collected for the next commit.
+
+    _sizes  bytes of the rows of each space
+    _ages   offset at which each row was committed last, the oldest first. Those in the file have it there
+    _log    offset and size of each commit, from the oldest on that is needed
+    """
+
+    def __init__(self) -> None:
+        self._spaces: dict[str, MutableMapping[str, StateRow]] = {}
+        self._file: StateFile | None = None
+        self._sizes: Counter[str] = Counter()
+        self._changed: dict[tuple[str, str], None] = {}
+        self._ages: OrderedDict[tuple[str, str], int] = OrderedDict()
+        self._log: deque[tuple[int, int]] = deque()
+        self._log_bytes = self._large_bytes = 0
+        self._bytes_beside_rows = 0
+        """What each commit adds to the log beside its rows, as measured at the last one."""
+        self.living_bytes = 0
+
+    def rows(self, space: str) -> Mapping[str, StateRow]:
+        return self._spaces.get(space, {})
+
+    @property
+    def spaces(self) -> list[str]:
+        """The spaces that have rows."""
+        return [space for space, rows in self._spaces.items() if rows]
+
+    @property
+    def has_changed(self) -> bool:
+        return bool(self._changed)
+
+    @property
+    def changed_rows(self) -> int:
+        return len(self._changed)
+
+    @property
+    def oldest(self) -> int:
+        """Offset of the oldest commit that is needed; 0: there is none yet."""
+        in_memory = next(iter(self._ages.values()), None)
+        in_file = None if self._file is None else self._file.oldest
+        return min((age for age in (in_memory, in_file) if age is not None), default=0)
+
+    @property
+    def kept_bytes(self) -> int:
+        """Its size after a reset."""
+        return sum(size for space, size in self._sizes.items() if not space.startswith(FORGOTTEN))
+
+    def committed_at(self, space: str, key: str) -> int | None:
+        """Offset of the commit that has this row, which is in memory. None: it was not committed."""
+        return self._ages.get((space, key))
+
+    def put(self, space: str, key: str, row: StateRow | None) -> None:
+        """Change a row; None deletes it. Raises StateFull."""
+        self._set(space, key, row)
+        if row is not None and self.living_bytes > STATE_BYTES_MAX:
+            raise StateFull("the state of a pipeline has at most 10 GB: functions delete keys that they need no more")
+        self._changed[space, key] = None
+
+    def take_changes(self) -> list[Change]:
+        """What the next commit stores. In a long log, the oldest rows are among it, so that its beginning can go."""
+        changes = [(space, key, self.rows(space).get(key)) for space, key in self._changed]
+        if self._log_bytes > max(LOG_BYTES_MIN, 2 * self.living_bytes):
+            room = _size_of(changes) + self._bytes_beside_rows
+            for _, (space, key) in self._by_age():
+                if room <= 0:
+                    break
+                if (space, key) not in self._changed:
+                    row = self.rows(space)[key]
+                    changes.append((space, key, row))
+                    room -= row.size_bytes
+        self._changed = {}
+        return changes
+
+    def committed(self, changes: Sequence[Change], offset: int, size_bytes: int) -> None:
+        """These changes are stored, in messages from this offset on."""
+        for space, key, row in changes:
+            self._ages.pop((space, key), None)
+            if row is not None and not self._is_in_file(space):
+                self._ages[space, key] = offset
+        if self._file is not None:
+            self._file.committed((change for change in changes if self._is_in_file(change[0])), offset)
+        self._bytes_beside_rows = min(max(0, size_bytes - _size_of(changes)), BESIDE_ROWS_MAX)
+        self._log.append((offset, size_bytes))
+        self._log_bytes += size_bytes
+        oldest = self.oldest
+        while self._log and self._log[0][0] < oldest:
+            self._log_bytes -= self._log.popleft()[1]
+
+    def replay(self, changes: Sequence[Change], offset: int, size_bytes: int, *, is_reset: bool = False) -> None:
+        """Changes that were read from the log."""
+        for space in [space for space in self._spaces if is_reset and space.startswith(FORGOTTEN)]:
+            self._empty(space)
+        for space, key, row in changes:
+            self._set(space, key, row)
+        self.committed(changes, offset, size_bytes)
+
+    def _set(self, space: str, key: str, row: StateRow | None) -> None:
+        if space not in self._spaces:
+            self._spaces[space] = RowsInFile(self._file, space) if self._file and space.startswith(LARGE) else {}
+        rows = self._spaces[space]
+        former = rows.get(key)
+        added = (row.size_bytes if row else 0) - (former.size_bytes if former else 0)
+        self.living_bytes += added
+        self._sizes[space] += added
+        if row is not None:
+            rows[key] = row
+        elif former is not None:
+            del rows[key]
+        if self._file is None and space.startswith(LARGE):
+            self._large_bytes += added
+            if self._large_bytes > MEMORY_BYTES_MAX:
+                self._move_to_file()
+
+    def _empty(self, space: str) -> None:
+        """At once: a state may have millions of rows."""
+        rows, size = self._spaces.pop(space), self._sizes.pop(space, 0)
+        self.living_bytes -= size
+        if self._file is not None and space.startswith(LARGE):
+            self._file.empty(space)
+            return
+        if space.startswith(LARGE):
+            self._large_bytes -= size
+        for key in rows:
+            self._ages.pop((space, key), None)
+
+    def _move_to_file(self) -> None:
+        self._file = StateFile()
+        for space in [space for space in self._spaces if space.startswith(LARGE)]:
+            rows = sorted(self._spaces[space].items())
+            self._file.fill(space, ((key, row, self._ages.pop((space, key), None)) for key, row in rows))
+            self._spaces[space] = RowsInFile(self._file, space)
+
+    def _is_in_file(self, space: str) -> bool:
+        return self._file is not None and space.startswith(LARGE)
+
+    def _by_age(self) -> Iterator[tuple[int, tuple[str, str]]]:
+        in_memory = ((age, id) for id, age in self._ages.items())
+        return in_memory if self._file is None else heapq.merge(in_memory, self._file.by_age())
+
+
+def _size_of(changes: Sequence[Change]) -> int:
+    return sum(row.size_bytes for _, _, row in changes if row)
+
+
+class StoredValues(Mapping[str, bytes]):
+    """The values of a space, as the function of a step reads them."""
+
+    def __init__(self, state: PipelineState, space: str) -> None:
+        self._state, self._space = state, space
+
+    def __getitem__(self, key: str) -> bytes:
+        return self._state.rows(self._space)[key].value
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._state.rows(self._space))
+
+    def __len__(self) -> int:
+        return len(self._state.rows(self._space))
+
+
+def generation_in(state: PipelineState) -> int:
+    """A reset begins the next one, with other subscriptions."""
+    return int(state.rows(PIPELINE)["generation"].value)
+
+
+def names_in(state: PipelineState, pipeline: str) -> tuple[str, str]:
+    """The life of a pipeline, and its subscription in the topics that it reads."""
+    life = state.rows(PIPELINE)["life"].value.decode()
+    return life, f"{pipeline}.{life}.{generation_in(state)}"
+
+
+def topics_in(state: PipelineState, kind: str = "topics") -> list[str]:
+    """The topics that the pipeline read when it started last; kind `tables`: those that were tables."""
+    row = state.rows(PIPELINE).get(kind)
+    return [] if row is None else json.loads(row.value)
+
+
+def targets_away(state: PipelineState) -> list[str]:
+    """The databases and lakes that the instance could not reach when it committed last."""
+    row = state.rows(PIPELINE).get(AWAY)
+    return [] if row is None else json.loads(row.value)

@@ -1,0 +1,81 @@
+"""What commands need of a state. Each commit has it, so that they read one message instead of gigabytes. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from magnetar.pipelines._state.checkpoint import Change, StateRow
+from magnetar.pipelines._state.store import (
+    CLOSED,
+    COLUMNS,
+    COUNTS,
+    PIPELINE,
+    POSITIONS,
+    RESULT_COLUMNS,
+    RESULTS,
+    WINDOWS,
+    PipelineState,
+    generation_in,
+)
+
+
+class StateSummary(NamedTuple):
+    """A summary of the state after a commit.
+
+    rows         space, key and value: names, positions and counts
+    columns      space, key, and offset of the commit that has the columns of a topic or table; None: this commit
+    kept_bytes   size of the state after a reset
+    """
+
+    rows: Sequence[tuple[str, str, str]] = ()
+    columns: Sequence[tuple[str, str, int | None]] = ()
+    pending_results: int = 0
+    state_bytes: int = 0
+    kept_bytes: int = 0
+
+    @classmethod
+    def of(cls, state: PipelineState, changes: Sequence[Change]) -> StateSummary:
+        """changes: what this commit stores."""
+        new = {(space, key) for space, key, _ in changes if space in (COLUMNS, RESULT_COLUMNS)}
+        return cls(
+            _rows(state),
+            [
+                (space, key, None if (space, key) in new else state.committed_at(space, key))
+                for space in (COLUMNS, RESULT_COLUMNS)
+                for key in state.rows(space)
+            ],
+            sum(len(state.rows(space)) for space in state.spaces if space.startswith(RESULTS)),
+            state.living_bytes,
+            state.kept_bytes,
+        )
+
+    @classmethod
+    def decode(cls, facts: Mapping[str, Any]) -> StateSummary:
+        """The inverse of `_asdict`, after it was JSON."""
+        return cls(**facts)
+
+    def state(self) -> PipelineState:
+        """Only with these rows."""
+        state = PipelineState()
+        for space, key, value in self.rows:
+            state.put(space, key, StateRow(value.encode()))
+        return state
+
+    def after_reset(self, offset: int) -> StateSummary:
+        """With the next generation of subscriptions. offset: of the commit that has this summary."""
+        state = self.state()
+        generation = StateRow(b"%d" % (generation_in(state) + 1))
+        state.replay([(PIPELINE, "generation", generation)], 0, 0, is_reset=True)
+        columns = [(space, key, offset if at is None else at) for space, key, at in self.columns]
+        return self._replace(rows=_rows(state), columns=columns, state_bytes=self.kept_bytes)
+
+
+def _rows(state: PipelineState) -> list[tuple[str, str, str]]:
+    return [
+        (space, key, row.value.decode())
+        for space in state.spaces
+        if space.startswith((PIPELINE, POSITIONS, COUNTS, WINDOWS))
+        for key, row in state.rows(space).items()
+        if key == CLOSED or not space.startswith(WINDOWS)
+    ]

@@ -1,0 +1,1 @@
+"""Tools around a pipeline: dry runs, previews and administration. Start with `admin.py`."""

@@ -1,0 +1,211 @@
+"""What `magnetar pipelines` does: look at pipelines, let them begin again, delete them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+
+from magnetar.client import (
+    EARLIEST,
+    AlreadyExists,
+    Client,
+    InvalidArgument,
+    OrderRefused,
+    Position,
+    Producer,
+    SubscriptionNotFound,
+    TopicNotFound,
+)
+from magnetar.client._core.names import checked_name
+from magnetar.pipelines._model.event_time import closed_at
+from magnetar.pipelines._runtime.steps import DEAD_LETTERS, LATE_ROWS, MISSING_ROWS, counted
+from magnetar.pipelines._state.changelog import NAMESPACE, RUN, is_running, state_topic
+from magnetar.pipelines._state.changelog_tail import NewestCommit, newest_commit
+from magnetar.pipelines._state.checkpoint import BEGIN, RESET, encode
+from magnetar.pipelines._state.store import (
+    CLOSED,
+    PIPELINE,
+    WINDOWS,
+    PipelineState,
+    generation_in,
+    names_in,
+    targets_away,
+    topics_in,
+)
+from magnetar.pipelines._state.summary import StateSummary
+
+LOOKS = 4
+LOOK_S = 0.5
+"""An instance that has just ended is listed for a moment."""
+
+
+@dataclass(frozen=True, slots=True)
+class PipelineSummary:
+    """A pipeline in a list.
+
+    state             running or stopped
+    host              name of the machine where it runs; None: it is stopped
+    lag_messages      that its topics have and it has not handled
+    pending_results   committed, and perhaps not published yet
+    late_rows         that came after their windows had closed; they are dead letters, too
+    dead_letters      rows that a step could not handle
+    missing_rows      that were deleted before the pipeline could read them
+    event_time        the windows of its queries up to here have closed; None: it has none, or none has
+    waiting_for       targets that are away; else why it gets nothing from a topic, as its subscription there says
+    """
+
+    pipeline: str
+    state: str
+    topics: tuple[str, ...]
+    lag_messages: int
+    pending_results: int
+    state_bytes: int
+    late_rows: int = 0
+    dead_letters: int = 0
+    missing_rows: int = 0
+    event_time: datetime | None = None
+    waiting_for: tuple[str, ...] = ()
+    host: str | None = None
+
+
+async def list_pipelines(client: Client) -> list[PipelineSummary]:
+    """All that have ever run and were not deleted."""
+    found = []
+    for topic in await client.admin.topics.list(NAMESPACE):
+        with suppress(InvalidArgument):  # It was deleted meanwhile.
+            found.append(await describe_pipeline(client, topic.rpartition("/")[2]))
+    return found
+
+
+async def describe_pipeline(client: Client, name: str) -> PipelineSummary:
+    """Raises InvalidArgument if there is none of this name."""
+    summary = await _summary_of(client, name)
+    state, is_run = summary.state(), await is_running(client, name)
+    lag, waiting_for = await _lag(client, name, state)
+    if away := targets_away(state):
+        waiting_for = tuple(f"{target}: it is away, locked or full; the pipeline's log says why" for target in away)
+    return PipelineSummary(
+        name,
+        "running" if is_run else "stopped",
+        tuple(topics_in(state)),
+        lag,
+        summary.pending_results,
+        summary.state_bytes,
+        late_rows=counted(state, LATE_ROWS),
+        dead_letters=counted(state, DEAD_LETTERS),
+        missing_rows=counted(state, MISSING_ROWS),
+        event_time=_event_time(state),
+        waiting_for=waiting_for if is_run else (),
+        host=_host(state) if is_run else None,
+    )
+
+
+async def reset_pipeline(client: Client, name: str, start: Position) -> None:
+    """Let a stopped pipeline read again from there, with empty state. Its next start does the work.
+
+    Results that are committed are still published. Raises InvalidArgument, OrderRefused.
+    """
+    await check_stopped(client, name)
+    # With this name for the producer, no instance that is still at work can commit.
+    async with client.producer(state_topic(name), name=RUN, create=False) as producer:
+        [begin] = encode(BEGIN, secrets.token_hex(8), 0, 0, [])
+        newest = await newest_commit(client, name, await producer.send(begin))
+        if newest is None:
+            raise InvalidArgument(f"it has no state: `magnetar run --from` says where it begins: pipeline=`{name}`")
+        summary = newest.summary.after_reset(newest.start)
+        state = summary.state()
+        generation, subscription, tables = generation_in(state), names_in(state, name)[1], topics_in(state, "tables")
+        for topic in topics_in(state):
+            with suppress(TopicNotFound):  # The next start creates both.
+                await _place(client, topic, subscription, EARLIEST if topic in tables else start)
+        await _store_reset(producer, newest, summary)
+        # The reset before this one may have been interrupted here.
+        await _delete_subscriptions(client, state, name, range(generation - 2, generation))
+
+
+async def _store_reset(producer: Producer, newest: NewestCommit, summary: StateSummary) -> None:
+    generation = summary.state().rows(PIPELINE)["generation"]
+    changes = [(PIPELINE, "generation", generation)]
+    [reset] = encode(RESET, secrets.token_hex(8), 0, newest.oldest, changes, summary._asdict())
+    await producer.send(reset)
+
+
+async def delete_pipeline(client: Client, name: str) -> None:
+    """Delete a stopped pipeline: its state, and its subscriptions, which hold back what its topics delete.
+
+    Topics that it has written stay. Results that it has not published are lost. Raises InvalidArgument, OrderRefused.
+    """
+    await check_stopped(client, name)
+    state = (await _summary_of(client, name)).state()
+    if state.rows(PIPELINE):
+        generation = generation_in(state)
+        # A reset that was interrupted has left the one before, or the one after.
+        await _delete_subscriptions(client, state, name, range(generation - 1, generation + 2))
+    await client.admin.topics.delete(state_topic(name))
+
+
+async def check_stopped(client: Client, name: str) -> None:
+    """Raises OrderRefused if it runs, InvalidArgument if there is none of this name."""
+    await _summary_of(client, name)
+    for _ in range(LOOKS):
+        if not await is_running(client, name):
+            return
+        await asyncio.sleep(LOOK_S)
+    raise OrderRefused(f"the pipeline is running: stop it first: pipeline=`{name}`")
+
+
+async def _summary_of(client: Client, name: str) -> StateSummary:
+    try:
+        newest = await newest_commit(client, checked_name("pipeline", name))
+        return StateSummary() if newest is None else newest.summary
+    except TopicNotFound:
+        raise InvalidArgument(
+            f"no pipeline of this name has run; `magnetar pipelines list` shows them: pipeline=`{name}`"
+        ) from None
+
+
+def _host(state: PipelineState) -> str | None:
+    row = state.rows(PIPELINE).get("host")
+    return None if row is None else row.value.decode()
+
+
+def _event_time(state: PipelineState) -> datetime | None:
+    steps = [state.rows(space) for space in state.spaces if space.startswith(WINDOWS)]
+    return closed_at(int(rows[CLOSED].value) for rows in steps if CLOSED in rows)
+
+
+async def _lag(client: Client, name: str, state: PipelineState) -> tuple[int, tuple[str, ...]]:
+    """How many messages wait for it, and why they do not come."""
+    lag, waiting_for = 0, []
+    for topic in topics_in(state):
+        with suppress(TopicNotFound, SubscriptionNotFound):
+            found = await client.admin.subscriptions.describe(topic, names_in(state, name)[1])
+            positions = {
+                int(shard): json.loads(row.value)["next"] for shard, row in state.rows(f"position/{topic}").items()
+            }
+            # Rows of open windows are not acknowledged, but they were handled.
+            behind = sum(max(0, one.end_offset - max(one.floor, positions.get(one.shard, 0))) for one in found.shards)
+            lag += behind
+            if behind or found.uncounted_shards:  # Else the subscription waits for acknowledgements alone.
+                waiting_for += [f"{topic}: {reason}" for reason in found.waiting_for]
+    return lag, tuple(waiting_for)
+
+
+async def _place(client: Client, topic: str, subscription: str, start: Position) -> None:
+    """A subscription at this position. An earlier reset that was interrupted may have left it elsewhere."""
+    try:
+        await client.admin.subscriptions.create(topic, subscription, type="stream", start=start)
+    except AlreadyExists:
+        await client.admin.subscriptions.seek(topic, subscription, start)
+
+
+async def _delete_subscriptions(client: Client, state: PipelineState, name: str, generations: range) -> None:
+    of_life = names_in(state, name)[1].rpartition(".")[0]
+    for topic in topics_in(state):
+        for generation in generations:
+            with suppress(TopicNotFound, SubscriptionNotFound):
+                await client.admin.subscriptions.delete(topic, f"{of_life}.{generation}")

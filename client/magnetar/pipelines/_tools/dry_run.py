@@ -1,0 +1,106 @@
+"""Runs the steps of a pipeline with state that is forgotten afterwards. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
+from typing import TYPE_CHECKING
+
+from magnetar.client.errors import InvalidArgument
+from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call
+from magnetar.pipelines._model.steps import EachStep
+from magnetar.pipelines._state.result_columns import ResultColumns
+from magnetar.pipelines._state.store import PipelineState
+from magnetar.pipelines.pipeline import Pipeline
+
+if TYPE_CHECKING:
+    from magnetar.pipelines._model.value_types import ValueType
+
+LATER_S = 1e9
+"""After this time all windows have closed."""
+
+
+class Rehearsal:
+    """A pipeline that begins with empty state, and stores nothing."""
+
+    def __init__(self, pipeline: Pipeline) -> None:
+        self._pipeline = pipeline
+        self._columns = ResultColumns(PipelineState(), pipeline.sinks)
+        self._states: dict[str, dict[str, bytes]] = {step.name: {} for step in pipeline.functions}
+        self._queries = None
+        self._shards: dict[str, dict[int, tuple[int, ...]]] = {}
+        if pipeline.queries:
+            from magnetar.pipelines._sql.queries import Queries
+
+            self._queries = Queries(pipeline, PipelineState(), self._columns)
+
+    @property
+    def topics(self) -> list[str]:
+        """The topics in the order in which they are read: tables first."""
+        return list(dict.fromkeys([*(self._queries.topics if self._queries else ()), *self._pipeline.topics]))
+
+    @property
+    def without_columns(self) -> Sequence[str]:
+        """Topics whose first rows `learn` needs."""
+        return self._queries.without_columns if self._queries else []
+
+    def learn(
+        self, topic: str, sample: Sequence[InputRow], registered: Mapping[str, ValueType] = MappingProxyType({})
+    ) -> None:
+        """Take the columns from its schema and the first rows. Raises InvalidArgument."""
+        assert self._queries is not None
+        if not self._queries.learn(topic, sample, registered):
+            raise InvalidArgument(f"a query needs rows of each topic, or columns= in its declaration: topic=`{topic}`")
+
+    def handle(self, topic: str, rows: Sequence[InputRow]) -> list[tuple[str, StepResult]]:
+        """The results of some rows with their topics, dead letters among them. Raises StepFailed."""
+        found: list[tuple[str, StepResult]] = []
+        for step in self._pipeline.functions:
+            if step.topic == topic:
+                for row in rows:
+                    found += self._call(step, row)
+        if self._queries and topic in self._queries.topics:
+            self._layout(topic, {row.shard for row in rows})
+            answers = self._queries.handle(topic, rows)
+            found += [(target, result) for target, results in answers.results for result in results]
+            found += [(self._pipeline.dead_letters_of(topic), _letter(rows[index])) for index, _ in answers.dead]
+        return found
+
+    def close_windows(self) -> list[tuple[str, StepResult]]:
+        """The results of all windows that are open. Raises StepFailed."""
+        found: list[tuple[str, StepResult]] = []
+        for step in self._queries.windows if self._queries else ():
+            for topic in step.topics:
+                self._layout(topic, {0} if topic not in self._shards else set())
+                for shard in self._shards[topic]:
+                    step.received(topic, shard, at_end=True, finished=False, now_s=0.0)
+        while self._queries and (closed := self._queries.close_windows(LATER_S)):
+            found += [(target, result) for target, results in closed for result in results]
+        return found
+
+    def _layout(self, topic: str, shards: set[int]) -> None:
+        assert self._queries is not None
+        known = self._shards.setdefault(topic, {})
+        if shards - known.keys():
+            known |= dict.fromkeys(shards, ())
+            for step in self._queries.windows:
+                step.layout(topic, known)
+
+    def _call(self, step: EachStep, row: InputRow) -> list[tuple[str, StepResult]]:
+        stored = self._states[step.name]
+        try:
+            results, changes = call(step, row, FunctionState(stored), self._columns.check)
+        except StepFailed:
+            if step.errors == "stop":
+                raise
+            return [(self._pipeline.dead_letters_of(step.topic), _letter(row))]
+        for key, value in changes.items():
+            if value is None:
+                stored.pop(key, None)
+            else:
+                stored[key] = value
+        return [(step.target or "", result) for result in results]
+
+
+def _letter(row: InputRow) -> StepResult:
+    return StepResult(row.payload, row.key, row.event_time_us)

@@ -1,0 +1,238 @@
+"""The metadata store in etcd v3, or in a server that speaks its API.
+
+Reads are linearizable. They are retried, also at other endpoints, until their time is over. A transaction is sent once:
+if its answer is lost, only the store knows whether it was applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from types import TracebackType
+from typing import Self
+
+from magnetar.etcd import etcd_pb2 as pb
+from magnetar.metadata.backends.etcd_channel import (
+    LEASE_GRANT,
+    RANGE,
+    TXN,
+    Compacted,
+    EtcdChannel,
+    Exhausted,
+    NoMetadataStore,
+    NotPermitted,
+    Times,
+)
+from magnetar.metadata.backends.etcd_codec import (
+    PAGE_KEYS_FIRST,
+    BadAnswer,
+    get_request,
+    get_result,
+    next_page_keys,
+    range_request,
+    range_result,
+    txn_request,
+    txn_result,
+)
+from magnetar.metadata.backends.etcd_endpoints import is_encrypted, parse_endpoints
+from magnetar.metadata.backends.etcd_lease import EtcdLease
+from magnetar.metadata.backends.etcd_watch import EtcdWatch
+from magnetar.metadata.backends.leases import check_ttl
+from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX
+from magnetar.metadata.store import (
+    Compare,
+    KeyValue,
+    MetadataError,
+    MetadataUnavailable,
+    Operation,
+    RangeResult,
+    TxnResult,
+    check_txn,
+)
+from magnetar.rpc.channel import ChannelTls
+
+OPEN_S = 10.0
+OPEN_POLL_S = 0.05
+RANGE_RESTARTS_MAX = 5
+
+
+def clock_with_suspensions() -> float:
+    """In seconds. It also counts the time in which this system is suspended, as the store does for its leases."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+class EtcdMetadata:
+    """See `store.MetadataStore`. Made by `open`."""
+
+    def __init__(self, channel: EtcdChannel) -> None:
+        self._channel = channel
+        self._watches: set[EtcdWatch] = set()
+        self._leases: set[EtcdLease] = set()
+
+    @classmethod
+    async def open(
+        cls,
+        url: str,
+        *,
+        open_s: float = OPEN_S,
+        times: Times | None = None,
+        rng: random.Random | None = None,
+        clock: Callable[[], float] = clock_with_suspensions,
+        tls: Callable[[], ChannelTls] | None = None,
+        known_key: str = CLUSTERS_PREFIX,
+    ) -> Self:
+        """Connects to the first usable endpoint in `etcd://host:port[,host:port]`.
+
+        tls         returns the newest certificate of this process; `etcds://` needs it
+        known_key   one that this process may read, if etcd has users
+
+        Raises MetadataUnavailable if none is found within `open_s`, NoMetadataStore as soon as it is certain that none
+        will be usable, and MetadataError for other things that an operator has to change.
+        """
+        if is_encrypted(url) and tls is None:
+            raise MetadataError(f"etcds:// needs a certificate: set tls_dir, or use etcd:// address=`{url}`")
+        channel = EtcdChannel(
+            parse_endpoints(url),
+            times or Times(),
+            rng=rng or random.Random(),
+            clock=clock,
+            tls=tls if is_encrypted(url) else None,
+            known_key=known_key,
+        )
+        store = cls(channel)
+        try:
+            await store._await_endpoint(open_s)
+            await store.get(known_key)
+        except NotPermitted as refusal:
+            await store.close()
+            raise MetadataError(str(refusal)) from None
+        except BaseException:
+            await store.close()
+            raise
+        return store
+
+    async def get(self, key: str) -> KeyValue | None:
+        self._channel.check_open()
+        if not key:
+            return None
+        answer = await self._channel.ask(RANGE, get_request(key), repeatable=True)
+        with _checked():
+            return get_result(answer, key)
+
+    async def range(self, prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
+        for _ in range(RANGE_RESTARTS_MAX):
+            try:
+                return await self._range(prefix, after, limit)
+            except Compacted:
+                continue
+        raise MetadataUnavailable(
+            f"the metadata store compacts its history faster than a range can be read: prefix=`{prefix}`"
+        )
+
+    async def snapshot(self, prefix: str) -> AsyncIterator[RangeResult]:
+        """All keys under the prefix as of one revision, page by page. Raises MetadataUnavailable."""
+        try:
+            async for page in self._pages(prefix, "", 0):
+                yield page
+        except Compacted:
+            raise MetadataUnavailable(
+                f"the metadata store compacts its history faster than it can be read: prefix=`{prefix}`"
+            ) from None
+
+    async def _range(self, prefix: str, after: str, limit: int) -> RangeResult:
+        items: list[KeyValue] = []
+        async for page in self._pages(prefix, after, limit):
+            items += page.items
+        return RangeResult(tuple(items), page.revision, page.more)
+
+    async def _pages(self, prefix: str, after: str, limit: int) -> AsyncIterator[RangeResult]:
+        """At least one page, all as of the revision of the first one. `more` of the last one: the limit was reached."""
+        page_keys, revision, count = PAGE_KEYS_FIRST, 0, 0
+        while True:
+            asked = min(page_keys, limit - count) if limit else page_keys
+            try:
+                answer = await self._channel.ask(RANGE, range_request(prefix, after, asked, revision), repeatable=True)
+            except Exhausted:
+                if asked == 1:
+                    raise
+                page_keys = asked // 2
+                continue
+            with _checked():
+                page = range_result(answer, prefix, after, asked)
+            revision = revision or page.revision
+            count += len(page.items)
+            yield replace(page, revision=revision)
+            if not page.more or count == limit:
+                return
+            after = page.items[-1].key
+            page_keys = next_page_keys(asked, page.items)
+
+    async def txn(self, compares: Sequence[Compare], operations: Sequence[Operation]) -> TxnResult:
+        check_txn(compares, operations)
+        self._channel.check_open()
+        request = txn_request(compares, operations)
+        answer = await self._channel.ask(TXN, request, repeatable=not operations)
+        with _checked():
+            return txn_result(answer, request)
+
+    def watch(self, prefix: str, *, from_revision: int) -> EtcdWatch:
+        watch = EtcdWatch(self._channel, prefix, from_revision, self._watches.discard)
+        self._watches.add(watch)
+        return watch
+
+    async def grant_lease(self, ttl_s: float) -> EtcdLease:
+        """The time to live is rounded up to whole seconds, and may be longer than `ttl_s`: etcd has a minimum."""
+        check_ttl(ttl_s)
+        self._channel.check_open()
+        # A lease without an answer has no keys and expires: another request does no harm.
+        answer, sent_at = await self._channel.ask_timed(
+            LEASE_GRANT, pb.LeaseGrantRequest(ttl=math.ceil(ttl_s)), repeatable=True
+        )
+        if answer.error or not answer.id or answer.ttl < 1:
+            raise MetadataUnavailable(
+                f"the metadata store did not grant a lease: reason=`{answer.error}` ttl=`{answer.ttl}`"
+            )
+        lease = EtcdLease(self._channel, answer.id, answer.ttl, sent_at)
+        self._leases = {held for held in self._leases if not held.lost} | {lease}
+        return lease
+
+    async def close(self) -> None:
+        """Ends watches, and stops renewing leases, which then expire at the server."""
+        for lease in self._leases:
+            await lease.end()
+        await self._channel.close()
+        for watch in list(self._watches):
+            await watch.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    async def _await_endpoint(self, open_s: float) -> None:
+        """Raises before the time is over if no endpoint can ever be used."""
+        waiting = asyncio.ensure_future(self._channel.connected(open_s))
+        try:
+            while not (await asyncio.wait({waiting}, timeout=OPEN_POLL_S))[0]:
+                if self._channel.is_unusable():
+                    raise NoMetadataStore(self._channel.explain())
+            await waiting
+        finally:
+            waiting.cancel()
+            await asyncio.gather(waiting, return_exceptions=True)
+
+
+@contextmanager
+def _checked() -> Iterator[None]:
+    try:
+        yield
+    except BadAnswer as error:
+        raise MetadataUnavailable(f"the metadata store sent an invalid answer: reason=`{error}`") from error

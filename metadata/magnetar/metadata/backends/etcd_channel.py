@@ -1,0 +1,484 @@
+"""The connection to one of etcd's endpoints, and the change to the next one when it fails.
+
+One task owns the connection. It checks an endpoint (it must be an etcd of the same cluster as before, with a leader),
+passes the connection to the calls, and checks it again every `ping_s`. It disconnects when a check or a call fails.
+This ends the streams of the connection, and their owners open them again on the next one. Calls in progress get one
+more `attempt_s` for their answer.
+
+A request without an answer may have been applied. Only requests that may be applied twice are repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+import grpc
+import grpc.aio
+import structlog
+
+from magnetar.etcd import etcd_pb2 as pb
+from magnetar.metadata.backends.etcd_codec import BadAnswer, EtcdResponse, StoreIdentity, get_request, parse
+from magnetar.metadata.backends.etcd_endpoints import EndpointChoice
+from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX
+from magnetar.metadata.store import LeaseExpired, MetadataError, MetadataUnavailable
+from magnetar.rpc.channel import CONNECTION_OPTIONS, ChannelTls, Options, open_channel, other_protocol
+
+RECEIVE_BYTES_MAX = 16 << 20
+"""A key with its value, a page or a fragment of a watch has at most about 2 MiB, unless values grow between two
+pages."""
+SEND_BYTES_MAX = 4 << 20
+REASON_CHARS_MAX = 200
+CALL_S_MIN = 0.001
+
+CHANNEL_OPTIONS: Options = (
+    *CONNECTION_OPTIONS,
+    ("grpc.max_receive_message_length", RECEIVE_BYTES_MAX),
+    ("grpc.max_send_message_length", SEND_BYTES_MAX),
+    ("grpc.service_config_disable_resolution", 1),
+)
+METADATA = (("hasleader", "true"),)
+"""With this, a member without a leader refuses calls and ends streams; otherwise it would not answer."""
+
+log = structlog.get_logger("magnetar.metadata.etcd_channel")
+AnswerT = TypeVar("AnswerT", bound=EtcdResponse)
+
+
+@dataclass(frozen=True, slots=True)
+class Method(Generic[AnswerT]):
+    path: str
+    from_bytes: Callable[[bytes], AnswerT]
+
+
+RANGE = Method("/etcdserverpb.KV/Range", pb.RangeResponse.FromString)
+TXN = Method("/etcdserverpb.KV/Txn", pb.TxnResponse.FromString)
+WATCH = Method("/etcdserverpb.Watch/Watch", pb.WatchResponse.FromString)
+LEASE_GRANT = Method("/etcdserverpb.Lease/LeaseGrant", pb.LeaseGrantResponse.FromString)
+LEASE_REVOKE = Method("/etcdserverpb.Lease/LeaseRevoke", pb.LeaseRevokeResponse.FromString)
+LEASE_KEEP_ALIVE = Method("/etcdserverpb.Lease/LeaseKeepAlive", pb.LeaseKeepAliveResponse.FromString)
+STATUS = Method("/etcdserverpb.Maintenance/Status", pb.StatusResponse.FromString)
+
+LINEARIZABLE: frozenset[str] = frozenset({RANGE.path, TXN.path})
+LEASE_NOT_FOUND = "lease not found"
+RIGHTS_CHANGED = "auth store is old"
+"""In etcd's text for a request that it has not applied, because its users or roles were changed meanwhile."""
+REFUSALS = (
+    grpc.StatusCode.INVALID_ARGUMENT,
+    grpc.StatusCode.UNAUTHENTICATED,
+    grpc.StatusCode.PERMISSION_DENIED,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Times:
+    """Time limits, in seconds."""
+
+    attempt_s: float = 2.0
+    """For one endpoint to answer a request that can be repeated at another one."""
+    call_s: float = 5.0
+    """For a connection, and again for the answer; for a request that can be repeated, for both together."""
+    ping_s: float = 2.0
+    """Between two checks of the connected endpoint."""
+
+
+class Unanswered(Exception):
+    """The endpoint did not answer, and the message says why. `definite`: waiting longer is useless."""
+
+    def __init__(self, reason: str, code: grpc.StatusCode | None = None, *, definite: bool = False) -> None:
+        super().__init__(reason)
+        self.code = code
+        self.definite = definite
+
+
+class NoMetadataStore(MetadataError):
+    """No endpoint can be used, and waiting is useless."""
+
+
+class Compacted(MetadataError):
+    """The requested revision was compacted."""
+
+
+class Exhausted(MetadataUnavailable):
+    """The answer is too large to receive, or etcd has no space or capacity for the request."""
+
+
+class NotPermitted(MetadataUnavailable):
+    """The users or roles of etcd do not allow the request, and nothing was changed. It is sent again as if there had
+    been no answer: what runs already goes on until an operator has corrected them."""
+
+
+_CONNECTION_FAILURES = {
+    "Connection refused": "connection refused: nothing listens there",
+    "WRONG_VERSION_NUMBER": "this port speaks plain text: name its port for TLS, or use etcd:// instead of etcds://",
+    "CERTIFICATE_VERIFY_FAILED": "its certificate is not from the authority in ca.crt of tls_dir, or has ended",
+    "Hostname Verification Check failed": "its certificate names other hosts: issue one with --host for this address",
+}
+"""In gRPC's text, and what to do."""
+
+
+def unanswered(error: grpc.aio.AioRpcError) -> Unanswered:
+    code = error.code()
+    text = " ".join((error.details() or code.name.lower()).split())
+    details = text[:REASON_CHARS_MAX]
+    if code is grpc.StatusCode.DEADLINE_EXCEEDED:
+        return Unanswered("no answer in time", code)
+    if code is grpc.StatusCode.UNIMPLEMENTED:
+        return Unanswered(f"it is not an etcd: {details}", code, definite=True)
+    if spoken := other_protocol(error):
+        return Unanswered(f"it is not an etcd: it speaks {spoken} instead of gRPC", code, definite=True)
+    for words, reason in _CONNECTION_FAILURES.items():
+        if words in text:
+            return Unanswered(reason, code)
+    if "failed to connect" in text and "Socket closed" in text:
+        return Unanswered("it closed the connection: if it expects TLS, use etcds:// and a certificate of its CA", code)
+    return Unanswered(details, code)
+
+
+def remedy_of(refusal: Unanswered) -> str:
+    if "etcdserver" not in str(refusal):
+        return ""
+    if refusal.code is grpc.StatusCode.PERMISSION_DENIED:
+        return "give the user of etcd that the certificate names a role for the prefix /magnetar/: "
+    if refusal.code is grpc.StatusCode.INVALID_ARGUMENT and "user name" not in str(refusal):
+        return ""
+    return (
+        "Magnetar sends no passwords: switch authentication off in etcd, or use etcds:// and a certificate whose "
+        "common name is a user of etcd: "
+    )
+
+
+class EtcdStream(Generic[AnswerT]):
+    """A stream of requests and answers on a connection. One task at a time may use it."""
+
+    def __init__(self, connection: Connection, method: Method[AnswerT], call: Any) -> None:
+        self._connection = connection
+        self._method = method
+        self._call = call
+
+    async def send(self, request: Any) -> None:
+        """Raises Unanswered when the stream has ended."""
+        cancels = _cancels()
+        try:
+            await self._call.write(request.SerializeToString())
+        except grpc.aio.AioRpcError as error:
+            raise unanswered(error) from error
+        except asyncio.InvalidStateError:
+            await self.receive()  # raises what ended it
+        except asyncio.CancelledError as error:
+            raise _closed_or(error, cancels) from None
+
+    async def receive(self) -> AnswerT:
+        """Raises Unanswered when the stream has ended, BadAnswer."""
+        cancels = _cancels()
+        try:
+            data = await self._call.read()
+        except grpc.aio.AioRpcError as error:
+            raise unanswered(error) from error
+        except asyncio.CancelledError as error:
+            raise _closed_or(error, cancels) from None
+        if data is grpc.aio.EOF:
+            raise Unanswered("it ended the stream")
+        answer = parse(data, self._method.from_bytes)
+        self._connection.identity.check(answer.header)
+        return answer
+
+    def close(self) -> None:
+        self._call.cancel()
+        self._connection.forget(self)
+
+
+def _cancels() -> int:
+    """How many cancellations of the current task are pending."""
+    task = asyncio.current_task()
+    return 0 if task is None else task.cancelling()
+
+
+def _closed_or(cancelled: asyncio.CancelledError, cancels_before: int) -> BaseException:
+    """gRPC raises CancelledError for a closed call, as if its task had been cancelled. This finds out which it was."""
+    return cancelled if _cancels() > cancels_before else Unanswered("it was disconnected")
+
+
+class Connection:
+    """A channel to one endpoint, until it is disconnected."""
+
+    def __init__(self, index: int, endpoint: str, identity: StoreIdentity, tls: ChannelTls | None) -> None:
+        self.index = index
+        self.endpoint = endpoint
+        self.identity = identity
+        self.disconnected = asyncio.Event()
+        self._channel = open_channel(endpoint, CHANNEL_OPTIONS, tls)
+        self._streams: set[EtcdStream[Any]] = set()
+        self._calls: set[Any] = set()
+
+    async def ask(self, method: Method[AnswerT], request: Any, timeout_s: float) -> AnswerT:
+        """Raises Unanswered, BadAnswer."""
+        call = self._channel.unary_unary(method.path)
+        cancels = _cancels()
+        try:
+            data: bytes = await call(request.SerializeToString(), timeout=timeout_s, metadata=METADATA)
+        except grpc.aio.AioRpcError as error:
+            raise unanswered(error) from error
+        except grpc.aio.UsageError as error:
+            raise Unanswered("it was disconnected") from error
+        except asyncio.CancelledError as error:
+            raise _closed_or(error, cancels) from None
+        answer = parse(data, method.from_bytes)
+        self.identity.check(answer.header)
+        return answer
+
+    def stream(self, method: Method[AnswerT]) -> EtcdStream[AnswerT]:
+        """Raises Unanswered if it is disconnected."""
+        try:
+            call = self._channel.stream_stream(method.path)(metadata=METADATA)
+        except grpc.aio.UsageError as error:
+            raise Unanswered("it was disconnected") from error
+        self._calls.add(call)
+        call.add_done_callback(self._calls.discard)
+        stream = EtcdStream(self, method, call)
+        self._streams.add(stream)
+        return stream
+
+    def forget(self, stream: EtcdStream[Any]) -> None:
+        self._streams.discard(stream)
+
+    def disconnect(self, grace_s: float) -> asyncio.Task[None]:
+        """Ends the streams at once, and each call when it is answered, or after `grace_s`."""
+        self.disconnected.set()
+        for stream in list(self._streams):
+            stream.close()
+        return asyncio.create_task(self._close(grace_s), name=f"metadata-close {self.endpoint}")
+
+    async def _close(self, grace_s: float) -> None:
+        await self._channel.close(grace_s)
+        # gRPC reports the end of a call to the event loop that began it, which must still run.
+        await asyncio.gather(*(call.code() for call in self._calls))
+
+
+class EtcdChannel:
+    """Sends requests to the connected endpoint, whichever it is.
+
+    tls         returns the newest certificate, for each new connection; None: they are plain text
+    known_key   one that the user of etcd may read, if it has users
+    """
+
+    def __init__(
+        self,
+        endpoints: tuple[str, ...],
+        times: Times,
+        *,
+        rng: random.Random,
+        clock: Callable[[], float],
+        tls: Callable[[], ChannelTls] | None = None,
+        known_key: str = CLUSTERS_PREFIX,
+    ) -> None:
+        self.times = times
+        self.clock = clock
+        self.rng = rng
+        self._tls = tls
+        self._known_key = known_key
+        self._identity = StoreIdentity()
+        self._choice = EndpointChoice(endpoints, rng)
+        self._reasons: dict[int, Unanswered] = {}
+        self._connection: Connection | None = None
+        self._changed = asyncio.Event()
+        self._closing: set[asyncio.Task[None]] = set()
+        self._closed = False
+        self._logged_refusal = ""
+        self._keeper = asyncio.create_task(self._run(), name="metadata-connection")
+
+    # Calls.
+
+    async def connected(self, timeout_s: float | None) -> Connection:
+        """Waits for a connection. Raises MetadataUnavailable, and MetadataError after `close`."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    self.check_open()
+                    if self._connection is not None:
+                        return self._connection
+                    await self._changed.wait()
+        except TimeoutError:
+            raise MetadataUnavailable(self.explain()) from None
+
+    async def ask(self, method: Method[AnswerT], request: Any, *, repeatable: bool) -> AnswerT:
+        """Sends the request and returns the answer. See `ask_timed`."""
+        return (await self.ask_timed(method, request, repeatable=repeatable))[0]
+
+    async def ask_timed(self, method: Method[AnswerT], request: Any, *, repeatable: bool) -> tuple[AnswerT, float]:
+        """Returns the answer, and when its request was sent.
+
+        A `repeatable` request may be applied twice. It is repeated, if possible at another endpoint, until its time is
+        over. Raises MetadataUnavailable when the outcome is unknown, LeaseExpired, MetadataError if etcd refuses it.
+        """
+        deadline = self.clock() + self.times.call_s
+        while True:
+            connection = await self.connected(deadline - self.clock())
+            sent_at, asked_at = self.clock(), self._identity.revision
+            timeout_s = min(self.times.attempt_s, deadline - sent_at) if repeatable else self.times.call_s
+            try:
+                answer = await connection.ask(method, request, max(CALL_S_MIN, timeout_s))
+                if method.path in LINEARIZABLE:
+                    self._identity.check_revision(answer.header, asked_at)
+                return answer, sent_at
+            except BadAnswer as error:
+                self.disconnect(connection, str(error))
+                raise _unavailable(connection, error) from error
+            except Unanswered as error:
+                if RIGHTS_CHANGED in str(error) and self.clock() < deadline:
+                    continue
+                self._judge(connection, error)
+                if not repeatable or self.clock() >= deadline:
+                    raise _unavailable(connection, error) from error
+
+    def _judge(self, connection: Connection, error: Unanswered) -> None:
+        """Raises the matching error for a definite answer of etcd. Otherwise disconnects: the outcome is unknown."""
+        reason = f"endpoint=`{connection.endpoint}` reason=`{error}`"
+        if self._closed:
+            raise MetadataUnavailable("the metadata store was closed before it answered") from error
+        if error.code is grpc.StatusCode.NOT_FOUND and LEASE_NOT_FOUND in str(error):
+            raise LeaseExpired(f"no such lease: {reason}") from error
+        if error.code is grpc.StatusCode.OUT_OF_RANGE:
+            raise Compacted(f"the requested revision was compacted: {reason}") from error
+        if error.code is grpc.StatusCode.RESOURCE_EXHAUSTED:
+            raise Exhausted(
+                "the metadata store has no space left, or the request or its answer is too large: "
+                f"see `etcdctl alarm list`: {reason}"
+            ) from error
+        if error.code in REFUSALS:
+            remedy = remedy_of(error)
+            message = f"etcd refuses the request: {remedy}{reason}"
+            if not remedy:
+                raise MetadataError(message) from error
+            if message != self._logged_refusal:
+                self._logged_refusal = message
+                log.warning("the metadata store refuses a request: trying again", reason=message)
+            raise NotPermitted(message) from error
+        self.disconnect(connection, str(error))
+
+    def disconnect(self, connection: Connection, reason: str) -> None:
+        """Disconnects, so that the next endpoint is tried. Does nothing if it is disconnected already."""
+        if connection is not self._connection:
+            return
+        log.warning("disconnecting from a metadata endpoint", endpoint=connection.endpoint, reason=reason)
+        self._connection = None
+        self._changed.clear()
+        self._reasons[connection.index] = Unanswered(reason)
+        self._choice.failed(connection.index, self.clock())
+        self._close_connection(connection, self.times.attempt_s)
+
+    def check_open(self) -> None:
+        if self._closed:
+            raise MetadataError("the metadata store is closed")
+
+    @property
+    def closed(self) -> bool:
+        return self._closed
+
+    def explain(self) -> str:
+        """One line that says why there is no connection, with a remedy."""
+        reasons = [str(self._reasons.get(i, "no answer yet")) for i in range(len(self._choice.endpoints))]
+        each = "; ".join(f"{e}: {reason}" for e, reason in zip(self._choice.endpoints, reasons, strict=True))
+        tried = f"endpoints=`{each}`"
+        if self.is_unusable():
+            return f"no endpoint can serve as metadata store: check that these are its client addresses: {tried}"
+        return (
+            "the metadata store does not answer: check that it runs, that these are its client addresses and that this "
+            f"machine can reach them: {tried}"
+        )
+
+    def is_unusable(self) -> bool:
+        """Every endpoint was tried, and none will be usable."""
+        tried = [self._reasons.get(i) for i in range(len(self._choice.endpoints))]
+        return self._connection is None and all(reason is not None and reason.definite for reason in tried)
+
+    async def close(self) -> None:
+        """Ends the streams. Requests in progress get no answer."""
+        self._closed = True
+        self._keeper.cancel()
+        await asyncio.gather(self._keeper, return_exceptions=True)
+        if self._connection is not None:
+            self._close_connection(self._connection, 0.0)
+            self._connection = None
+        self._changed.set()
+        await asyncio.gather(*self._closing)
+
+    # The task that owns the connection.
+
+    async def _run(self) -> None:
+        while True:
+            connection = await self._connect()
+            self._reasons.clear()
+            self._choice.serves(connection.index, self.clock())
+            self._connection = connection
+            self._changed.set()
+            log.info("connected to a metadata endpoint", endpoint=connection.endpoint)
+            while not connection.disconnected.is_set():
+                await self._ping(connection)
+
+    async def _connect(self) -> Connection:
+        """Tries the endpoints until one passes the check."""
+        while True:
+            index, wait_s = self._choice.next(self.clock())
+            await asyncio.sleep(wait_s)
+            tls = None if self._tls is None else self._tls()
+            connection = Connection(index, self._choice.endpoints[index], self._identity, tls)
+            try:
+                await self._check(connection)
+                return connection
+            except Unanswered as error:
+                self._reasons[index] = error
+                self._choice.failed(index, self.clock())
+                self._close_connection(connection, 0.0)
+            except asyncio.CancelledError:
+                self._close_connection(connection, 0.0)
+                raise
+
+    async def _ping(self, connection: Connection) -> None:
+        """Waits for `ping_s`, then disconnects unless the endpoint passes the check."""
+        try:
+            async with asyncio.timeout(self.times.ping_s):
+                await connection.disconnected.wait()
+        except TimeoutError:
+            try:
+                await self._check(connection)
+            except Unanswered as error:
+                self.disconnect(connection, str(error))
+
+    async def _check(self, connection: Connection) -> None:
+        """Checks the endpoint. Raises Unanswered if it cannot be used."""
+        try:
+            try:
+                status = await connection.ask(STATUS, pb.StatusRequest(), self.times.attempt_s)
+            except Unanswered as error:
+                if error.code is not grpc.StatusCode.PERMISSION_DENIED:
+                    raise
+                # With users, some releases answer this to root alone. A read needs a member with a leader, too.
+                await connection.ask(RANGE, get_request(self._known_key), self.times.attempt_s)
+                return
+        except BadAnswer as error:
+            raise Unanswered(str(error), definite=True) from error
+        except Unanswered as error:
+            if error.code in REFUSALS:
+                raise Unanswered(f"{remedy_of(error)}{error}", error.code, definite=True) from error
+            raise
+        if not status.leader:
+            raise Unanswered("it has no leader: a majority of the etcd members must run and reach each other")
+        if status.is_learner:
+            raise Unanswered(
+                "it is a learner, which answers no reads: use the addresses of voting members", definite=True
+            )
+
+    def _close_connection(self, connection: Connection, grace_s: float) -> None:
+        closing = connection.disconnect(grace_s)
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
+
+
+def _unavailable(connection: Connection, reason: Exception) -> MetadataUnavailable:
+    return MetadataUnavailable(
+        f"the metadata store did not answer: the request may or may not have been applied: "
+        f"endpoint=`{connection.endpoint}` reason=`{reason}`"
+    )

@@ -1,0 +1,169 @@
+"""Leases in etcd: the time for which they certainly live, and the stream that renews them."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import structlog
+
+from magnetar.etcd import etcd_pb2 as pb
+from magnetar.metadata.backends.etcd_channel import LEASE_KEEP_ALIVE, LEASE_REVOKE, EtcdChannel, EtcdStream, Unanswered
+from magnetar.metadata.backends.etcd_codec import BadAnswer
+from magnetar.metadata.store import LeaseExpired, MetadataError, MetadataUnavailable
+
+MARGIN = 0.1
+"""Part of the time to live. A holder considers its lease lost this much earlier than the server, because their clocks
+may run at different speeds."""
+MARGIN_S_MIN = 0.2
+RENEWALS = 3
+"""Within one time to live."""
+ANSWER_WAITS = 4
+"""The time to live, divided by this, is the time limit for the answer to a renewal. After it, the renewal is sent to
+the next endpoint."""
+
+REVOKE_S = 1.5
+"""For the store to end a lease. A process that stops gives it no longer, because the lease expires by itself."""
+
+CLOCK_LOOK_S = 1.0
+"""How often the clock is read: the event loop's timers stand still while the system is suspended."""
+
+log = structlog.get_logger("magnetar.metadata.etcd_lease")
+
+
+class LeaseTerm:
+    """The time for which a lease certainly lives. Pure.
+
+    The server counts from when it handles a renewal, which is after the renewal was sent. The holder counts from when
+    it sent the last answered renewal, less a margin. So the holder's time always ends before the server's. A lost lease
+    stays lost.
+    """
+
+    def __init__(self, ttl_s: float, sent_at: float) -> None:
+        self.ttl_s = ttl_s
+        self.sent_at = sent_at
+        self._gone = False
+
+    @property
+    def ends_at(self) -> float:
+        return self.sent_at + self.ttl_s - max(self.ttl_s * MARGIN, MARGIN_S_MIN)
+
+    def lost(self, now: float) -> bool:
+        self._gone = self._gone or now >= self.ends_at
+        return self._gone
+
+    def end(self) -> None:
+        self._gone = True
+
+    def renewed(self, sent_at: float, ttl_s: float, now: float) -> None:
+        """The renewal that was sent at `sent_at` was answered. `ttl_s`: the remaining time, 0 = the lease does not
+        exist."""
+        if ttl_s <= 0:
+            self._gone = True
+        elif not self.lost(now) and sent_at + min(ttl_s, self.ttl_s) > self.sent_at + self.ttl_s:
+            self.sent_at, self.ttl_s = sent_at, min(ttl_s, self.ttl_s)
+
+    def pause_s(self, now: float) -> float:
+        """Until the next renewal is due."""
+        return max(0.0, self.sent_at + self.ttl_s / RENEWALS - now)
+
+    @property
+    def answer_s(self) -> float:
+        return self.ttl_s / ANSWER_WAITS
+
+
+class EtcdLease:
+    """See `store.Lease`."""
+
+    def __init__(self, channel: EtcdChannel, lease_id: int, ttl_s: float, sent_at: float) -> None:
+        self._channel = channel
+        self._lease_id = lease_id
+        self._ttl_s = ttl_s
+        self._term = LeaseTerm(ttl_s, sent_at)
+        self._lost = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+        self._watch_clock()
+        self._keeper = asyncio.create_task(self._run(), name=f"metadata-lease {lease_id:x}")
+
+    @property
+    def lease_id(self) -> int:
+        return self._lease_id
+
+    @property
+    def ttl_s(self) -> float:
+        return self._ttl_s
+
+    @property
+    def lost(self) -> bool:
+        return self._term.lost(self._channel.clock())
+
+    async def wait_lost(self) -> None:
+        await self._lost.wait()
+
+    async def revoke(self) -> None:
+        """See `store.Lease`. Raises MetadataUnavailable if the lease may live until it expires."""
+        await self.end()
+        if self._channel.closed:
+            return
+        request = pb.LeaseRevokeRequest(id=self._lease_id)
+        try:
+            with suppress(LeaseExpired):
+                async with asyncio.timeout(REVOKE_S):
+                    await self._channel.ask(LEASE_REVOKE, request, repeatable=True)
+        except TimeoutError:
+            raise MetadataUnavailable("the metadata store did not end a lease in time: it expires by itself") from None
+
+    async def end(self) -> None:
+        """Marks the lease as lost, and stops renewing it."""
+        self._term.end()
+        self._watch_clock()
+        self._keeper.cancel()
+        await asyncio.gather(self._keeper, return_exceptions=True)
+
+    def _watch_clock(self) -> None:
+        """Wakes the waiting tasks if the lease is lost, else checks again later."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        now = self._channel.clock()
+        if self._term.lost(now):
+            self._lost.set()
+        else:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(min(self._term.ends_at - now, CLOCK_LOOK_S), self._watch_clock)
+
+    async def _run(self) -> None:
+        try:
+            while not self.lost:
+                await self._keep_on_connection()
+        except MetadataError:
+            return  # The store was closed, which ends its leases.
+        log.warning("a metadata lease was lost", lease=f"{self._lease_id:x}", ttl_s=self._ttl_s)
+
+    async def _keep_on_connection(self) -> None:
+        """Renews the lease until it is lost or the connection breaks."""
+        connection = await self._channel.connected(None)
+        reason = "a lease could not be renewed in time"
+        stream: EtcdStream[pb.LeaseKeepAliveResponse] | None = None
+        try:
+            stream = connection.stream(LEASE_KEEP_ALIVE)
+            while not self.lost:
+                await self._keep_alive(stream)
+        except TimeoutError:
+            self._channel.disconnect(connection, reason)
+        except (Unanswered, BadAnswer) as error:
+            self._channel.disconnect(connection, str(error))
+        finally:
+            if stream is not None:
+                stream.close()
+
+    async def _keep_alive(self, stream: EtcdStream[pb.LeaseKeepAliveResponse]) -> None:
+        await asyncio.sleep(self._term.pause_s(self._channel.clock()))
+        sent_at = self._channel.clock()
+        async with asyncio.timeout(min(self._term.answer_s, self._channel.times.attempt_s)):
+            await stream.send(pb.LeaseKeepAliveRequest(id=self._lease_id))
+            answer = await stream.receive()
+        if answer.id != self._lease_id:
+            raise BadAnswer(f"its answer is for another lease: lease=`{answer.id:x}` expected=`{self._lease_id:x}`")
+        self._term.renewed(sent_at, answer.ttl, self._channel.clock())
+        self._watch_clock()

@@ -1,0 +1,56 @@
+"""The access mode of a cluster, for servers that need nothing else of access control: they follow its key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import structlog
+
+from magnetar.metadata.model.access_codec import decode_mode
+from magnetar.metadata.model.access_records import AccessMode
+from magnetar.metadata.model.codec import DamagedRecord
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.store import Change, KeyValue, MetadataStore
+from magnetar.metadata.watch_prefix import Follower
+
+log = structlog.get_logger("magnetar.access")
+
+
+async def read_mode(store: MetadataStore, keyspace: Keyspace) -> AccessMode:
+    """Raises DamagedRecord, MetadataUnavailable."""
+    found = await store.get(keyspace.access_mode())
+    return AccessMode.OFF if found is None else decode_mode(found.value)
+
+
+class FollowedMode:
+    """`mode` is as old as the store's last answer. `changed` is called after each change."""
+
+    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+        self.mode = AccessMode.OFF
+        self.changed: Callable[[], None] = lambda: None
+        self._follower = Follower(store, keyspace.access_mode(), self._listed, self._changed)
+
+    async def start(self) -> None:
+        """Returns when the mode is known. Raises MetadataUnavailable."""
+        await self._follower.start()
+
+    async def close(self) -> None:
+        await self._follower.close()
+
+    @property
+    def is_enforced(self) -> bool:
+        return self.mode is AccessMode.ENFORCE
+
+    def _listed(self, found: Sequence[KeyValue]) -> None:
+        self._apply(found[0] if found else None)
+
+    def _changed(self, changes: Sequence[Change]) -> None:
+        self._apply(changes[-1].current)
+
+    def _apply(self, item: KeyValue | None) -> None:
+        try:
+            self.mode = AccessMode.OFF if item is None else decode_mode(item.value)
+        except DamagedRecord as damage:
+            log.error("the access mode cannot be read: access is enforced", problem=str(damage))
+            self.mode = AccessMode.ENFORCE
+        self.changed()

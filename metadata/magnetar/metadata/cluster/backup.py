@@ -1,0 +1,218 @@
+"""A backup of a cluster's metadata: its lines, and what a restore changes in the records. Pure.
+
+The file is compressed with gzip. Its lines are JSON: a header, `[key, value in base64]` for each record in the order of
+keys, and an end with their number. Leased keys are left out, because their holders register again.
+
+A restored store knows an earlier state than bookies, brokers and clients remember. So no number may be used twice:
+
+| what | changed to | otherwise |
+|---|---|---|
+| counters of ids | raised by IDS_SKIPPED | a new ledger would get the id of one that the backup does not know |
+| the next id of a schema | raised by SMALL_IDS_SKIPPED | messages that name a lost schema would be read with a new one |
+| epochs of shards, layouts and names of producers | raised by EPOCHS_SKIPPED | bookies and clients have seen higher ones, and would refuse these |
+| how often shards lost their ends | raised by EPOCHS_SKIPPED | consumers would take new messages for lost ones with the same offsets, which they had |
+| records of open ledgers | name all bookies as possible members | the writer may have replaced some: entries that only the new ones have would be dropped |
+| the cluster's level | that of this version, if it is higher | newer formats may be stored, and older servers would misread them |
+| when subscriptions were used | not known | those used since then would be deleted as unused |
+| sessions of owners | raised to SESSIONS_FROM | a new store counts its revisions from 1, and could give a broker the session of an old owner |
+
+Seeks of subscriptions are numbered, too: `txns/subscriptions.py` takes the next number from the epoch of the layout.
+
+The same backup may be restored again after servers have used what the first restore gave them. So numbers are skipped
+once more for each minute since the backup was made.
+"""  # noqa: E501 - a row of a table is one line
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict, dataclass, replace
+
+from magnetar.metadata.cluster.ids import FIRST_ID
+from magnetar.metadata.model.codec import (
+    decode_counter,
+    decode_ledger,
+    decode_producer,
+    decode_shard,
+    decode_subscription,
+    decode_topic,
+    encode_counter,
+    encode_ledger,
+    encode_producer,
+    encode_shard,
+    encode_subscription,
+    encode_topic,
+)
+from magnetar.metadata.model.keyspace import (
+    COUNTER_KAFKA_NODE,
+    COUNTER_KAFKA_PRODUCER,
+    COUNTER_LEDGER,
+    COUNTER_SHARD,
+    COUNTER_SUBSCRIPTION,
+    KeyKind,
+    Keyspace,
+)
+from magnetar.metadata.model.levels import NEWEST_LEVEL
+from magnetar.metadata.model.records import EPOCHS_SKIPPED, IDS_SKIPPED
+
+FORMAT = 1
+LINE_BYTES_MAX = 4 << 20
+"""Bytes of a line for a record with the largest value that a metadata store takes."""
+SMALL_IDS_SKIPPED = 1 << 20
+"""Skipped ids of schemas and Kafka nodes: clients have 31 bits for them."""
+SMALL_IDS_SKIPPED_AGAIN = 16
+"""How many more of these are skipped for each further minute."""
+SKIP_AGAIN_US = 60_000_000
+SESSIONS_FROM = 1 << 62
+COUNTERS = (COUNTER_SHARD, COUNTER_LEDGER, COUNTER_SUBSCRIPTION, COUNTER_KAFKA_NODE, COUNTER_KAFKA_PRODUCER)
+
+Record = tuple[str, bytes]
+"""Key and value."""
+
+
+class BackupUnusable(ValueError):
+    """The file is not a backup, or not a whole one."""
+
+
+@dataclass(frozen=True, slots=True)
+class BackupHeader:
+    """cluster     its name
+    revision    of the metadata store: all records are those of this revision
+    copied_us   when the backup was made
+    version     of the command that made it
+    instance    id of the cluster: another one can have the same name
+    """
+
+    cluster: str
+    revision: int
+    copied_us: int
+    version: str
+    instance: str = ""
+
+
+def header_line(header: BackupHeader) -> bytes:
+    return _line({"magnetar_backup": FORMAT, **asdict(header)})
+
+
+def record_line(record: Record) -> bytes:
+    return _line([record[0], base64.b64encode(record[1]).decode()])
+
+
+def end_line(records: int) -> bytes:
+    return _line({"records": records})
+
+
+def _line(content: object) -> bytes:
+    return json.dumps(content, separators=(",", ":")).encode() + b"\n"
+
+
+def parse_header(line: bytes) -> BackupHeader:
+    """Raises BackupUnusable."""
+    found = _parsed(line)
+    if not isinstance(found, dict) or "magnetar_backup" not in found:
+        raise BackupUnusable("the file is not a backup of `magnetar cluster backup`")
+    if found.pop("magnetar_backup") != FORMAT:
+        raise BackupUnusable(
+            f"a newer version made this backup: use that one to restore it version=`{found.get('version')}`"
+        )
+    try:
+        return BackupHeader(**found)
+    except TypeError:
+        raise BackupUnusable("the header of the backup is damaged") from None
+
+
+def parse_records(keyspace: Keyspace, lines: Iterable[bytes]) -> Iterator[Record]:
+    """The records after the header. Raises BackupUnusable, at the latest after the last one, unless all are there."""
+    count, last = 0, ""
+    ended = False
+    for line in lines:
+        found = _parsed(line)
+        if ended:
+            raise BackupUnusable("the backup goes on after its end")
+        if found == {"records": count}:
+            ended = True
+            continue
+        match found:
+            case [str(key), str(value)] if key > last and key.startswith(keyspace.root):
+                count, last = count + 1, key
+                yield key, _decoded(value)
+            case _:
+                raise BackupUnusable(f"a record of the backup is damaged records=`{count}`")
+    if not ended:
+        raise BackupUnusable(f"the backup is cut off records=`{count}`")
+
+
+def _parsed(line: bytes) -> object:
+    try:
+        return json.loads(line)
+    except ValueError:
+        raise BackupUnusable("the file is not a backup of `magnetar cluster backup`, or it is damaged") from None
+
+
+def _decoded(value: str) -> bytes:
+    try:
+        return base64.b64decode(value, validate=True)
+    except ValueError:
+        raise BackupUnusable("a record of the backup is damaged") from None
+
+
+# What a restore changes.
+
+
+def skips(header: BackupHeader, now_us: int) -> int:
+    """How often a restore at this time skips numbers, at least once."""
+    return 1 + max(0, now_us - header.copied_us) // SKIP_AGAIN_US
+
+
+def first_records(keyspace: Keyspace, skips: int = 1) -> dict[str, bytes]:
+    """The counters and the level as they are if the backup has none: numbers may have been taken since."""
+    counters = {keyspace.counter(name): _skipped(name, FIRST_ID, skips) for name in COUNTERS}
+    level = encode_counter(NEWEST_LEVEL)
+    return {**counters, keyspace.schema_next(): _skipped_few(FIRST_ID, skips), keyspace.level(): level}
+
+
+def restored(keyspace: Keyspace, record: Record, bookies: Iterable[str] = (), skips: int = 1) -> Record:
+    """The record as a restore stores it. `bookies`: all of the cluster. Raises BackupUnusable, UnknownKey."""
+    epochs = EPOCHS_SKIPPED * skips
+    key, value = record
+    kind, parts = keyspace.parse(key)
+    try:
+        match kind:
+            case KeyKind.COUNTER:
+                value = _skipped(str(parts[0]), decode_counter(value), skips)
+            case KeyKind.LEVEL:
+                value = encode_counter(max(decode_counter(value), NEWEST_LEVEL))
+            case KeyKind.SCHEMA_NEXT:
+                value = _skipped_few(decode_counter(value), skips)
+            case KeyKind.SHARD:
+                shard = decode_shard(value)
+                owner = shard.owner and replace(shard.owner, session=shard.owner.session | SESSIONS_FROM)
+                lost_ends = shard.lost_ends + epochs
+                value = encode_shard(replace(shard, epoch=shard.epoch + epochs, owner=owner, lost_ends=lost_ends))
+            case KeyKind.SHARD_LEDGER:
+                value = encode_ledger(replace(decode_ledger(value), possible_bookies=tuple(bookies)))
+            case KeyKind.TOPIC:
+                topic = decode_topic(value)
+                value = encode_topic(replace(topic, layout_epoch=topic.layout_epoch + epochs))
+            case KeyKind.SUBSCRIPTION:
+                value = encode_subscription(replace(decode_subscription(value), used_us=0))
+            case KeyKind.PRODUCER:
+                producer = decode_producer(value)
+                value = encode_producer(replace(producer, epoch=producer.epoch + epochs))
+            case KeyKind.OWNED:
+                session, shard_id = keyspace.parse_owned(key)
+                key = keyspace.owned(replace(session, session=session.session | SESSIONS_FROM), shard_id)
+            case _:
+                pass
+    except ValueError as damage:
+        raise BackupUnusable(f"a record of the backup is damaged key=`{key}` reason=`{damage}`") from None
+    return key, value
+
+
+def _skipped(counter: str, value: int, skips: int) -> bytes:
+    return _skipped_few(value, skips) if counter == COUNTER_KAFKA_NODE else encode_counter(value + IDS_SKIPPED * skips)
+
+
+def _skipped_few(value: int, skips: int) -> bytes:
+    return encode_counter(value + SMALL_IDS_SKIPPED + SMALL_IDS_SKIPPED_AGAIN * (skips - 1))

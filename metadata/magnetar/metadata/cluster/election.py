@@ -1,0 +1,143 @@
+"""Elects one leader among candidates: the one that creates the election's key, under a lease.
+
+Leadership is a hint: for a moment, two candidates may believe that they lead. What only one of them may do, it does in
+a transaction that compares `still_leader()`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+
+from magnetar.metadata.model.codec import encode_text
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.store import (
+    Changes,
+    Compare,
+    KeyValue,
+    Lease,
+    LeaseExpired,
+    MetadataError,
+    MetadataStore,
+    Put,
+    absent,
+    created_at,
+)
+from magnetar.metadata.watch_prefix import LISTED_AGAIN_S
+from magnetar.runtime.backoff import ExponentialBackoff
+
+LEASE_S = 5.0
+
+
+class Election:
+    """One candidate. Only `leader` may be used by several tasks at once."""
+
+    def __init__(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        name: str,
+        candidate: str,
+        *,
+        lease_s: float = LEASE_S,
+        rng: random.Random | None = None,
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+    ) -> None:
+        self._store = store
+        self._key = keyspace.election(name)
+        self._candidate = candidate
+        self._lease_s = lease_s
+        self._rng = rng or random.Random()
+        self._sleep = sleep
+        self._lease: Lease | None = None
+        self._term = 0
+
+    @property
+    def leader(self) -> bool:
+        """Whether this candidate leads, as far as this process knows."""
+        return self._term != 0 and self._lease is not None and not self._lease.lost
+
+    def still_leader(self) -> Compare:
+        """A compare that holds as long as this term has not ended."""
+        assert self._term, "not elected"
+        return created_at(self._key, self._term)
+
+    async def campaign(self) -> None:
+        """Returns when this candidate is the leader. Waits while another one leads, or the store does not answer or
+        refuses."""
+        backoff = ExponentialBackoff(self._rng.random)
+        while True:
+            try:
+                lease = await self._living_lease()
+                result = await self._store.txn(
+                    [absent(self._key)], [Put(self._key, encode_text(self._candidate), lease.lease_id)]
+                )
+                if result.succeeded:
+                    self._term = result.revision
+                    return
+                found = await self._store.get(self._key)
+                if found is not None and found.lease_id == lease.lease_id:
+                    self._term = found.create_revision  # A transaction with a lost reply elected this candidate.
+                    return
+                if found is not None:
+                    await self._wait_changed(found)
+                    backoff = ExponentialBackoff(self._rng.random)
+            except LeaseExpired:
+                self._lease = None
+            except MetadataError:
+                await self._sleep(backoff.next_s())
+
+    async def wait_lost(self) -> None:
+        """Returns when the leadership has ended, because the lease or its key was lost."""
+        while self.leader:
+            assert self._lease is not None
+            lease = asyncio.create_task(self._lease.wait_lost())
+            key = asyncio.create_task(self._wait_key_lost())
+            try:
+                await asyncio.wait((lease, key), return_when=asyncio.FIRST_COMPLETED)
+                if key.done():
+                    key.result()
+                    self._term = 0
+            finally:
+                lease.cancel()
+                key.cancel()
+                await asyncio.gather(lease, key, return_exceptions=True)
+        self._term = 0
+
+    async def resign(self) -> None:
+        """Ends the leadership or the candidacy, so that another candidate is elected at once. Raises
+        MetadataUnavailable if the key may still exist: then it is deleted when its lease expires."""
+        lease, self._lease, self._term = self._lease, None, 0
+        if lease is not None:
+            await lease.revoke()
+
+    async def _living_lease(self) -> Lease:
+        if self._lease is None or self._lease.lost:
+            self._lease = await self._store.grant_lease(self._lease_s)
+        return self._lease
+
+    async def _wait_changed(self, seen: KeyValue) -> None:
+        """Returns when the key may differ from `seen`: also after a while without a change, which may be missed."""
+        watch = self._store.watch(self._key, from_revision=seen.mod_revision + 1)
+        try:
+            async with asyncio.timeout(LISTED_AGAIN_S):
+                async for event in watch:
+                    # The watch is for a prefix, which other elections may share.
+                    if not isinstance(event, Changes) or any(change.key == self._key for change in event.changes):
+                        return
+        except TimeoutError:
+            return
+        finally:
+            await watch.close()
+
+    async def _wait_key_lost(self) -> None:
+        backoff = ExponentialBackoff(self._rng.random)
+        while True:
+            try:
+                found = await self._store.get(self._key)
+                if found is None or found.create_revision != self._term:
+                    return
+                await self._wait_changed(found)
+            except MetadataError:
+                await self._sleep(backoff.next_s())

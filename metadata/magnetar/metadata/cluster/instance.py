@@ -1,0 +1,61 @@
+"""The cluster of a metadata store: its instance id, and a guard against creating a new cluster by a misspelled name."""
+
+from __future__ import annotations
+
+import uuid
+
+from magnetar.metadata.cluster.feature_level import check_level
+from magnetar.metadata.model.access_codec import encode_mode
+from magnetar.metadata.model.access_records import AccessMode
+from magnetar.metadata.model.codec import decode_text, encode_counter, encode_text
+from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX, Keyspace, cluster_of
+from magnetar.metadata.model.levels import NEWEST_LEVEL
+from magnetar.metadata.store import MetadataError, MetadataStore, Put, absent
+
+
+class ForeignStore(MetadataError):
+    """The store belongs to another cluster."""
+
+
+async def join_cluster(
+    store: MetadataStore, keyspace: Keyspace, *, new_cluster: bool = False, is_secure: bool = False
+) -> str:
+    """The instance id of the cluster. Creates the cluster if the store is empty.
+
+    new_cluster   create it also in a store that has another cluster
+    is_secure     the caller has a port for servers: access is enforced in a cluster that it creates
+    Raises ForeignStore, ClusterTooNew, MetadataUnavailable.
+    """
+    if await store.get(keyspace.instance()) is None and not new_cluster:
+        others = (await store.range(CLUSTERS_PREFIX, limit=1)).items
+        held = cluster_of(others[0].key) if others else keyspace.cluster
+        if held != keyspace.cluster:
+            raise ForeignStore(
+                f"the metadata store belongs to another cluster: join that one with --set cluster={held}, "
+                f"or create this one beside it with --set new_cluster=true cluster=`{keyspace.cluster}`"
+            )
+    return await cluster_instance(store, keyspace, is_secure=is_secure)
+
+
+async def cluster_instance(store: MetadataStore, keyspace: Keyspace, *, is_secure: bool = False) -> str:
+    """The cluster's instance id, which the first caller creates with the cluster's level and access mode.
+
+    Raises ClusterTooNew, MetadataError.
+    """
+    key = keyspace.instance()
+    found = await store.get(key)
+    if found is None:
+        if await store.get(keyspace.restored()) is not None:
+            raise MetadataError(
+                "a restore of this cluster's metadata was interrupted: run `magnetar cluster restore` again "
+                f"cluster=`{keyspace.cluster}`"
+            )
+        level = Put(keyspace.level(), encode_counter(NEWEST_LEVEL))
+        mode = [Put(keyspace.access_mode(), encode_mode(AccessMode.ENFORCE))] if is_secure else []
+        created = Put(key, encode_text(uuid.uuid4().hex))
+        await store.txn([absent(key), absent(keyspace.restored())], [created, level, *mode])
+        found = await store.get(key)
+    if found is None:
+        raise MetadataError(f"the metadata store did not keep the cluster's instance id: check the store: key=`{key}`")
+    await check_level(store, keyspace)
+    return decode_text(found.value)

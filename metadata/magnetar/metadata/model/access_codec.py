@@ -1,0 +1,147 @@
+"""Stored bytes and messages of grants, tokens and the access mode."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from magnetar.metadata.model.access_records import AccessMode, Action, GrantRecord, ScramKeys, TokenRecord
+from magnetar.metadata.model.codec import DamagedRecord
+from magnetar.v1 import access_pb2 as pb
+
+M = TypeVar("M", bound=Message)
+
+_ACTIONS = {
+    Action.PRODUCE: pb.ACTION_PRODUCE,
+    Action.CONSUME: pb.ACTION_CONSUME,
+    Action.ADMIN: pb.ACTION_ADMIN,
+    Action.OPERATE: pb.ACTION_OPERATE,
+    Action.VIEW: pb.ACTION_VIEW,
+}
+_ACTION_OF: dict[int, Action] = {number: action for action, number in _ACTIONS.items()}
+_MODES = {
+    AccessMode.OFF: pb.ACCESS_MODE_OFF,
+    AccessMode.OBSERVE: pb.ACCESS_MODE_OBSERVE,
+    AccessMode.ENFORCE: pb.ACCESS_MODE_ENFORCE,
+}
+_MODE_OF: dict[int, AccessMode] = {number: mode for mode, number in _MODES.items()}
+
+
+def action_from_message(number: int) -> Action:
+    """Raises DamagedRecord."""
+    if number not in _ACTION_OF:
+        raise DamagedRecord(f"this server does not know the action: upgrade it action=`{number}`")
+    return _ACTION_OF[number]
+
+
+def grant_to_message(grant: GrantRecord) -> pb.Grant:
+    return pb.Grant(
+        principal=grant.principal,
+        topics=grant.topics,
+        actions=sorted(_ACTIONS[action] for action in grant.actions),
+        subscriptions=grant.subscriptions,
+        granted_by=grant.granted_by,
+        granted_us=grant.granted_us,
+    )
+
+
+def grant_from_message(message: pb.Grant) -> GrantRecord:
+    """Raises DamagedRecord."""
+    return GrantRecord(
+        principal=message.principal,
+        topics=message.topics,
+        actions=frozenset(map(action_from_message, message.actions)),
+        subscriptions=message.subscriptions or "*",
+        granted_by=message.granted_by,
+        granted_us=message.granted_us,
+    )
+
+
+def encode_grant(grant: GrantRecord) -> bytes:
+    return grant_to_message(grant).SerializeToString(deterministic=True)
+
+
+def decode_grant(data: bytes) -> GrantRecord:
+    return grant_from_message(_parsed(pb.Grant(), data))
+
+
+def token_to_message(token: TokenRecord) -> pb.Token:
+    """Without what proves it: for those who list tokens."""
+    return pb.Token(
+        token_id=token.token_id,
+        name=token.name,
+        expires_us=token.expires_us,
+        created_by=token.created_by,
+        created_us=token.created_us,
+    )
+
+
+def decode_known_rights(data: bytes) -> GrantRecord:
+    """Without the actions of a newer version, which allow nothing here. To change a grant, decode all of it."""
+    message = _parsed(pb.Grant(), data)
+    known = [action for action in message.actions if action in _ACTION_OF]
+    del message.actions[:]
+    message.actions.extend(known)
+    return grant_from_message(message)
+
+
+def encode_token(token: TokenRecord) -> bytes:
+    message = token_to_message(token)
+    message.digest = token.digest
+    message.scram_sha_256.CopyFrom(_keys_to_message(token.scram_sha_256))
+    message.scram_sha_512.CopyFrom(_keys_to_message(token.scram_sha_512))
+    return message.SerializeToString(deterministic=True)
+
+
+def decode_token(data: bytes) -> TokenRecord:
+    """Raises DamagedRecord."""
+    message = _parsed(pb.Token(), data)
+    return TokenRecord(
+        token_id=message.token_id,
+        name=message.name,
+        expires_us=message.expires_us,
+        digest=message.digest,
+        scram_sha_256=_keys_from_message(message.scram_sha_256),
+        scram_sha_512=_keys_from_message(message.scram_sha_512),
+        created_by=message.created_by,
+        created_us=message.created_us,
+    )
+
+
+def _parsed(message: M, data: bytes) -> M:
+    try:
+        message.ParseFromString(data)
+    except DecodeError:
+        raise DamagedRecord(f"a stored record cannot be parsed: kind=`{message.DESCRIPTOR.name}`") from None
+    return message
+
+
+def _keys_to_message(keys: ScramKeys) -> pb.ScramKeys:
+    return pb.ScramKeys(salt=keys.salt, rounds=keys.rounds, stored_key=keys.stored_key, server_key=keys.server_key)
+
+
+def _keys_from_message(message: pb.ScramKeys) -> ScramKeys:
+    return ScramKeys(message.salt, message.rounds, message.stored_key, message.server_key)
+
+
+def mode_to_message(mode: AccessMode) -> pb.AccessMode:
+    return _MODES[mode]
+
+
+def mode_from_message(number: int) -> AccessMode:
+    """Raises DamagedRecord."""
+    if number == pb.ACCESS_MODE_UNSPECIFIED:
+        return AccessMode.OFF
+    if number not in _MODE_OF:
+        raise DamagedRecord(f"this server does not know the access mode: upgrade it mode=`{number}`")
+    return _MODE_OF[number]
+
+
+def encode_mode(mode: AccessMode) -> bytes:
+    return pb.AccessSettings(mode=mode_to_message(mode)).SerializeToString()
+
+
+def decode_mode(data: bytes) -> AccessMode:
+    """Raises DamagedRecord."""
+    return mode_from_message(_parsed(pb.AccessSettings(), data).mode)

@@ -1,0 +1,816 @@
+"""The stored form of the records: each record's encoder and decoder, side by side.
+
+The form is the protobuf of `metadata.proto`. Decoding is strict: everything but a whole, valid record raises
+DamagedRecord. Unknown fields of a newer version are accepted and dropped.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from enum import Enum
+from itertools import pairwise
+from typing import Any, TypeVar, cast
+
+from google.protobuf.message import DecodeError, Message
+
+from magnetar.metadata.model.records import (
+    NO_ENTRY,
+    Anchor,
+    AtOffset,
+    AtOffsets,
+    AtTime,
+    AutoScaling,
+    BookieRegistration,
+    BookieState,
+    BrokerRegistration,
+    Cookie,
+    CopyClaim,
+    CopyMove,
+    CopyOperation,
+    CopyReason,
+    CopyTask,
+    Cut,
+    CutKind,
+    CutShard,
+    Drain,
+    Drained,
+    Fragment,
+    Goal,
+    KeepingPolicy,
+    LayoutShard,
+    LedgerPurpose,
+    LedgerRecord,
+    LedgerState,
+    Loss,
+    Move,
+    MoveState,
+    Operation,
+    OperationState,
+    Owner,
+    Policy,
+    ProducerRecord,
+    QuotaAction,
+    RepairSettings,
+    Restored,
+    Scaling,
+    ScalingPolicy,
+    Segment,
+    ShardMove,
+    ShardOperation,
+    ShardRecord,
+    ShardState,
+    StartPosition,
+    SubscriptionRecord,
+    SubscriptionType,
+    TopicPurpose,
+    TopicRecord,
+)
+from magnetar.v1 import metadata_pb2 as pb
+from magnetar.wire.slots import SLOTS
+
+PRODUCER_ID_BYTES = 16
+COUNTER_DIGITS_MAX = 20
+
+
+class DamagedRecord(ValueError):
+    """A stored value is not a valid record of its kind."""
+
+
+M = TypeVar("M", bound=Message)
+E = TypeVar("E", bound=Enum)
+
+
+def _parse(message_class: type[M], data: bytes) -> M:
+    try:
+        return message_class.FromString(data)
+    except DecodeError as error:
+        raise DamagedRecord(f"a stored record cannot be parsed: kind=`{message_class.DESCRIPTOR.name}`") from error
+
+
+def _enum(enum_class: type[E], value: int) -> E:
+    try:
+        return enum_class(value)
+    except ValueError:
+        raise DamagedRecord(
+            f"a stored record holds an unknown value: kind=`{enum_class.__name__}` value=`{value}`"
+        ) from None
+
+
+def _check(holds: bool, kind: str, what: str) -> None:
+    if not holds:
+        raise DamagedRecord(f"a stored record is inconsistent: kind=`{kind}` field=`{what}`")
+
+
+def _slots_are_valid(first: int, last: int) -> bool:
+    return 0 <= first <= last < SLOTS
+
+
+# Shards.
+
+
+def _segment_to_message(segment: Segment) -> pb.Segment:
+    return pb.Segment(
+        ledger_id=segment.ledger_id,
+        first_offset=segment.first_offset,
+        first_time_us=segment.first_time_us,
+        messages=segment.messages,
+        bytes=segment.bytes,
+    )
+
+
+def _segment_from_message(message: pb.Segment) -> Segment:
+    _check(message.ledger_id > 0, "Segment", "no ledger")
+    return Segment(
+        ledger_id=message.ledger_id,
+        first_offset=message.first_offset,
+        first_time_us=message.first_time_us,
+        messages=message.messages,
+        bytes=message.bytes,
+    )
+
+
+def encode_shard(record: ShardRecord) -> bytes:
+    owner = record.owner
+    return pb.ShardRecord(
+        shard_id=record.shard_id,
+        topic=record.topic,
+        state=cast("pb.ShardState", record.state.value),
+        epoch=record.epoch,
+        owner=None if owner is None else pb.Owner(broker_id=owner.broker_id, session=owner.session),
+        first_slot=record.first_slot,
+        last_slot=record.last_slot,
+        parents=record.parents,
+        start_offset=record.start_offset,
+        segments=[_segment_to_message(segment) for segment in record.segments],
+        first_page=record.first_page,
+        pages=record.pages,
+        next_ledger=record.next_ledger,
+        cursor_ledger=record.cursor_ledger,
+        next_cursor=record.next_cursor,
+        inline_cursors=record.inline_cursors,
+        created_us=record.created_us,
+        floor_time_us=record.floor_time_us,
+        kept_from=record.kept_from,
+        lost_ends=record.lost_ends,
+    ).SerializeToString(deterministic=True)
+
+
+def decode_shard(data: bytes) -> ShardRecord:
+    message = _parse(pb.ShardRecord, data)
+    _check(message.shard_id > 0, "ShardRecord", "no id")
+    _check(_slots_are_valid(message.first_slot, message.last_slot), "ShardRecord", "slot range")
+    owner = None
+    if message.HasField("owner"):
+        _check(message.owner.broker_id != "" and message.owner.session > 0, "ShardRecord", "owner without a session")
+        owner = Owner(message.owner.broker_id, message.owner.session)
+    return ShardRecord(
+        shard_id=message.shard_id,
+        topic=message.topic,
+        state=_enum(ShardState, message.state),
+        epoch=message.epoch,
+        owner=owner,
+        first_slot=message.first_slot,
+        last_slot=message.last_slot,
+        parents=tuple(message.parents),
+        start_offset=message.start_offset,
+        segments=tuple(_segment_from_message(segment) for segment in message.segments),
+        first_page=message.first_page,
+        pages=message.pages,
+        next_ledger=message.next_ledger,
+        cursor_ledger=message.cursor_ledger,
+        next_cursor=message.next_cursor,
+        inline_cursors=message.inline_cursors,
+        created_us=message.created_us,
+        floor_time_us=message.floor_time_us,
+        kept_from=message.kept_from,
+        lost_ends=message.lost_ends,
+    )
+
+
+def encode_page(segments: Sequence[Segment]) -> bytes:
+    message = pb.SegmentPage(segments=[_segment_to_message(segment) for segment in segments])
+    return message.SerializeToString(deterministic=True)
+
+
+def decode_page(data: bytes) -> tuple[Segment, ...]:
+    return tuple(_segment_from_message(segment) for segment in _parse(pb.SegmentPage, data).segments)
+
+
+# Ledgers.
+
+
+def encode_ledger(record: LedgerRecord) -> bytes:
+    return pb.LedgerRecord(
+        ledger_id=record.ledger_id,
+        shard_id=record.shard_id,
+        purpose=cast("pb.LedgerPurpose", record.purpose.value),
+        state=cast("pb.LedgerState", record.state.value),
+        epoch=record.epoch,
+        token=record.token,
+        write_quorum=record.write_quorum,
+        ack_quorum=record.ack_quorum,
+        fragments=[pb.Fragment(first_entry=f.first_entry, bookies=f.bookies) for f in record.fragments],
+        last_entry=record.last_entry,
+        length=record.length,
+        created_us=record.created_us,
+        copy=None if record.copy is None else _claim_to_message(record.copy),
+        possible_bookies=record.possible_bookies,
+    ).SerializeToString(deterministic=True)
+
+
+def decode_ledger(data: bytes) -> LedgerRecord:
+    message = _parse(pb.LedgerRecord, data)
+    record = LedgerRecord(
+        ledger_id=message.ledger_id,
+        shard_id=message.shard_id,
+        purpose=_enum(LedgerPurpose, message.purpose),
+        state=_enum(LedgerState, message.state),
+        epoch=message.epoch,
+        token=message.token,
+        write_quorum=message.write_quorum,
+        ack_quorum=message.ack_quorum,
+        fragments=tuple(Fragment(f.first_entry, tuple(f.bookies)) for f in message.fragments),
+        last_entry=message.last_entry,
+        length=message.length,
+        created_us=message.created_us,
+        copy=_claim_from_message(message.copy) if message.HasField("copy") else None,
+        possible_bookies=tuple(message.possible_bookies),
+    )
+    _check_ledger(record)
+    return record
+
+
+def _claim_to_message(claim: CopyClaim) -> pb.CopyClaim:
+    return pb.CopyClaim(target=claim.target, replaces=claim.replaces, mark=claim.mark, since_us=claim.since_us)
+
+
+def _claim_from_message(message: pb.CopyClaim) -> CopyClaim:
+    _check(message.target != "" and message.mark != b"", "CopyClaim", "no target or mark")
+    return CopyClaim(message.target, message.replaces, message.mark, message.since_us)
+
+
+def _check_ledger(record: LedgerRecord) -> None:
+    kind = "LedgerRecord"
+    fragments = record.fragments
+    _check(record.ledger_id > 0 and record.shard_id > 0, kind, "no id")
+    _check(record.last_entry >= NO_ENTRY, kind, "last entry")
+    _check(len(fragments) > 0 and fragments[0].first_entry == 0, kind, "no first fragment")
+    ensemble_size = len(fragments[0].bookies)
+    _check(all(len(f.bookies) == ensemble_size for f in fragments), kind, "ensembles of different sizes")
+    _check(ensemble_size >= record.write_quorum >= record.ack_quorum >= 1, kind, "quorums")
+    starts = [f.first_entry for f in fragments]
+    _check(all(a < b for a, b in pairwise(starts)), kind, "order of fragments")
+
+
+# Copies, and the reasons for them.
+
+
+def encode_copy(task: CopyTask) -> bytes:
+    return pb.CopyTask(
+        ledger_id=task.ledger_id,
+        place=task.replica_slot,
+        target=task.target,
+        reason=cast("pb.CopyReason", task.reason.value),
+        operation=task.operation,
+        first_entry=task.first_entry,
+        last_entry=task.last_entry,
+        created_us=task.created_us,
+        problem=task.problem,
+    ).SerializeToString(deterministic=True)
+
+
+def decode_copy(data: bytes) -> CopyTask:
+    message = _parse(pb.CopyTask, data)
+    _check(message.ledger_id > 0, "CopyTask", "no ledger")
+    _check(message.last_entry >= NO_ENTRY, "CopyTask", "last entry")
+    return CopyTask(
+        ledger_id=message.ledger_id,
+        replica_slot=message.place,
+        target=message.target,
+        reason=_enum(CopyReason, message.reason),
+        operation=message.operation,
+        first_entry=message.first_entry,
+        last_entry=message.last_entry,
+        created_us=message.created_us,
+        problem=message.problem,
+    )
+
+
+def encode_drain(drain: Drain) -> bytes:
+    return pb.Drain(bookie_id=drain.bookie_id, since_us=drain.since_us).SerializeToString(deterministic=True)
+
+
+def decode_drain(data: bytes) -> Drain:
+    message = _parse(pb.Drain, data)
+    _check(message.bookie_id != "", "Drain", "no bookie")
+    return Drain(message.bookie_id, message.since_us)
+
+
+def encode_loss(loss: Loss) -> bytes:
+    message = pb.Loss(bookie_id=loss.bookie_id, since_us=loss.since_us, given_up=loss.given_up)
+    return message.SerializeToString(deterministic=True)
+
+
+def decode_loss(data: bytes) -> Loss:
+    message = _parse(pb.Loss, data)
+    _check(message.bookie_id != "", "Loss", "no bookie")
+    return Loss(message.bookie_id, message.since_us, message.given_up)
+
+
+def encode_repair(settings: RepairSettings) -> bytes:
+    return pb.RepairSettings(
+        enabled=settings.enabled, delay_s=settings.delay_s, bytes_per_s=settings.bytes_per_s
+    ).SerializeToString(deterministic=True)
+
+
+def decode_repair(data: bytes) -> RepairSettings:
+    message = _parse(pb.RepairSettings, data)
+    _check(0 <= message.delay_s < math.inf, "RepairSettings", "delay")
+    _check(message.bytes_per_s > 0, "RepairSettings", "rate")
+    return RepairSettings(message.enabled, message.delay_s, message.bytes_per_s)
+
+
+# Rebalancing.
+
+
+def encode_operation(operation: Operation) -> bytes:
+    """Both kinds have one stored form: GOAL_BROKERS and no sizes make it a ShardOperation."""
+    message = pb.Operation(
+        operation_id=operation.operation_id,
+        state=cast("pb.OperationState", operation.state.value),
+        revision=operation.revision,
+        moves=operation.moves,
+        pages=operation.pages,
+        mark=operation.mark,
+        rollback_of=operation.rollback_of,
+        created_us=operation.created_us,
+        updated_us=operation.updated_us,
+        ended_us=operation.ended_us,
+        moves_done=operation.moves_done,
+        moves_skipped=operation.moves_skipped,
+        problems=operation.problems,
+    )
+    if isinstance(operation, CopyOperation):
+        message.goal = cast("pb.Goal", operation.goal.value)
+        message.bytes_per_s = operation.bytes_per_s
+        message.size_bytes = operation.size_bytes
+        message.bytes_done = operation.bytes_done
+        message.bytes_skipped = operation.bytes_skipped
+        message.rate = operation.copied_bytes_per_s
+    else:
+        assert isinstance(operation, ShardOperation)
+        message.goal = pb.GOAL_BROKERS
+        message.rate = operation.shards_per_s
+    return message.SerializeToString(deterministic=True)
+
+
+def decode_operation(data: bytes) -> Operation:
+    message = _parse(pb.Operation, data)
+    _check(message.operation_id != "" and message.mark != b"", "Operation", "no id or mark")
+    of_shards = message.goal == pb.GOAL_BROKERS
+    _check((message.bytes_per_s > 0) != of_shards, "Operation", "rate")
+    common: dict[str, Any] = {
+        "operation_id": message.operation_id,
+        "state": _enum(OperationState, message.state),
+        "revision": message.revision,
+        "moves": message.moves,
+        "pages": message.pages,
+        "mark": message.mark,
+        "rollback_of": message.rollback_of,
+        "created_us": message.created_us,
+        "updated_us": message.updated_us,
+        "ended_us": message.ended_us,
+        "moves_done": message.moves_done,
+        "moves_skipped": message.moves_skipped,
+        "problems": tuple(message.problems),
+    }
+    if of_shards:
+        return ShardOperation(**common, shards_per_s=message.rate)
+    return CopyOperation(
+        **common,
+        goal=_enum(Goal, message.goal),
+        bytes_per_s=message.bytes_per_s,
+        size_bytes=message.size_bytes,
+        bytes_done=message.bytes_done,
+        bytes_skipped=message.bytes_skipped,
+        copied_bytes_per_s=message.rate,
+    )
+
+
+def encode_moves(moves: Sequence[Move]) -> bytes:
+    """Stores each name once: a page has a thousand moves between a few bookies or brokers."""
+    names = sorted({name for move in moves for name in (move.source, move.target)})
+    numbers = {name: number for number, name in enumerate(names)}
+    return pb.MovePage(bookies=names, moves=[_move_to_message(move, numbers) for move in moves]).SerializeToString(
+        deterministic=True
+    )
+
+
+def decode_moves(data: bytes) -> tuple[Move, ...]:
+    message = _parse(pb.MovePage, data)
+    names = message.bookies
+    return tuple(_move_from_message(move, names) for move in message.moves)
+
+
+def _move_to_message(move: Move, numbers: Mapping[str, int]) -> pb.Move:
+    message = pb.Move(
+        source=numbers[move.source],
+        target=numbers[move.target],
+        state=cast("pb.MoveState", move.state.value),
+        reason=move.reason,
+    )
+    if isinstance(move, ShardMove):
+        message.shard_id = move.shard_id
+    else:
+        message.ledger_id, message.size_bytes = move.ledger_id, move.size_bytes
+    return message
+
+
+def _move_from_message(message: pb.Move, names: Sequence[str]) -> Move:
+    _check((message.ledger_id > 0) != (message.shard_id > 0), "Move", "neither ledger nor shard, or both")
+    _check(max(message.source, message.target) < len(names), "Move", "no such bookie")
+    source, target = names[message.source], names[message.target]
+    state = _enum(MoveState, message.state)
+    if message.shard_id:
+        return ShardMove(message.shard_id, source, target, state, message.reason)
+    return CopyMove(message.ledger_id, source, target, message.size_bytes, state, message.reason)
+
+
+# Topics, subscriptions, producers.
+
+
+def encode_topic(record: TopicRecord) -> bytes:
+    return pb.TopicRecord(
+        topic=record.topic,
+        layout_epoch=record.layout_epoch,
+        shards=[
+            pb.LayoutShard(
+                shard_id=shard.shard_id,
+                first_slot=shard.first_slot,
+                last_slot=shard.last_slot,
+                state=cast("pb.ShardState", shard.state.value),
+                parents=shard.parents,
+                born_epoch=shard.born_epoch,
+            )
+            for shard in record.shards
+        ],
+        created_us=record.created_us,
+        deleting=record.deleting,
+        scaling=None if record.scaling == Scaling() else _scaling_to_message(record.scaling),
+        cuts=[_cut_to_message(cut) for cut in record.cuts],
+        by_use=record.by_use,
+        policy=None if record.policy.scaling == ScalingPolicy() else scaling_policy_to_message(record.policy.scaling),
+        keeping=_stored_keeping(record.policy),
+        purpose=cast("pb.TopicPurpose", 0 if record.purpose is None else record.purpose.value),
+        source=record.source,
+        partitions=record.partitions,
+        kafka_settings=dict(record.kafka_settings),
+        exact_retention=record.exact_retention,
+    ).SerializeToString(deterministic=True)
+
+
+def decode_topic(data: bytes) -> TopicRecord:
+    message = _parse(pb.TopicRecord, data)
+    _check(message.topic != "", "TopicRecord", "no name")
+    return TopicRecord(
+        topic=message.topic,
+        layout_epoch=message.layout_epoch,
+        shards=tuple(_layout_shard_from_message(shard) for shard in message.shards),
+        created_us=message.created_us,
+        deleting=message.deleting,
+        scaling=_scaling_from_message(message.scaling),
+        cuts=tuple(_cut_from_message(cut) for cut in message.cuts),
+        by_use=message.by_use,
+        policy=Policy(scaling_policy_from_message(message.policy), keeping_policy_from_message(message.keeping)),
+        purpose=_enum(TopicPurpose, message.purpose) if message.purpose else None,
+        source=message.source,
+        partitions=message.partitions,
+        kafka_settings=tuple(sorted(message.kafka_settings.items())),
+        exact_retention=message.exact_retention,
+    )
+
+
+def _layout_shard_from_message(message: pb.LayoutShard) -> LayoutShard:
+    _check(message.shard_id > 0, "LayoutShard", "no id")
+    _check(_slots_are_valid(message.first_slot, message.last_slot), "LayoutShard", "slot range")
+    return LayoutShard(
+        shard_id=message.shard_id,
+        first_slot=message.first_slot,
+        last_slot=message.last_slot,
+        state=_enum(ShardState, message.state),
+        parents=tuple(message.parents),
+        born_epoch=message.born_epoch,
+    )
+
+
+def _scaling_to_message(scaling: Scaling) -> pb.Scaling:
+    return pb.Scaling(
+        split_us=scaling.split_us, merged_us=scaling.merged_us, quiet_s=scaling.quiet_s, quiet_us=scaling.quiet_us
+    )
+
+
+def _scaling_from_message(message: pb.Scaling) -> Scaling:
+    return Scaling(message.split_us, message.merged_us, message.quiet_s, message.quiet_us)
+
+
+def scaling_policy_to_message(policy: ScalingPolicy) -> pb.ScalingPolicy:
+    return pb.ScalingPolicy(
+        auto=cast("pb.AutoScaling", 0 if policy.auto is None else policy.auto.value),
+        min_shards=policy.min_shards,
+        max_shards=policy.max_shards,
+        split_above=policy.split_above,
+    )
+
+
+def scaling_policy_from_message(message: pb.ScalingPolicy) -> ScalingPolicy:
+    auto = _enum(AutoScaling, message.auto) if message.auto else None
+    return ScalingPolicy(auto, message.min_shards, message.max_shards, message.split_above)
+
+
+def keeping_policy_to_message(policy: KeepingPolicy) -> pb.KeepingPolicy:
+    return pb.KeepingPolicy(
+        retention_us=policy.retention_us,
+        retention_bytes=policy.retention_bytes,
+        ttl_us=policy.ttl_us,
+        quota_bytes=policy.quota_bytes,
+        quota_action=cast("pb.QuotaAction", 0 if policy.quota_action is None else policy.quota_action.value),
+        expire_subscriptions_us=policy.expire_subscriptions_us,
+    )
+
+
+def keeping_policy_from_message(message: pb.KeepingPolicy) -> KeepingPolicy:
+    def given(name: str) -> int | None:
+        return getattr(message, name) if message.HasField(name) else None
+
+    return KeepingPolicy(
+        retention_us=given("retention_us"),
+        retention_bytes=given("retention_bytes"),
+        ttl_us=given("ttl_us"),
+        quota_bytes=given("quota_bytes"),
+        quota_action=_enum(QuotaAction, message.quota_action) if message.quota_action else None,
+        expire_subscriptions_us=given("expire_subscriptions_us"),
+    )
+
+
+def _stored_keeping(policy: Policy) -> pb.KeepingPolicy | None:
+    return None if policy.keeping == KeepingPolicy() else keeping_policy_to_message(policy.keeping)
+
+
+def encode_policy(policy: Policy) -> bytes:
+    message = pb.Policy(scaling=scaling_policy_to_message(policy.scaling), keeping=_stored_keeping(policy))
+    return message.SerializeToString(deterministic=True)
+
+
+def decode_policy(data: bytes) -> Policy:
+    message = _parse(pb.Policy, data)
+    return Policy(scaling_policy_from_message(message.scaling), keeping_policy_from_message(message.keeping))
+
+
+def _cut_to_message(cut: Cut) -> pb.Cut:
+    def shards(cut_shards: Sequence[CutShard]) -> list[pb.CutShard]:
+        return [pb.CutShard(shard_id=s.shard_id, first_slot=s.first_slot, last_slot=s.last_slot) for s in cut_shards]
+
+    return pb.Cut(
+        time_us=cut.time_us,
+        kind=cast("pb.CutKind", cut.kind.value),
+        reason=cut.reason,
+        mark=cut.mark,
+        parents=shards(cut.parents),
+        children=shards(cut.children),
+    )
+
+
+def _cut_from_message(message: pb.Cut) -> Cut:
+    _check(len(message.parents) > 0 and len(message.children) > 0, "Cut", "no parents or children")
+    return Cut(
+        time_us=message.time_us,
+        kind=_enum(CutKind, message.kind),
+        reason=message.reason,
+        mark=message.mark,
+        parents=tuple(CutShard(s.shard_id, s.first_slot, s.last_slot) for s in message.parents),
+        children=tuple(CutShard(s.shard_id, s.first_slot, s.last_slot) for s in message.children),
+    )
+
+
+def start_position_to_message(start: StartPosition) -> pb.StartPosition:
+    if isinstance(start, AtOffset):
+        return pb.StartPosition(offset=start.offset)
+    if isinstance(start, AtOffsets):
+        return pb.StartPosition(shards=pb.ShardOffsets(offsets=dict(start.offsets)))
+    if isinstance(start, AtTime):
+        return pb.StartPosition(time_us=start.time_us)
+    return pb.StartPosition(earliest=start is Anchor.EARLIEST)
+
+
+def start_position_from_message(message: pb.StartPosition) -> StartPosition:
+    """The position; one that names nothing is LATEST."""
+    kind = message.WhichOneof("position")
+    if kind == "offset":
+        return AtOffset(message.offset)
+    if kind == "shards":
+        return AtOffsets(tuple(sorted(message.shards.offsets.items())))
+    if kind == "time_us":
+        return AtTime(message.time_us)
+    return Anchor.EARLIEST if message.earliest else Anchor.LATEST
+
+
+def encode_subscription(record: SubscriptionRecord) -> bytes:
+    return pb.SubscriptionRecord(
+        topic=record.topic,
+        name=record.name,
+        subscription_id=record.subscription_id,
+        type=cast("pb.SubscriptionType", record.type.value),
+        start=start_position_to_message(record.start),
+        created_us=record.created_us,
+        layout_epoch=record.layout_epoch,
+        begun_us=record.begun_us,
+        seeks=record.seeks,
+        seek_marks=record.seek_marks,
+        used_us=record.used_us,
+    ).SerializeToString(deterministic=True)
+
+
+def decode_subscription(data: bytes) -> SubscriptionRecord:
+    message = _parse(pb.SubscriptionRecord, data)
+    _check(message.topic != "" and message.name != "", "SubscriptionRecord", "no name")
+    return SubscriptionRecord(
+        topic=message.topic,
+        name=message.name,
+        subscription_id=message.subscription_id,
+        type=_enum(SubscriptionType, message.type),
+        start=start_position_from_message(message.start),
+        created_us=message.created_us,
+        layout_epoch=message.layout_epoch,
+        begun_us=message.begun_us,
+        seeks=message.seeks,
+        seek_marks=tuple(message.seek_marks),
+        used_us=message.used_us,
+    )
+
+
+def encode_drained(record: Drained) -> bytes:
+    message = pb.Drained(seeks=record.seeks, except_slots=record.except_slots)
+    return message.SerializeToString(deterministic=True)
+
+
+def decode_drained(data: bytes) -> Drained:
+    message = _parse(pb.Drained, data)
+    _check(len(message.except_slots) <= SLOTS // 8, "Drained", "slots")
+    return Drained(message.seeks, message.except_slots)
+
+
+def encode_producer(record: ProducerRecord) -> bytes:
+    return pb.ProducerRecord(producer_id=record.producer_id, epoch=record.epoch).SerializeToString(deterministic=True)
+
+
+def decode_producer(data: bytes) -> ProducerRecord:
+    message = _parse(pb.ProducerRecord, data)
+    _check(len(message.producer_id) == PRODUCER_ID_BYTES, "ProducerRecord", "producer id")
+    return ProducerRecord(producer_id=message.producer_id, epoch=message.epoch)
+
+
+# Servers.
+
+
+def encode_bookie(registration: BookieRegistration) -> bytes:
+    return pb.BookieRegistration(
+        bookie_id=registration.bookie_id,
+        address=registration.address,
+        rack=registration.rack,
+        state=cast("pb.BookieState", registration.state.value),
+        disk_free_bytes=registration.disk_free_bytes,
+        disk_total_bytes=registration.disk_total_bytes,
+        ledger_floor=registration.ledger_floor,
+        version=registration.version,
+        http_address=registration.http_address,
+        internal_address=registration.internal_address,
+        plain_metadata=registration.plain_metadata,
+        notices=registration.notices,
+        gaps_known=registration.gaps_known,
+        unknown_copies=registration.unknown_copies,
+        unknown_bytes=registration.unknown_bytes,
+        keep_deleted_s=registration.keep_deleted_s,
+        disk_full_in_s=registration.disk_full_in_s,
+    ).SerializeToString(deterministic=True)
+
+
+def decode_bookie(data: bytes) -> BookieRegistration:
+    message = _parse(pb.BookieRegistration, data)
+    _check(message.bookie_id != "", "BookieRegistration", "no id")
+    return BookieRegistration(
+        bookie_id=message.bookie_id,
+        address=message.address,
+        rack=message.rack,
+        state=_enum(BookieState, message.state),
+        disk_free_bytes=message.disk_free_bytes,
+        disk_total_bytes=message.disk_total_bytes,
+        ledger_floor=message.ledger_floor,
+        version=message.version,
+        http_address=message.http_address,
+        internal_address=message.internal_address,
+        plain_metadata=message.plain_metadata,
+        notices=tuple(message.notices),
+        gaps_known=message.gaps_known,
+        unknown_copies=message.unknown_copies,
+        unknown_bytes=message.unknown_bytes,
+        keep_deleted_s=message.keep_deleted_s,
+        disk_full_in_s=message.disk_full_in_s,
+    )
+
+
+def encode_broker(registration: BrokerRegistration) -> bytes:
+    return pb.BrokerRegistration(
+        broker_id=registration.broker_id,
+        address=registration.address,
+        version=registration.version,
+        http_address=registration.http_address,
+        leaving=registration.leaving,
+        features=registration.features,
+        tls_address=registration.tls_address,
+        internal_address=registration.internal_address,
+        plain_metadata=registration.plain_metadata,
+        kafka_address=registration.kafka_address,
+        kafka_node=registration.kafka_node,
+    ).SerializeToString(deterministic=True)
+
+
+def decode_broker(data: bytes) -> BrokerRegistration:
+    message = _parse(pb.BrokerRegistration, data)
+    _check(message.broker_id != "", "BrokerRegistration", "no id")
+    return BrokerRegistration(
+        broker_id=message.broker_id,
+        address=message.address,
+        version=message.version,
+        http_address=message.http_address,
+        leaving=message.leaving,
+        features=tuple(message.features),
+        tls_address=message.tls_address,
+        internal_address=message.internal_address,
+        plain_metadata=message.plain_metadata,
+        kafka_address=message.kafka_address,
+        kafka_node=message.kafka_node,
+    )
+
+
+def encode_cookie(cookie: Cookie) -> bytes:
+    return pb.Cookie(
+        bookie_id=cookie.bookie_id,
+        instance_id=cookie.instance_id,
+        cluster=cookie.cluster,
+        directory_id=cookie.directory_id,
+    ).SerializeToString(deterministic=True)
+
+
+def decode_cookie(data: bytes) -> Cookie:
+    message = _parse(pb.Cookie, data)
+    _check(
+        all((message.bookie_id, message.instance_id, message.cluster, message.directory_id)), "Cookie", "empty field"
+    )
+    return Cookie(
+        bookie_id=message.bookie_id,
+        instance_id=message.instance_id,
+        cluster=message.cluster,
+        directory_id=message.directory_id,
+    )
+
+
+# Values that are plain text.
+
+
+def encode_restored(restored: Restored) -> bytes:
+    return pb.Restored(
+        copied_us=restored.copied_us, restored_us=restored.restored_us, ledgers_below=restored.ledgers_below
+    ).SerializeToString(deterministic=True)
+
+
+def decode_restored(data: bytes) -> Restored:
+    message = _parse(pb.Restored, data)
+    _check(message.ledgers_below > 0, "Restored", "ledgers")
+    return Restored(message.copied_us, message.restored_us, message.ledgers_below)
+
+
+def encode_counter(next_number: int) -> bytes:
+    return b"%d" % next_number
+
+
+def decode_counter(data: bytes) -> int:
+    """The next free number, from 1."""
+    if not 0 < len(data) <= COUNTER_DIGITS_MAX or not data.isdigit() or data.startswith(b"0"):
+        raise DamagedRecord(f"a stored counter is not a number: value=`{data[:COUNTER_DIGITS_MAX]!r}`")
+    return int(data)
+
+
+def encode_text(text: str) -> bytes:
+    """An instance id, or the name of an elected leader."""
+    return text.encode()
+
+
+def decode_text(data: bytes) -> str:
+    try:
+        text = data.decode()
+    except UnicodeDecodeError:
+        text = ""
+    if not text:
+        raise DamagedRecord(f"a stored name is empty or not UTF-8: bytes=`{len(data)}`")
+    return text

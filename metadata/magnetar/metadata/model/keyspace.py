@@ -1,0 +1,503 @@
+"""The keys of the metadata store: every one is built and parsed here. Pure.
+
+All keys begin with `/magnetar/<cluster>/`. Numbers are 16 lower-case hexadecimal digits, so that the order of keys is
+the order of numbers. A part of a key is never empty and never contains a `/`, so that no name can form another key.
+
+key                                 record                      written by                          dies
+instance                            instance id, text           first server of the cluster, CAS    never
+restored                            Restored                    a restore, before all others        ended by an operator
+level                               cluster's level, decimal    first server; any broker, CAS       never
+ids/<counter>                       next number, decimal text   a server that needs numbers, CAS    never
+topics/<t>/<n>/<topic>              TopicRecord                 a broker that changes it, CAS       deletion's last step
+subscriptions/<t>/<n>/<topic>/<s>   SubscriptionRecord          any broker, CAS                     with it or its topic
+producers/<t>/<n>/<topic>/<p>       ProducerRecord              the broker that registers it, CAS   with its topic
+access/mode                         AccessSettings              any broker, for an operator         never
+access/tokens/<id>                  Token                       any broker, for an operator         revoked, long over
+access/grants/<p>/<t>/<n>/<t>/<s>   Grant to a principal        any broker, CAS                     revoked
+policies/<t>/<n>                    Policy                      any broker, for an operator, CAS    when it is empty
+policies/cluster                    Policy                      any broker, for an operator, CAS    when it is empty
+drained/<shard>/<subscription id>   Drained                     the owner of the sealed shard, CAS  with the shard
+shards/<shard>/record               ShardRecord                 its owner; a claimer                deletion's last step
+shards/<shard>/ledgers/<ledger>     LedgerRecord, not CLOSED    the shard's owner; a claimer        closed: to ledgers/
+pages/<shard>/<page>                older segments              the shard's owner                   trimmed
+ledgers/<ledger>                    LedgerRecord, CLOSED        the shard's owner; repair, CAS      when unlinked
+index/<bookie>/<ledger>             empty: it has a role there  with each change of the ledger      with the role
+brokers/<broker>                    BrokerRegistration, leased  the broker                          with its session
+bookies/<bookie>                    BookieRegistration, leased  the bookie                          with its session
+cookies/<bookie>                    Cookie                      the bookie, at its first start      decommissioned
+owned/<broker>/<session>/<shard>    the claim's random mark     with each change of the owner       with the ownership
+kafka/nodes/<broker>                number, decimal text        the broker, at its first start, CAS never
+drains/brokers/<broker>             empty: it is drained        any broker, for an operator         undrained
+elections/<name>                    leader's name, leased       a candidate that finds it absent    with its lease
+copies/<ledger>/<replica slot>      CopyTask                    the closing owner; auditor, CAS     done, or not needed
+drains/bookies/<bookie>             Drain                       any broker, for an operator, CAS    undrained, removed
+losses/<bookie>                     Loss                        the auditor, CAS                    it returned, removed
+repair                              RepairSettings              any broker, for an operator, CAS    never
+operations/<operation>              Operation                   any broker; its runner, CAS         after many newer
+moves/<operation>/<page>            its moves                   any broker; its runner, CAS         with the operation
+schemas/id/<schema>                 Schema                      any broker, with its hash           never
+schemas/hash/<sha-256>              its id, decimal text        any broker, with the counter, CAS   never
+schemas/next                        next id, decimal text       any broker, CAS                     never
+schemas/settings                    SubjectSettings, of all     any broker                          unset
+schemas/settings/<subject>          SubjectSettings             any broker                          unset
+topic-schemas/<subject>/<version>   SubjectVersion              any broker, with its schema, CAS    deleted for good
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+
+from magnetar.metadata.model.records import VACANT, Owner
+
+COUNTER_SHARD = "shard"
+COUNTER_LEDGER = "ledger"
+COUNTER_SUBSCRIPTION = "subscription"
+COUNTER_KAFKA_NODE = "kafka-node"
+COUNTER_KAFKA_PRODUCER = "kafka-producer"
+
+CLUSTERS_PREFIX = "/magnetar/"
+NUMBER_MAX = (1 << 64) - 1
+NAME = "*"
+NUMBER = "#"
+VACANT_SLOT = "-"
+"""A vacant replica slot in the key of a copy. Ids of bookies never are "-": they begin with a letter, digit or `_`."""
+_NUMBER_DIGITS = 16
+_NUMBER_ALPHABET = frozenset("0123456789abcdef")
+
+
+class UnknownKey(ValueError):
+    """A key that is not of the expected kind."""
+
+
+class KeyKind(Enum):
+    """The parts of each kind of key: NAME, NUMBER, or a literal word."""
+
+    INSTANCE = ("instance",)
+    RESTORED = ("restored",)
+    LEVEL = ("level",)
+    COUNTER = ("ids", NAME)
+    TOPIC = ("topics", NAME, NAME, NAME)
+    SUBSCRIPTION = ("subscriptions", NAME, NAME, NAME, NAME)
+    PRODUCER = ("producers", NAME, NAME, NAME, NAME)
+    POLICY = ("policies", NAME, NAME)
+    CLUSTER_POLICY = ("policies", "cluster")
+    ACCESS_MODE = ("access", "mode")
+    TOKEN = ("access", "tokens", NAME)
+    GRANT = ("access", "grants", NAME, NAME, NAME, NAME, NAME)
+    DRAINED = ("drained", NUMBER, NUMBER)
+    SHARD = ("shards", NUMBER, "record")
+    SHARD_LEDGER = ("shards", NUMBER, "ledgers", NUMBER)
+    PAGE = ("pages", NUMBER, NUMBER)
+    LEDGER = ("ledgers", NUMBER)
+    INDEX = ("index", NAME, NUMBER)
+    BROKER = ("brokers", NAME)
+    BOOKIE = ("bookies", NAME)
+    COOKIE = ("cookies", NAME)
+    OWNED = ("owned", NAME, NUMBER, NUMBER)
+    KAFKA_NODE = ("kafka", "nodes", NAME)
+    BROKER_DRAIN = ("drains", "brokers", NAME)
+    ELECTION = ("elections", NAME)
+    COPY = ("copies", NUMBER, NAME)
+    BOOKIE_DRAIN = ("drains", "bookies", NAME)
+    LOSS = ("losses", NAME)
+    REPAIR = ("repair",)
+    OPERATION = ("operations", NAME)
+    MOVES = ("moves", NAME, NUMBER)
+    SCHEMA = ("schemas", "id", NUMBER)
+    SCHEMA_HASH = ("schemas", "hash", NAME)
+    SCHEMA_NEXT = ("schemas", "next")
+    ALL_SCHEMA_SETTINGS = ("schemas", "settings")
+    SCHEMA_SETTINGS = ("schemas", "settings", NAME)
+    SUBJECT_VERSION = ("topic-schemas", NAME, NUMBER)
+
+
+_KINDS_OF = {word: [kind for kind in KeyKind if kind.value[0] == word] for word in {kind.value[0] for kind in KeyKind}}
+"""Kinds of keys by the first word of the key."""
+
+
+def number(value: int) -> str:
+    """The form of a number in keys; raises ValueError unless it has at most 64 bits and no sign."""
+    if not 0 <= value <= NUMBER_MAX:
+        raise ValueError(f"a number in a key must be unsigned with at most 64 bits: number=`{value}`")
+    return f"{value:0{_NUMBER_DIGITS}x}"
+
+
+def cluster_of(key: str) -> str:
+    """The cluster that a key belongs to; empty for a key of no cluster."""
+    return key.removeprefix(CLUSTERS_PREFIX).partition("/")[0] if key.startswith(CLUSTERS_PREFIX) else ""
+
+
+def _is_number(part: str) -> bool:
+    return len(part) == _NUMBER_DIGITS and _NUMBER_ALPHABET.issuperset(part)
+
+
+def _name(part: str) -> str:
+    if not part or "/" in part:
+        raise ValueError(f"a part of a key must not be empty or contain a slash: part=`{part}`")
+    return part
+
+
+def _topic_parts(topic: str) -> tuple[str, str, str]:
+    parts = topic.split("/")
+    if len(parts) != 3:
+        raise ValueError(f"a full topic name must be tenant/namespace/topic: topic=`{topic}`")
+    return parts[0], parts[1], parts[2]
+
+
+def _part(shape: str, value: str | int) -> str:
+    if shape == NUMBER:
+        assert isinstance(value, int)
+        return number(value)
+    assert isinstance(value, str)
+    return _name(value)
+
+
+def _render(kind: KeyKind, values: tuple[str | int, ...]) -> str:
+    """The key up to the last of these values; the whole key if they are complete."""
+    parts: list[str] = []
+    used = 0
+    for shape in kind.value:
+        if shape not in (NAME, NUMBER):
+            parts.append(shape)
+        elif used < len(values):
+            parts.append(_part(shape, values[used]))
+            used += 1
+        else:
+            break
+    assert used == len(values), "more values than the kind has names and numbers"
+    return "/".join(parts)
+
+
+class Keyspace:
+    """Builds and parses the keys of one cluster. Builders raise ValueError for invalid parts, parsers UnknownKey for
+    keys of another kind. Every `*_prefix` ends in `/`, and so matches whole parts only."""
+
+    __slots__ = ("cluster", "root")
+
+    def __init__(self, cluster: str) -> None:
+        self.cluster = _name(cluster)
+        self.root = f"{CLUSTERS_PREFIX}{cluster}/"
+
+    def __repr__(self) -> str:
+        return f"Keyspace({self.cluster!r})"
+
+    def _key(self, kind: KeyKind, *values: str | int) -> str:
+        return self.root + _render(kind, values)
+
+    def _prefix(self, kind: KeyKind, *values: str | int) -> str:
+        return self.root + _render(kind, values) + "/"
+
+    def parse(self, key: str) -> tuple[KeyKind, tuple[str | int, ...]]:
+        """The key's kind and the values of its names and numbers; raises UnknownKey."""
+        if key.startswith(self.root):
+            parts = key[len(self.root) :].split("/")
+            for kind in _KINDS_OF.get(parts[0], ()):
+                values = _match(kind, parts)
+                if values is not None:
+                    return kind, values
+        raise UnknownKey(f"not a key of this cluster: cluster=`{self.cluster}` key=`{key}`")
+
+    def _values(self, kind: KeyKind, key: str) -> tuple[str | int, ...]:
+        values = _match(kind, key[len(self.root) :].split("/")) if key.startswith(self.root) else None
+        if values is None:
+            raise UnknownKey(f"key is not of the expected kind: kind=`{kind.name}` key=`{key}`")
+        return values
+
+    def _names(self, kind: KeyKind, key: str) -> tuple[str, ...]:
+        return tuple(value for value in self._values(kind, key) if isinstance(value, str))
+
+    def _numbers(self, kind: KeyKind, key: str) -> tuple[int, ...]:
+        return tuple(value for value in self._values(kind, key) if isinstance(value, int))
+
+    # The cluster.
+
+    def instance(self) -> str:
+        return self._key(KeyKind.INSTANCE)
+
+    def restored(self) -> str:
+        """Exists while ledgers may exist that the metadata does not know, because it comes from a backup."""
+        return self._key(KeyKind.RESTORED)
+
+    def level(self) -> str:
+        return self._key(KeyKind.LEVEL)
+
+    def counter(self, name: str) -> str:
+        return self._key(KeyKind.COUNTER, name)
+
+    def election(self, name: str) -> str:
+        return self._key(KeyKind.ELECTION, name)
+
+    # Copies, and the reasons for them.
+
+    def copy(self, ledger_id: int, replica_slot: str) -> str:
+        return self._key(KeyKind.COPY, ledger_id, VACANT_SLOT if replica_slot == VACANT else replica_slot)
+
+    def copies_prefix(self, ledger_id: int | None = None) -> str:
+        return self._prefix(KeyKind.COPY, *(() if ledger_id is None else (ledger_id,)))
+
+    def parse_copy(self, key: str) -> tuple[int, str]:
+        """(ledger, replica_slot)"""
+        replica_slot = self._names(KeyKind.COPY, key)[0]
+        return self._numbers(KeyKind.COPY, key)[0], VACANT if replica_slot == VACANT_SLOT else replica_slot
+
+    def bookie_drain(self, bookie_id: str) -> str:
+        return self._key(KeyKind.BOOKIE_DRAIN, bookie_id)
+
+    def bookie_drains_prefix(self) -> str:
+        return self._prefix(KeyKind.BOOKIE_DRAIN)
+
+    def parse_bookie_drain(self, key: str) -> str:
+        return self._names(KeyKind.BOOKIE_DRAIN, key)[0]
+
+    def loss(self, bookie_id: str) -> str:
+        return self._key(KeyKind.LOSS, bookie_id)
+
+    def losses_prefix(self) -> str:
+        return self._prefix(KeyKind.LOSS)
+
+    def parse_loss(self, key: str) -> str:
+        return self._names(KeyKind.LOSS, key)[0]
+
+    def repair(self) -> str:
+        return self._key(KeyKind.REPAIR)
+
+    def operation(self, operation_id: str) -> str:
+        return self._key(KeyKind.OPERATION, operation_id)
+
+    def operations_prefix(self) -> str:
+        return self._prefix(KeyKind.OPERATION)
+
+    def parse_operation(self, key: str) -> str:
+        return self._names(KeyKind.OPERATION, key)[0]
+
+    def moves(self, operation_id: str, page: int) -> str:
+        return self._key(KeyKind.MOVES, operation_id, page)
+
+    def moves_prefix(self, operation_id: str) -> str:
+        return self._prefix(KeyKind.MOVES, operation_id)
+
+    # Topics. `topic` is always tenant/namespace/topic.
+
+    def topic(self, topic: str) -> str:
+        return self._key(KeyKind.TOPIC, *_topic_parts(topic))
+
+    def topics_prefix(self, tenant: str = "", namespace: str = "") -> str:
+        return self._prefix(KeyKind.TOPIC, *_given(tenant, namespace))
+
+    def parse_topic(self, key: str) -> str:
+        return "/".join(self._names(KeyKind.TOPIC, key))
+
+    def subscription(self, topic: str, name: str) -> str:
+        return self._key(KeyKind.SUBSCRIPTION, *_topic_parts(topic), name)
+
+    def subscriptions_prefix(self, topic: str) -> str:
+        return self._prefix(KeyKind.SUBSCRIPTION, *_topic_parts(topic))
+
+    def parse_subscription(self, key: str) -> tuple[str, str]:
+        """(topic, subscription)"""
+        *topic, name = self._names(KeyKind.SUBSCRIPTION, key)
+        return "/".join(topic), name
+
+    def producer(self, topic: str, name: str) -> str:
+        return self._key(KeyKind.PRODUCER, *_topic_parts(topic), name)
+
+    def producers_prefix(self, topic: str) -> str:
+        return self._prefix(KeyKind.PRODUCER, *_topic_parts(topic))
+
+    def policy(self, namespace: str) -> str:
+        """`namespace` is tenant/namespace; "" = that of the cluster."""
+        if not namespace:
+            return self._key(KeyKind.CLUSTER_POLICY)
+        tenant, _, name = namespace.partition("/")
+        return self._key(KeyKind.POLICY, tenant, name)
+
+    def policies_prefix(self) -> str:
+        """The prefix of the policies of all namespaces, and of that of the cluster."""
+        return self._prefix(KeyKind.POLICY)
+
+    # Access.
+
+    def access_prefix(self) -> str:
+        """Grants, tokens and the mode."""
+        return f"{self.root}access/"
+
+    def access_mode(self) -> str:
+        return self._key(KeyKind.ACCESS_MODE)
+
+    def token(self, token_id: str) -> str:
+        return self._key(KeyKind.TOKEN, token_id)
+
+    def tokens_prefix(self) -> str:
+        return self._prefix(KeyKind.TOKEN)
+
+    def grant(self, principal: str, topics: str, subscriptions: str) -> str:
+        """The principal is percent-encoded; `topics` and `subscriptions` may be patterns."""
+        return self._key(KeyKind.GRANT, principal, *_topic_parts(topics), subscriptions)
+
+    def grants_prefix(self, principal: str = "") -> str:
+        return self._prefix(KeyKind.GRANT, *_given(principal))
+
+    def drained(self, shard_id: int, subscription_id: int) -> str:
+        return self._key(KeyKind.DRAINED, shard_id, subscription_id)
+
+    def drained_prefix(self, shard_id: int | None = None) -> str:
+        return self._prefix(KeyKind.DRAINED, *(() if shard_id is None else (shard_id,)))
+
+    def parse_drained(self, key: str) -> tuple[int, int]:
+        """(shard, subscription id)"""
+        shard_id, subscription_id = self._numbers(KeyKind.DRAINED, key)
+        return shard_id, subscription_id
+
+    # Schemas. A subject is percent-encoded.
+
+    def schema(self, schema_id: int) -> str:
+        return self._key(KeyKind.SCHEMA, schema_id)
+
+    def schema_hash(self, digest: str) -> str:
+        return self._key(KeyKind.SCHEMA_HASH, digest)
+
+    def schema_next(self) -> str:
+        return self._key(KeyKind.SCHEMA_NEXT)
+
+    def schema_settings(self, subject: str) -> str:
+        """The key of the settings of a subject; "" = of the cluster."""
+        return self._key(KeyKind.SCHEMA_SETTINGS, subject) if subject else self._key(KeyKind.ALL_SCHEMA_SETTINGS)
+
+    def subject_version(self, subject: str, version: int) -> str:
+        return self._key(KeyKind.SUBJECT_VERSION, subject, version)
+
+    def subject_versions_prefix(self, subject: str = "") -> str:
+        return self._prefix(KeyKind.SUBJECT_VERSION, *_given(subject))
+
+    def parse_subject_version(self, key: str) -> tuple[str, int]:
+        """(subject, version)"""
+        return self._names(KeyKind.SUBJECT_VERSION, key)[0], self._numbers(KeyKind.SUBJECT_VERSION, key)[0]
+
+    # Shards and ledgers.
+
+    def shard(self, shard_id: int) -> str:
+        return self._key(KeyKind.SHARD, shard_id)
+
+    def shard_prefix(self, shard_id: int) -> str:
+        """The shard's record and the records of its ledgers that are not CLOSED."""
+        return self._prefix(KeyKind.SHARD, shard_id).removesuffix("record/")
+
+    def shard_neighbours(self, shard_id: int) -> str:
+        """The common beginning of `shard_prefix` for the 16 shards whose numbers differ in the last digit only. It ends
+        within a part."""
+        return self.shard_prefix(shard_id).removesuffix("/")[:-1]
+
+    def shards_prefix(self) -> str:
+        return self._prefix(KeyKind.SHARD)
+
+    def shard_ledger(self, shard_id: int, ledger_id: int) -> str:
+        return self._key(KeyKind.SHARD_LEDGER, shard_id, ledger_id)
+
+    def parse_shard_ledger(self, key: str) -> tuple[int, int]:
+        """(shard, ledger)"""
+        shard_id, ledger_id = self._numbers(KeyKind.SHARD_LEDGER, key)
+        return shard_id, ledger_id
+
+    def page(self, shard_id: int, page: int) -> str:
+        return self._key(KeyKind.PAGE, shard_id, page)
+
+    def ledger(self, ledger_id: int) -> str:
+        return self._key(KeyKind.LEDGER, ledger_id)
+
+    def ledgers_prefix(self) -> str:
+        return self._prefix(KeyKind.LEDGER)
+
+    def index(self, bookie_id: str, ledger_id: int) -> str:
+        return self._key(KeyKind.INDEX, bookie_id, ledger_id)
+
+    def index_prefix(self, bookie_id: str = "") -> str:
+        return self._prefix(KeyKind.INDEX, *_given(bookie_id))
+
+    def parse_index(self, key: str) -> tuple[str, int]:
+        """(bookie, ledger)"""
+        bookie_id, ledger_id = self._values(KeyKind.INDEX, key)
+        return str(bookie_id), int(ledger_id)
+
+    # Servers.
+
+    def broker(self, broker_id: str) -> str:
+        return self._key(KeyKind.BROKER, broker_id)
+
+    def brokers_prefix(self) -> str:
+        return self._prefix(KeyKind.BROKER)
+
+    def parse_broker(self, key: str) -> str:
+        return self._names(KeyKind.BROKER, key)[0]
+
+    def kafka_node(self, broker_id: str) -> str:
+        """The number by which Kafka clients know the broker. It is never reused."""
+        return self._key(KeyKind.KAFKA_NODE, broker_id)
+
+    def broker_drain(self, broker_id: str) -> str:
+        """Exists while an operator drains this broker."""
+        return self._key(KeyKind.BROKER_DRAIN, broker_id)
+
+    def broker_drains_prefix(self) -> str:
+        return self._prefix(KeyKind.BROKER_DRAIN)
+
+    def parse_broker_drain(self, key: str) -> str:
+        return self._names(KeyKind.BROKER_DRAIN, key)[0]
+
+    def bookie(self, bookie_id: str) -> str:
+        return self._key(KeyKind.BOOKIE, bookie_id)
+
+    def bookies_prefix(self) -> str:
+        return self._prefix(KeyKind.BOOKIE)
+
+    def parse_bookie(self, key: str) -> str:
+        return self._names(KeyKind.BOOKIE, key)[0]
+
+    def cookie(self, bookie_id: str) -> str:
+        return self._key(KeyKind.COOKIE, bookie_id)
+
+    def cookies_prefix(self) -> str:
+        return self._prefix(KeyKind.COOKIE)
+
+    def parse_cookie(self, key: str) -> str:
+        return self._names(KeyKind.COOKIE, key)[0]
+
+    def owned(self, owner: Owner, shard_id: int) -> str:
+        return self._key(KeyKind.OWNED, owner.broker_id, owner.session, shard_id)
+
+    def owned_prefix(self, owner: Owner | None = None, *, broker_id: str = "") -> str:
+        """The shards of one session; with `broker_id` those of all sessions of that broker; else all."""
+        if owner is not None:
+            return self._prefix(KeyKind.OWNED, owner.broker_id, owner.session)
+        return self._prefix(KeyKind.OWNED, *_given(broker_id))
+
+    def parse_owned(self, key: str) -> tuple[Owner, int]:
+        """(owner, shard)"""
+        broker_id, session, shard_id = self._values(KeyKind.OWNED, key)
+        return Owner(str(broker_id), int(session)), int(shard_id)
+
+
+def _given(*names: str) -> tuple[str, ...]:
+    """The leading names that are not empty. Raises ValueError for a name after an empty one."""
+    kept = tuple(name for name in names if name)
+    if kept != names[: len(kept)]:
+        raise ValueError(f"a part of a prefix is missing: parts=`{names}`")
+    return kept
+
+
+def _match(kind: KeyKind, parts: list[str]) -> tuple[str | int, ...] | None:
+    shapes = kind.value
+    if len(parts) != len(shapes):
+        return None
+    values: list[str | int] = []
+    for shape, part in zip(shapes, parts, strict=True):
+        if shape == NAME:
+            if not part:
+                return None
+            values.append(part)
+        elif shape == NUMBER:
+            if not _is_number(part):
+                return None
+            values.append(int(part, 16))
+        elif shape != part:
+            return None
+    return tuple(values)

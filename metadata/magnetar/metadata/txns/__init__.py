@@ -1,0 +1,1 @@
+"""Builds the compare-and-set transactions that change records. Start with `shards.py`."""

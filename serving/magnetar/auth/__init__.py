@@ -1,0 +1,1 @@
+"""Grants and tokens: which principal may do what. Start with `grants.py`."""

@@ -1,0 +1,294 @@
+"""What a broker knows of grants, tokens and the access mode: it follows the metadata store, and decides from memory.
+
+Without the store it goes on with what it has read. What cannot be read allows nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import structlog
+
+from magnetar.auth.grants import allowing, common_namespace, refusal
+from magnetar.auth.static_tokens import presented
+from magnetar.catalog.errors import RETRY_AFTER_MS
+from magnetar.metadata.model.access_codec import decode_known_rights, decode_mode, decode_token
+from magnetar.metadata.model.access_records import AccessMode, GrantRecord, TokenRecord
+from magnetar.metadata.model.codec import DamagedRecord
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.store import Change, KeyValue, MetadataError, MetadataStore
+from magnetar.metadata.watch_prefix import Follower
+from magnetar.node.audit import AuditLog
+from magnetar.node.authorization import (
+    ANONYMOUS,
+    Authenticate,
+    Caller,
+    Gate,
+    OpenStream,
+    PortKind,
+    Resource,
+    Rule,
+    TokenProblem,
+    enforce,
+    is_asked_again,
+)
+from magnetar.node.rpc import Refused, unavailable
+from magnetar.v1 import common_pb2
+
+SKEW_US = 30_000_000
+"""Clocks differ: a token counts for this long after its end."""
+APPLIED_S = 1.0
+"""How long a change waits until this broker applies it."""
+LOOKUPS_PER_S = 20
+"""A token may be newer than what this broker has read: so many are looked up. Who invents tokens must not reach the
+metadata store with each of them."""
+
+Record = GrantRecord | TokenRecord | AccessMode | None
+
+STREAMS_CHECKED_S = 1.0
+EXPIRED = "the token has expired: use a new one"
+
+log = structlog.get_logger("magnetar.access")
+
+
+class AccessView:
+    """`gate` is what the broker's servers ask. `mode`, grants and tokens are as old as the store's last answer."""
+
+    def __init__(self, store: MetadataStore, keyspace: Keyspace, now_us: Callable[[], int], audit: AuditLog) -> None:
+        self.anonymous_streams = 0
+        self.mode = AccessMode.OFF
+        self._records: dict[str, Record] = {}
+        self._grants: dict[str, list[GrantRecord]] = {}
+        self._tokens: dict[str, TokenRecord] = {}
+        self._store = store
+        self._keyspace = keyspace
+        self._now_us = now_us
+        self._revision = 0
+        self._applied = asyncio.Event()
+        self._lookups, self._lookups_since_s = 0, 0.0
+        self._follower = Follower(
+            store,
+            keyspace.access_prefix(),
+            self._listed,
+            self._changed,
+            parse=lambda item: (item.key, self._decoded(item)),
+        )
+        self._audit = audit
+        self._enforced = enforce(self._granted)
+        self.gate = Gate(keyspace.cluster, self.authenticate, self.authorize, self._decided, self._administered)
+        self.identity_provider: Authenticate | None = None
+        """For tokens that were not created here. Raises TokenProblem for one that is not valid."""
+
+    async def start(self) -> None:
+        """Returns when everything is read: before that no port may be open. Raises MetadataUnavailable."""
+        await self._follower.start()
+
+    async def close(self) -> None:
+        await self._follower.close()
+
+    async def watch_streams(self) -> None:
+        """Ends streams whose token has ended. Runs until it is cancelled."""
+        while True:
+            await asyncio.sleep(STREAMS_CHECKED_S)
+            streams = list(self.gate.streams)
+            self.anonymous_streams = sum(stream.caller.principal == ANONYMOUS for stream in streams)
+            if self.mode is AccessMode.ENFORCE:
+                self._end_unproven(streams)
+            self._audit.write_repeated()
+
+    async def applied(self, revision: int) -> None:
+        """Returns when this broker applies the change of that revision, or after a moment."""
+        try:
+            async with asyncio.timeout(APPLIED_S):
+                while self._revision < revision:
+                    self._applied.clear()
+                    await self._applied.wait()
+        except TimeoutError:
+            log.warning("this broker does not see a change of access yet", revision=revision)
+
+    @property
+    def is_enforced(self) -> bool:
+        return self.mode is AccessMode.ENFORCE
+
+    # --- what callers may do ---
+
+    def authorize(self, caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
+        """See `gate.Authorize`. Certificates count in every mode: no client without one ever came by their port."""
+        if self.mode is not AccessMode.ENFORCE and caller.port is not PortKind.SERVERS:
+            return None
+        return self._enforced(caller, rule, resource)
+
+    def _decided(self, caller: Caller, rule: Rule, resource: Resource | None, problem: str | None) -> None:
+        """See `gate.Decided`."""
+        observed = self.mode is AccessMode.OBSERVE and problem is None
+        if observed and not is_asked_again(rule, resource):
+            problem = self._enforced(caller, rule, resource)
+        if problem is not None:
+            self._audit.refused(caller, problem, rule, resource, observed=observed)
+
+    def _administered(self, caller: Caller, request: Any) -> None:
+        """See `gate.Administered`. In a cluster without access control all callers have the same name."""
+        if self.mode is not AccessMode.OFF or self._audit.has_file:
+            self._audit.administered(caller, request)
+
+    def seen_namespace(self, caller: Caller) -> str:
+        """The `tenant/namespace`, or `tenant`, that has all topics which the caller may see; empty: look at all."""
+        if not self.is_enforced or caller.port is PortKind.SERVERS:
+            return ""
+        return common_namespace(self.grants_of(caller.principal))
+
+    def grants_of(self, principal: str) -> Sequence[GrantRecord]:
+        return self._grants.get(principal, ())
+
+    def known_grants(self) -> list[tuple[str, GrantRecord]]:
+        """All, each with its key, in the order of the keys."""
+        return sorted((key, record) for key, record in self._records.items() if isinstance(record, GrantRecord))
+
+    def known_tokens(self) -> list[TokenRecord]:
+        return sorted(self._tokens.values(), key=lambda token: (token.name, token.created_us, token.token_id))
+
+    def _granted(self, caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
+        if allowing(self.grants_of(caller.principal), rule, resource) is not None:
+            return None
+        return refusal(caller.principal, rule, resource)
+
+    # --- who calls ---
+
+    async def authenticate(self, token: str, caller: Caller) -> Caller:
+        """See `gate.Authenticate`. Until access is enforced, a caller with a bad token is one without."""
+        try:
+            return await self._identified(token, caller)
+        except Refused as refused:
+            if self.mode is not AccessMode.OFF:
+                why = str(refused.__cause__ or refused.message)
+                self._audit.refused(caller, why, None, None, observed=self.mode is AccessMode.OBSERVE)
+            if self.mode is AccessMode.ENFORCE:
+                raise
+            return caller
+
+    async def _identified(self, text: str, caller: Caller) -> Caller:
+        if caller.port is PortKind.PLAIN:
+            raise _not_authenticated(
+                "the token came in plain text, where others can read it: revoke it, and connect to the port with TLS"
+            )
+        given = presented(text)
+        if given is None and self.identity_provider is not None:
+            try:
+                return await self.identity_provider(text, caller)
+            except TokenProblem as problem:
+                raise _not_authenticated("the token is not valid, or has expired: use another one") from problem
+        token = None if given is None else await self.token(given.token_id)
+        if given is None or token is None or not given.is_that_of(token):
+            raise _not_authenticated("the token is not valid, or was revoked: use another one")
+        return self.proven(token, caller)
+
+    def proven(self, token: TokenRecord, caller: Caller) -> Caller:
+        """The caller, who has proved that he knows this token. Raises Refused(UNAUTHENTICATED) if it has expired."""
+        if self._now_us() > token.expires_us + SKEW_US:
+            raise _not_authenticated(EXPIRED)
+        return replace(caller, principal=token.principal, token_id=token.token_id, ends_us=token.expires_us)
+
+    def left_ms(self, caller: Caller) -> int:
+        """Until the caller's token ends, at least 1; 0: it does not end."""
+        return max((caller.ends_us - self._now_us()) // 1_000, 1) if caller.ends_us else 0
+
+    async def token(self, token_id: str) -> TokenRecord | None:
+        """None: there is none, or it was revoked. Raises Refused(UNAVAILABLE)."""
+        return self._tokens.get(token_id) or await self._looked_up(token_id)
+
+    async def _looked_up(self, token_id: str) -> TokenRecord | None:
+        """For a token that was created a moment ago, at another broker."""
+        if not (token_id.isascii() and token_id.isalnum()):
+            return None
+        self._count_lookup()
+        try:
+            found = await self._store.get(self._keyspace.token(token_id))
+        except MetadataError:
+            raise unavailable("this token cannot be checked: the metadata store does not answer") from None
+        # What this broker has read contains all older ones, unless they were revoked: a read may be stale.
+        if found is None or found.mod_revision <= self._revision:
+            return self._tokens.get(token_id)
+        self._records[found.key] = record = self._decoded(found)
+        if isinstance(record, TokenRecord):
+            self._tokens[token_id] = record
+        return self._tokens.get(token_id)
+
+    def _count_lookup(self) -> None:
+        """Raises Refused(UNAVAILABLE) when there are too many."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s - self._lookups_since_s >= 1:
+            self._lookups, self._lookups_since_s = 0, now_s
+        if self._lookups >= LOOKUPS_PER_S:
+            raise unavailable("too many unknown tokens: try again", retry_after_ms=RETRY_AFTER_MS)
+        self._lookups += 1
+
+    # --- open streams ---
+
+    def _end_unproven(self, streams: Iterable[OpenStream]) -> None:
+        now_us = self._now_us()
+        for stream in streams:
+            caller = stream.caller
+            if caller.ends_us and now_us > caller.ends_us + SKEW_US:
+                stream.end(EXPIRED)
+            elif caller.token_id and caller.token_id not in self._tokens:
+                stream.end("the token was revoked: use another one")
+
+    def _check_streams(self, before: Mapping[str, Sequence[GrantRecord]], *, all_callers: bool) -> None:
+        """Ends what callers may not do since a change: those whose grants it has changed, or all."""
+        streams = list(self.gate.streams)
+        if self.mode is AccessMode.ENFORCE:
+            self._end_unproven(streams)
+        for stream in streams:
+            principal = stream.caller.principal
+            if all_callers or before.get(principal, ()) != self._grants.get(principal, ()):
+                stream.check_rights()
+
+    # --- following the store ---
+
+    def _listed(self, found: Sequence[tuple[str, Record]]) -> None:
+        self._records = dict(found)
+        self._apply(self._follower.revision)  # Not that of the newest record: it may have been deleted.
+
+    def _changed(self, changes: Sequence[Change]) -> None:
+        for change in changes:
+            if change.current is None:
+                self._records.pop(change.key, None)
+            else:
+                self._records[change.key] = self._decoded(change.current)
+        self._apply(max(change.revision for change in changes))
+
+    def _decoded(self, item: KeyValue) -> Record:
+        """What cannot be read allows nothing."""
+        is_mode = item.key == self._keyspace.access_mode()
+        try:
+            if is_mode:
+                return decode_mode(item.value)
+            if item.key.startswith(self._keyspace.tokens_prefix()):
+                return decode_token(item.value)
+            return decode_known_rights(item.value) if item.key.startswith(self._keyspace.grants_prefix()) else None
+        except DamagedRecord as damage:
+            log.error("a record about access cannot be read, and allows nothing", key=item.key, problem=str(damage))
+            return AccessMode.ENFORCE if is_mode else None
+
+    def _apply(self, revision: int) -> None:
+        mode, grants = self.mode, self._grants
+        self.mode = AccessMode.OFF
+        self._tokens, self._grants = {}, defaultdict(list)
+        for record in self._records.values():
+            if isinstance(record, GrantRecord):
+                self._grants[record.principal].append(record)
+            elif isinstance(record, TokenRecord):
+                self._tokens[record.token_id] = record
+            elif record is not None:
+                self.mode = record
+        self._revision = max(self._revision, revision)
+        self._applied.set()
+        self._check_streams(grants, all_callers=mode is not self.mode)
+
+
+def _not_authenticated(message: str) -> Refused:
+    return Refused(common_pb2.ERROR_REASON_UNAUTHENTICATED, message)

@@ -1,0 +1,429 @@
+"""Administration of access: grants, tokens and the mode in which brokers apply them.
+
+Every change is one compare-and-set. It is answered when it is durable and this broker applies it; the others follow
+within a second.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from urllib.parse import quote
+
+from magnetar.auth.authorizer import AccessView
+from magnetar.auth.grants import (
+    ALL_TOPICS,
+    allowing,
+    checked_principal,
+    checked_subscriptions,
+    checked_topics,
+    is_locked_out,
+    topics_cover,
+)
+from magnetar.auth.static_tokens import PREFIX, new_token
+from magnetar.broker.health.plaintext import read_plain_links
+from magnetar.broker.server.limits import page_size
+from magnetar.catalog.errors import checked_name, order_refused, too_many_changes, topic_name
+from magnetar.catalog.topic_cache import CAS_ATTEMPTS
+from magnetar.metadata import listing
+from magnetar.metadata.cluster.feature_level import feature_obstacle
+from magnetar.metadata.deletion import deleting
+from magnetar.metadata.model.access_codec import (
+    action_from_message,
+    decode_grant,
+    decode_known_rights,
+    decode_token,
+    encode_grant,
+    encode_mode,
+    encode_token,
+    grant_from_message,
+    grant_to_message,
+    mode_from_message,
+    mode_to_message,
+    token_to_message,
+)
+from magnetar.metadata.model.access_records import OF_THE_CLUSTER, AccessMode, Action, GrantRecord, TokenRecord
+from magnetar.metadata.model.codec import DamagedRecord, decode_broker
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import ACCESS, VIEW
+from magnetar.metadata.model.records import BrokerRegistration
+from magnetar.metadata.store import (
+    Compare,
+    Delete,
+    KeyValue,
+    MetadataStore,
+    MetadataUnavailable,
+    Operation,
+    Put,
+    absent,
+    unchanged,
+)
+from magnetar.node.authorization import ANONYMOUS, Resource, Rule
+from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse
+from magnetar.v1 import access_pb2 as pb
+from magnetar.wire.names import InvalidName
+
+_RULE_OF = {
+    Action.PRODUCE: Rule.PRODUCE,
+    Action.CONSUME: Rule.CONSUME,
+    Action.ADMIN: Rule.ADMIN,
+    Action.OPERATE: Rule.OPERATE,
+    Action.VIEW: Rule.VIEW,
+}
+
+LISTED_AFTER_END_US = 30 * 86_400_000_000
+"""How long a token is stored after its end, so that operators see which one a program still uses."""
+FORGOTTEN_AT_ONCE = 50
+"""When a token is created. So there are never many more than are in use."""
+
+
+class AccessAdmin:
+    """Answers the calls of AccessService."""
+
+    def __init__(self, store: MetadataStore, keyspace: Keyspace, view: AccessView, now_us: Callable[[], int]) -> None:
+        self._store = store
+        self._keyspace = keyspace
+        self._view = view
+        self._now_us = now_us
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {
+            "ChangeGrant": self.change_grant,
+            "ListGrants": self.list_grants,
+            "CheckAccess": self.check,
+            "ConfigureAccess": self.configure,
+            "CreateToken": self.create_token,
+            "ListTokens": self.list_tokens,
+            "RevokeToken": self.revoke_token,
+            "WhoAmI": self.who_am_i,
+        }
+
+    # --- grants ---
+
+    async def change_grant(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.ChangeGrantRequest, data)
+        wanted = _checked(request.grant, is_revoked=request.revoke)
+        stored = {_identity(grant): grant for grant in await self._stored(wanted.principal)}
+        if request.revoke:
+            changed, change = _named(request.grant, wanted, stored.values(), context), _without(wanted.actions)
+        else:
+            _check_may_give(wanted, context)
+            if Action.VIEW in wanted.actions and (
+                obstacle := await feature_obstacle(self._store, self._keyspace, VIEW)
+            ):
+                raise order_refused(f"view cannot be granted yet: {obstacle}")
+            changed, change = [wanted], _with(wanted, context.caller.principal, self._now_us())
+        operator_stays: list[Compare] = []
+        if request.revoke and Action.OPERATE in (wanted.actions or Action):
+            operator_stays = await self._check_operated(wanted.principal, map(self._key, changed))
+        for grant in changed:
+            after = await self._change(grant, change, operator_stays, dry_run=request.dry_run)
+            stored.pop(_identity(grant), None)
+            if after is not None:
+                stored[_identity(grant)] = after
+        shown = [grant for grant in stored.values() if _may_manage(grant, context)]
+        return pb.ChangeGrantResponse(grants=map(grant_to_message, shown)).SerializeToString()
+
+    async def _stored(self, principal: str) -> list[GrantRecord]:
+        """Read from the store: what another broker has just granted must be revoked, too."""
+        prefix = self._keyspace.grants_prefix(_encoded(principal))
+        return [decode_grant(item.value) async for item in listing.items(self._store, prefix)]
+
+    def _key(self, grant: GrantRecord) -> str:
+        return self._keyspace.grant(_encoded(grant.principal), grant.topics, grant.subscriptions)
+
+    async def _change(
+        self,
+        grant: GrantRecord,
+        change: Callable[[GrantRecord | None], GrantRecord | None],
+        compares: Sequence[Compare],
+        *,
+        dry_run: bool,
+    ) -> GrantRecord | None:
+        """What is stored afterwards. Raises Refused, MetadataUnavailable."""
+        key = self._key(grant)
+        for _ in range(CAS_ATTEMPTS):
+            found = await self._store.get(key)
+            before = None if found is None else decode_grant(found.value)
+            after = change(before)
+            if dry_run or after == before:
+                return after
+            write: Operation = Delete(key) if after is None else Put(key, encode_grant(after))
+            still = unchanged(key, 0 if found is None else found.mod_revision)
+            try:
+                result = await self._store.txn([still, *compares], [write])
+            except MetadataUnavailable:
+                continue  # It may have taken effect: the grant is read again.
+            if result.succeeded:
+                await self._view.applied(result.revision)
+                return after
+        raise too_many_changes("grant", grant.principal)
+
+    async def list_grants(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.ListGrantsRequest, data)
+        topic = topic_name(request.topic) if request.topic else ""
+        size = page_size(request.limit)
+        found = [
+            (key, grant)
+            for key, grant in self._view.known_grants()
+            if key > request.after
+            if request.principal in ("", grant.principal)
+            if request.granted_by in ("", grant.granted_by)
+            if not topic or topics_cover(grant.topics, topic)
+            if _may_manage(grant, context)
+        ]
+        page = found[:size]
+        return pb.ListGrantsResponse(
+            grants=[grant_to_message(grant) for _, grant in page],
+            more=len(found) > size,
+            last=page[-1][0] if page else "",
+        ).SerializeToString()
+
+    async def check(self, data: bytes, context: Context) -> bytes:
+        """Decides by grants alone, in every mode: so an operator tries them before they are enforced."""
+        request = parse(pb.CheckAccessRequest, data)
+        principal = request.principal or context.caller.principal
+        try:
+            rule = _RULE_OF[action_from_message(request.action)]
+        except DamagedRecord as error:
+            raise invalid_argument(str(error)) from None
+        resource = Resource(topic_name(request.topic) if request.topic else "", request.subscription)
+        if principal != context.caller.principal:
+            context.check(Rule.GRANTS, Resource(resource.topic or ALL_TOPICS))
+        grant = allowing(self._view.grants_of(principal), rule, resource)
+        return pb.CheckAccessResponse(
+            allowed=grant is not None, grant=None if grant is None else grant_to_message(grant)
+        ).SerializeToString()
+
+    async def who_am_i(self, _data: bytes, context: Context) -> bytes:
+        caller = context.caller
+        return pb.WhoAmIResponse(
+            principal=caller.principal,
+            mode=mode_to_message(self._view.mode),
+            grants=map(grant_to_message, self._view.grants_of(caller.principal)),
+            expires_us=caller.ends_us,
+        ).SerializeToString()
+
+    # --- the mode ---
+
+    async def configure(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.ConfigureAccessRequest, data)
+        key = self._keyspace.access_mode()
+        mode, obstacles = self._view.mode, list[str]()
+        if request.mode != pb.ACCESS_MODE_UNSPECIFIED:
+            try:
+                mode = mode_from_message(request.mode)
+            except DamagedRecord as error:
+                raise invalid_argument(str(error)) from None
+            obstacles = await self._obstacles(mode)
+            if obstacles and not request.dry_run:
+                raise order_refused(f"the mode cannot be changed yet: {'; '.join(obstacles)}")
+            if not request.dry_run:
+                written = await self._store.txn([], [Put(key, encode_mode(mode))])
+                await self._view.applied(written.revision)
+        return pb.ConfigureAccessResponse(mode=mode_to_message(mode), obstacles=obstacles).SerializeToString()
+
+    async def _obstacles(self, mode: AccessMode) -> list[str]:
+        """Why the mode is not possible yet, each with its remedy."""
+        if mode is AccessMode.OFF:
+            return []
+        obstacle = await feature_obstacle(self._store, self._keyspace, ACCESS)
+        if obstacle or mode is AccessMode.OBSERVE:
+            return [obstacle] if obstacle else []
+        obstacles = await read_plain_links(self._store, self._keyspace)
+        operators = [grant.principal for grant, _ in self._operators(self._grants(), self._view.known_tokens())]
+        if is_locked_out(operators, await self._brokers()):
+            obstacles.append(
+                "no one could administer the cluster afterwards: give it a port with TLS, tls_listen, and "
+                f"a token with a grant of operate on '{ALL_TOPICS}'"
+            )
+        return obstacles
+
+    async def _check_operated(self, principal: str, revoked: Iterable[str]) -> list[Compare]:
+        """Checks a revocation of these records. Raises Refused if access is enforced, and no one could administer the
+        cluster afterwards.
+
+        Returns what the revocation has to compare: the records of one operator who stays. Otherwise two operators
+        could revoke each other's rights at the same time.
+        """
+        may_operate = any(Action.OPERATE in grant.actions for grant in self._view.grants_of(principal))
+        if not self._view.is_enforced or not may_operate or not is_locked_out([], brokers := await self._brokers()):
+            return []
+        # Read from the store: another broker may have created the next token a moment ago.
+        stored = {item.key: item async for item in listing.items(self._store, self._keyspace.access_prefix())}
+        before = self._records_of_operators(stored.values())
+        for key in revoked:
+            stored.pop(key, None)
+        left = self._records_of_operators(stored.values())
+        for operator, records in left.items():
+            if not is_locked_out([operator], brokers):
+                return [unchanged(record.key, record.mod_revision) for record in records]
+        if left.keys() != before.keys():
+            raise order_refused(
+                "no one could administer the cluster afterwards: first create another token that has a grant of "
+                f"operate on '{ALL_TOPICS}'"
+            )
+        return []
+
+    def _records_of_operators(self, stored: Collection[KeyValue]) -> dict[str, list[KeyValue]]:
+        """For each operator a grant that makes it one, and a valid token if it needs one."""
+        grants_prefix, tokens_prefix = self._keyspace.grants_prefix(), self._keyspace.tokens_prefix()
+        grants = {decode_known_rights(item.value): item for item in stored if item.key.startswith(grants_prefix)}
+        tokens = {decode_token(item.value): item for item in stored if item.key.startswith(tokens_prefix)}
+        return {
+            grant.principal: [grants[grant]] if token is None else [grants[grant], tokens[token]]
+            for grant, token in self._operators(grants, tokens)
+        }
+
+    async def _brokers(self) -> list[BrokerRegistration]:
+        prefix = self._keyspace.brokers_prefix()
+        return [decode_broker(item.value) async for item in listing.items(self._store, prefix)]
+
+    def _grants(self) -> list[GrantRecord]:
+        return [grant for _, grant in self._view.known_grants()]
+
+    def _operators(
+        self, grants: Iterable[GrantRecord], tokens: Iterable[TokenRecord]
+    ) -> list[tuple[GrantRecord, TokenRecord | None]]:
+        """The grants of operate that can be used, each with a valid token if its principal needs one."""
+        valid = {token.principal: token for token in tokens if token.expires_us > self._now_us()}
+        return [
+            (grant, valid.get(grant.principal))
+            for grant in grants
+            if Action.OPERATE in grant.actions
+            if grant.principal in valid or not grant.principal.startswith("token:")
+        ]
+
+    # --- tokens ---
+
+    async def create_token(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.CreateTokenRequest, data)
+        now_us = self._now_us()
+        name = checked_name("token", request.name)
+        if request.expires_us <= now_us:
+            raise invalid_argument(f"a token needs an end that is in the future token=`{name}`")
+        if request.dry_run:
+            planned = pb.Token(name=name, expires_us=request.expires_us)
+            return pb.CreateTokenResponse(token=planned).SerializeToString()
+        secret, token = new_token(name, request.expires_us, context.caller.principal, now_us)
+        key = self._keyspace.token(token.token_id)
+        ended = [one for one in self._view.known_tokens() if one.expires_us + LISTED_AFTER_END_US < now_us]
+        forgotten = [Delete(self._keyspace.token(one.token_id)) for one in ended[:FORGOTTEN_AT_ONCE]]
+        written = await self._store.txn([absent(key)], [Put(key, encode_token(token)), *forgotten])
+        if not written.succeeded:
+            raise too_many_changes("token", name)
+        await self._view.applied(written.revision)
+        return pb.CreateTokenResponse(secret=secret, token=token_to_message(token)).SerializeToString()
+
+    async def list_tokens(self, _data: bytes, _context: Context) -> bytes:
+        return pb.ListTokensResponse(tokens=map(token_to_message, self._view.known_tokens())).SerializeToString()
+
+    async def revoke_token(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.RevokeTokenRequest, data)
+        key = self._keyspace.token(checked_name("token's id", request.token_id.removeprefix(PREFIX)))
+        found = await self._store.get(key)
+        if found is None:
+            raise order_refused(
+                f"there is no such token: choose an id of `magnetar access token list` token_id=`{request.token_id}`"
+            )
+        operator_stays = await self._check_operated(decode_token(found.value).principal, [key])
+        if not request.dry_run:
+            async with deleting(self._store, key):
+                written = await self._store.txn(operator_stays, [Delete(key)])
+                if not written.succeeded:
+                    raise too_many_changes("token", request.token_id)
+                await self._view.applied(written.revision)
+        return pb.RevokeTokenResponse(token=token_to_message(decode_token(found.value))).SerializeToString()
+
+
+def _checked(message: pb.Grant, *, is_revoked: bool) -> GrantRecord:
+    """Raises Refused(INVALID_ARGUMENT)."""
+    try:
+        grant = replace(
+            grant_from_message(message),
+            principal=checked_principal(message.principal),
+            topics=checked_topics(message.topics or ALL_TOPICS),
+            subscriptions=checked_subscriptions(message.subscriptions),
+        )
+    except (DamagedRecord, InvalidName) as error:
+        raise invalid_argument(str(error)) from None
+    if is_revoked:
+        return grant
+    if not grant.actions or not message.topics:
+        raise invalid_argument("a grant names topics and at least one action: produce, consume, admin, view or operate")
+    if grant.topics != ALL_TOPICS and (wide := sorted(one.value for one in OF_THE_CLUSTER & grant.actions)):
+        raise invalid_argument(
+            f"{wide[0]} is for the whole cluster: grant it on '{ALL_TOPICS}' topics=`{grant.topics}`"
+        )
+    return grant
+
+
+def _check_may_give(grant: GrantRecord, context: Context) -> None:
+    """Only `operate` opens topics to callers without a token: else a tenant's administrator could do it."""
+    if grant.principal == ANONYMOUS or OF_THE_CLUSTER & grant.actions:
+        context.check(Rule.OPERATE, Resource())
+    else:
+        context.check(Rule.GRANTS, Resource(grant.topics))
+
+
+def _may_manage(grant: GrantRecord, context: Context) -> bool:
+    return context.allows(Rule.GRANTS, Resource(grant.topics))
+
+
+def _encoded(principal: str) -> str:
+    """As a part of a key."""
+    return quote(principal, safe=":@")
+
+
+def _named(
+    message: pb.Grant, wanted: GrantRecord, stored: Iterable[GrantRecord], context: Context
+) -> list[GrantRecord]:
+    """The grants that a request to revoke names. Raises Refused if the caller may not change them.
+
+    Only `operate` takes `operate` and `view` away: else who administers all topics could keep operators out.
+    """
+    if message.topics:
+        context.check(Rule.GRANTS, Resource(wanted.topics))
+    named = [
+        grant
+        for grant in stored
+        if not message.topics or wanted.topics == grant.topics
+        if message.subscriptions in ("", grant.subscriptions)
+        if _may_manage(grant, context)
+    ]
+    taken = wanted.actions or frozenset(Action)
+    if any(OF_THE_CLUSTER & grant.actions & taken for grant in named):
+        context.check(Rule.OPERATE, Resource())
+    if message.topics and all(grant.actions.isdisjoint(taken) for grant in named):
+        # One for more topics may still allow it: it must not look as if that were revoked.
+        raise order_refused(
+            "there is no such grant: name the topics and subscriptions as `magnetar access list "
+            f"{wanted.principal}` shows them topics=`{wanted.topics}`"
+        )
+    return named
+
+
+def _identity(grant: GrantRecord) -> tuple[str, str]:
+    return grant.topics, grant.subscriptions
+
+
+def _with(wanted: GrantRecord, granted_by: str, granted_us: int) -> Callable[[GrantRecord | None], GrantRecord | None]:
+    def change(before: GrantRecord | None) -> GrantRecord | None:
+        if before is not None and wanted.actions <= before.actions:
+            return before
+        held = frozenset[Action]() if before is None else before.actions
+        return replace(wanted, actions=held | wanted.actions, granted_by=granted_by, granted_us=granted_us)
+
+    return change
+
+
+def _without(actions: Iterable[Action]) -> Callable[[GrantRecord | None], GrantRecord | None]:
+    """Without actions: all of them."""
+    taken = frozenset(actions) or frozenset(Action)
+
+    def change(before: GrantRecord | None) -> GrantRecord | None:
+        if before is None or before.actions <= taken:
+            return None
+        return replace(before, actions=before.actions - taken)
+
+    return change

@@ -1,0 +1,229 @@
+"""Administration of bookies: list them, drain one, end a drain, remove one from the cluster.
+
+A drain is a record in the metadata store, which the auditor and the owners of shards follow: any broker can write it,
+and it survives them all.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from dataclasses import replace
+
+from magnetar.catalog.errors import RETRY_AFTER_MS, order_refused
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.deletion import deleting
+from magnetar.metadata.model.codec import decode_bookie, decode_cookie, encode_cookie, encode_drain
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import REPAIRED, BookieRegistration, BookieState, Drain
+from magnetar.metadata.store import Compare, Delete, MetadataStore, Operation, Put, absent, exists, unchanged
+from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.v1 import admin_pb2, repair_pb2
+
+
+class BookieAdmin:
+    """write_quorum    so many bookies must remain for new ledgers
+    ensemble_size   a ledger is spread over at most so many racks
+    open_bytes      returns what each bookie stores in open ledgers
+    """
+
+    def __init__(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        write_quorum: int,
+        ensemble_size: int,
+        now_us: Callable[[], int],
+        open_bytes: Callable[[], Awaitable[Mapping[str, int]]],
+    ) -> None:
+        self._store = store
+        self._keyspace = keyspace
+        self._records = ClusterRecords(store, keyspace)
+        self._write_quorum = write_quorum
+        self._ensemble_size = ensemble_size
+        self._now_us = now_us
+        self._open_bytes = open_bytes
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {
+            "ListBookies": self.list_bookies,
+            "DrainBookie": self.drain,
+            "UndrainBookie": self.undrain,
+            "DecommissionBookie": self.decommission,
+            "ForgetDisk": self.forget_disk,
+        }
+
+    async def list_bookies(self, data: bytes, _context: Context) -> bytes:
+        parse(admin_pb2.ListBookiesRequest, data)
+        registered = await self._registered()
+        known = set(registered)
+        async for item in self._records.under(self._keyspace.cookies_prefix()):
+            known.add(self._keyspace.parse_cookie(item.key))
+        held = Counter(await self._open_bytes())
+        ledgers: Counter[str] = Counter()
+        async for item in self._records.under(self._keyspace.index_prefix()):
+            ledgers[self._keyspace.parse_index(item.key)[0]] += 1
+        async for ledger in self._records.closed_ledgers():
+            held.update(ledger.record.bytes_held())
+        response = admin_pb2.ListBookiesResponse(
+            bookies=[_bookie(one, registered.get(one), ledgers[one], held[one]) for one in sorted(known | set(ledgers))]
+        )
+        await self._add_drains_and_copies(response)
+        return response.SerializeToString()
+
+    async def _add_drains_and_copies(self, response: admin_pb2.ListBookiesResponse) -> None:
+        """Which bookies are drained, and how many replicas of each still have to be copied to others."""
+        drained = await self._drained()
+        copies = Counter(
+            [self._keyspace.parse_copy(i.key)[1] async for i in self._records.under(self._keyspace.copies_prefix())]
+        )
+        for bookie in response.bookies:
+            bookie.draining = bookie.bookie_id in drained
+            bookie.copies = copies[bookie.bookie_id]
+
+    async def drain(self, data: bytes, _context: Context) -> bytes:
+        """Refused unless enough others accept new ledgers, or the bookie is drained already.
+
+        The transaction compares that these others still do: of two simultaneous drains that would leave too few, one
+        fails.
+        """
+        request = parse(repair_pb2.DrainBookieRequest, data)
+        bookie, key = request.bookie_id, self._drain_key(request.bookie_id)
+        await self._check_known(bookie)
+        changed = await self._store.get(key) is None
+        registered = await self._registered()
+        staying = await self._staying(registered, bookie)
+        if changed and len(staying) < self._write_quorum:
+            raise order_refused(
+                f"too few bookies would be left for new ledgers: start another one first bookie=`{bookie}` "
+                f"left=`{len(staying)}` needed=`{self._write_quorum}`"
+            )
+        ledgers = await self._count_ledgers(bookie)
+        if changed and not request.dry_run:
+            compares = [absent(key), exists(self._keyspace.cookie(bookie))]
+            for other in staying[: self._write_quorum]:
+                compares += [absent(self._keyspace.bookie_drain(other)), exists(self._keyspace.bookie(other))]
+            await self._change(compares, [Put(key, encode_drain(Drain(bookie, self._now_us())))])
+        warning = self._rack_warning(registered, bookie, staying) if ledgers else ""
+        return repair_pb2.DrainBookieResponse(changed=changed, ledgers=ledgers, warning=warning).SerializeToString()
+
+    async def undrain(self, data: bytes, _context: Context) -> bytes:
+        request = parse(repair_pb2.UndrainBookieRequest, data)
+        bookie, key = request.bookie_id, self._drain_key(request.bookie_id)
+        await self._check_known(bookie)
+        found = await self._store.get(key)
+        if found is not None and not request.dry_run:
+            async with deleting(self._store, key):
+                await self._change([unchanged(key, found.mod_revision)], [Delete(key)])
+        ledgers = await self._count_ledgers(bookie)
+        return repair_pb2.UndrainBookieResponse(changed=found is not None, ledgers=ledgers).SerializeToString()
+
+    async def decommission(self, data: bytes, _context: Context) -> bytes:
+        """Deletes the bookie's cookie, and the records of its drain and loss.
+
+        A broker that has not seen the end of the bookie's session may place a new ledger on it meanwhile. The auditor
+        treats the bookie as lost then, because it has no cookie.
+        """
+        request = parse(repair_pb2.DecommissionBookieRequest, data)
+        bookie, keys = request.bookie_id, self._keyspace
+        self._drain_key(bookie)
+        cookie = await self._check_known(bookie)
+        ledgers = await self._count_ledgers(bookie)
+        if ledgers:
+            raise order_refused(
+                f"the bookie still stores data: drain it first with `magnetar bookies drain {bookie}`; if it is lost, "
+                f"wait until repair has re-replicated its ledgers bookie=`{bookie}` ledgers=`{ledgers}`"
+            )
+        if await self._store.get(keys.bookie(bookie)) is not None:
+            raise order_refused(f"the bookie is running: stop it permanently first bookie=`{bookie}`")
+        if not request.dry_run:
+            compares = [unchanged(keys.cookie(bookie), cookie), absent(keys.bookie(bookie))]
+            deletions = [Delete(keys.cookie(bookie)), Delete(keys.bookie_drain(bookie)), Delete(keys.loss(bookie))]
+            async with deleting(self._store, keys.cookie(bookie)):
+                await self._change(compares, [*deletions])
+        return repair_pb2.DecommissionBookieResponse().SerializeToString()
+
+    async def forget_disk(self, data: bytes, _context: Context) -> bytes:
+        """Abandons the directory of a bookie that is not running: the next empty one replaces it, once."""
+        request = parse(repair_pb2.ForgetDiskRequest, data)
+        bookie, keys = request.bookie_id, self._keyspace
+        self._drain_key(bookie)
+        revision = await self._check_known(bookie)
+        found = await self._store.get(keys.cookie(bookie))
+        if await self._store.get(keys.bookie(bookie)) is not None:
+            raise order_refused(f"the bookie is running, so its disk is not lost: stop it first bookie=`{bookie}`")
+        if found is not None and not request.dry_run:
+            abandoned = replace(decode_cookie(found.value), directory_id=REPAIRED)
+            compares = [unchanged(keys.cookie(bookie), revision), absent(keys.bookie(bookie))]
+            await self._change(compares, [Put(keys.cookie(bookie), encode_cookie(abandoned))])
+        return repair_pb2.ForgetDiskResponse(ledgers=await self._count_ledgers(bookie)).SerializeToString()
+
+    def _drain_key(self, bookie: str) -> str:
+        try:
+            return self._keyspace.bookie_drain(bookie)
+        except ValueError:
+            raise invalid_argument(f"invalid bookie id: see `magnetar bookies list` bookie=`{bookie}`") from None
+
+    async def _check_known(self, bookie: str) -> int:
+        """The revision of its cookie."""
+        found = await self._store.get(self._keyspace.cookie(bookie))
+        if found is None:
+            raise order_refused(f"there is no such bookie: see `magnetar bookies list` bookie=`{bookie}`")
+        return found.mod_revision
+
+    async def _registered(self) -> dict[str, BookieRegistration]:
+        """Bookies with a session."""
+        found = [decode_bookie(i.value) async for i in self._records.under(self._keyspace.bookies_prefix())]
+        return {one.bookie_id: one for one in found}
+
+    async def _drained(self) -> set[str]:
+        return {
+            self._keyspace.parse_bookie_drain(i.key)
+            async for i in self._records.under(self._keyspace.bookie_drains_prefix())
+        }
+
+    async def _staying(self, registered: Mapping[str, BookieRegistration], bookie: str) -> list[str]:
+        """The other bookies that accept new ledgers."""
+        excluded = {*await self._drained(), bookie}
+        return sorted(n for n, one in registered.items() if one.state is BookieState.WRITABLE and n not in excluded)
+
+    def _rack_warning(self, registered: Mapping[str, BookieRegistration], bookie: str, staying: Collection[str]) -> str:
+        """A warning if draining the bookie leaves its ledgers in fewer racks, else empty."""
+        racks = {registered[name].rack for name in staying}
+        if bookie not in registered or registered[bookie].rack in racks or len(racks) >= self._ensemble_size:
+            return ""
+        rack = registered[bookie].rack
+        return (
+            f"{bookie} is the only bookie {f'of rack {rack}' if rack else 'without a rack'} that accepts copies: its "
+            "ledgers will be spread over fewer racks; when this rack has a bookie again, `magnetar rebalance plan` "
+            "shows the moves that restore the spread"
+        )
+
+    async def _count_ledgers(self, bookie: str) -> int:
+        count = 0
+        async for _ in self._records.under(self._keyspace.index_prefix(bookie)):
+            count += 1
+        return count
+
+    async def _change(self, compares: list[Compare], operations: list[Operation]) -> None:
+        if not (await self._store.txn(compares, operations)).succeeded:
+            raise unavailable("another change to the cluster came first: try again", retry_after_ms=RETRY_AFTER_MS)
+
+
+def _bookie(bookie_id: str, found: BookieRegistration | None, ledgers: int, held: int) -> admin_pb2.BookieDescription:
+    if found is None:
+        return admin_pb2.BookieDescription(bookie_id=bookie_id, ledgers=ledgers, bytes=held)
+    return admin_pb2.BookieDescription(
+        bookie_id=bookie_id,
+        address=found.address,
+        http_address=found.http_address,
+        version=found.version,
+        rack=found.rack,
+        state=found.state.value,  # type: ignore[arg-type]  # same numbers
+        ledgers=ledgers,
+        bytes=held,
+        disk_free_bytes=found.disk_free_bytes,
+        disk_total_bytes=found.disk_total_bytes,
+        unknown_gaps=found.has_unknown_gaps(0),
+        disk_full_in_s=found.disk_full_in_s,
+    )

@@ -1,0 +1,119 @@
+"""Administration of brokers: list them, drain one, end a drain.
+
+A drain is a record in the metadata store, which the broker follows (`placement/transfer/drainer.py`): any broker can
+write it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Mapping
+
+from magnetar.catalog.errors import RETRY_AFTER_MS, order_refused
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.deletion import deleting
+from magnetar.metadata.model.codec import decode_broker
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import BrokerRegistration, Owner, ShardRecord
+from magnetar.metadata.store import Delete, MetadataStore, Put, absent, exists
+from magnetar.node.rpc import Context, UnaryHandler, parse, unavailable
+from magnetar.placement.cluster_view import preferred_broker
+from magnetar.v1 import admin_pb2 as pb
+
+
+class BrokerAdmin:
+    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+        self._store = store
+        self._keyspace = keyspace
+        self._records = ClusterRecords(store, keyspace)
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {
+            "ListBrokers": self.list_brokers,
+            "DrainBroker": self.drain,
+            "UndrainBroker": self.undrain,
+        }
+
+    async def list_brokers(self, data: bytes, _context: Context) -> bytes:
+        parse(pb.ListBrokersRequest, data)
+        owned: Counter[tuple[str, int]] = Counter()
+        async for record in self._records.shards():
+            if isinstance(record, ShardRecord) and record.owner is not None:
+                owned[record.owner.broker_id, record.owner.session] += 1
+        response = pb.ListBrokersResponse()
+        drained = await self._drained()
+        async for item in self._records.under(self._keyspace.brokers_prefix()):
+            broker = decode_broker(item.value)
+            response.brokers.add(
+                broker_id=broker.broker_id,
+                address=broker.address,
+                http_address=broker.http_address,
+                version=broker.version,
+                shards=owned[broker.broker_id, item.create_revision],
+                state=_state(broker, drained),
+            )
+        return response.SerializeToString()
+
+    async def drain(self, data: bytes, _context: Context) -> bytes:
+        """The transaction compares that another broker stays: of two simultaneous drains of the last two, one fails."""
+        request = parse(pb.DrainBrokerRequest, data)
+        brokers, drained = await self._brokers(), await self._drained()
+        owner = _known(brokers, request.broker_id)
+        others = [name for name in brokers if name != request.broker_id and _may_have_shards(brokers[name][1], drained)]
+        if not others:
+            raise order_refused(
+                f"no other broker can take over its shards: start one, or undrain one broker=`{request.broker_id}`"
+            )
+        shares: Counter[str] = Counter()
+        async for record in self._records.shards():
+            if isinstance(record, ShardRecord) and record.owner == owner:
+                shares[preferred_broker(record.shard_id, others) or ""] += 1
+        if not request.dry_run:
+            stays = [exists(self._keyspace.broker(others[0])), absent(self._keyspace.broker_drain(others[0]))]
+            drain = Put(self._keyspace.broker_drain(request.broker_id), b"")
+            if not (await self._store.txn(stays, [drain])).succeeded:
+                raise unavailable("another change to the brokers came first: try again", retry_after_ms=RETRY_AFTER_MS)
+        parts = [pb.BrokerShare(broker_id=name, shards=shares[name]) for name in sorted(shares)]
+        return pb.DrainBrokerResponse(shards=shares.total(), shares=parts).SerializeToString()
+
+    async def undrain(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.UndrainBrokerRequest, data)
+        was_draining = request.broker_id in await self._drained()
+        if not was_draining:
+            _known(await self._brokers(), request.broker_id)
+        elif not request.dry_run:
+            key = self._keyspace.broker_drain(request.broker_id)
+            async with deleting(self._store, key):
+                await self._store.txn([], [Delete(key)])
+        return pb.UndrainBrokerResponse(was_draining=was_draining).SerializeToString()
+
+    async def _brokers(self) -> dict[str, tuple[Owner, BrokerRegistration]]:
+        found = {}
+        async for item in self._records.under(self._keyspace.brokers_prefix()):
+            broker = decode_broker(item.value)
+            found[broker.broker_id] = Owner(broker.broker_id, item.create_revision), broker
+        return found
+
+    async def _drained(self) -> set[str]:
+        return {
+            self._keyspace.parse_broker_drain(item.key)
+            async for item in self._records.under(self._keyspace.broker_drains_prefix())
+        }
+
+
+def _known(brokers: Mapping[str, tuple[Owner, BrokerRegistration]], broker_id: str) -> Owner:
+    """Raises Refused."""
+    if broker_id not in brokers:
+        known = ", ".join(sorted(brokers))
+        raise order_refused(f"there is no such broker: choose one of {known} broker=`{broker_id}`")
+    return brokers[broker_id][0]
+
+
+def _may_have_shards(broker: BrokerRegistration, drained: Container[str]) -> bool:
+    return not broker.leaving and broker.broker_id not in drained
+
+
+def _state(broker: BrokerRegistration, drained: Container[str]) -> pb.BrokerState:
+    if broker.leaving:
+        return pb.BROKER_STATE_LEAVING
+    return pb.BROKER_STATE_DRAINING if broker.broker_id in drained else pb.BROKER_STATE_SERVING

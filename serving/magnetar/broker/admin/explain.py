@@ -1,0 +1,147 @@
+"""Why messages of a topic are not delivered, or not stored: `shard/subscriptions/explain.py` decides from what the
+owners report."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from magnetar.broker.server.limits import for_each_shard
+from magnetar.broker.stats.blockers import decode_obstacle, encode_explanation
+from magnetar.broker.stats.group_reports import GroupReports
+from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
+from magnetar.catalog.errors import checked_name, topic_name
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.model.records import Anchor, SubscriptionRecord, SubscriptionType, TopicPurpose
+from magnetar.node.authorization import Resource, Rule
+from magnetar.node.rpc import Context, UnaryHandler, parse
+from magnetar.shard.dispatch.dispatcher import WaitReason
+from magnetar.shard.subscriptions.explain import Explanation, Obstacle, explain, on_standby
+from magnetar.v1 import admin_pb2 as pb
+from magnetar.wire.names import REDRIVE, schedule_of
+
+Answers = Mapping[int, pb.DescribeShardResponse | None]
+"""Answers by shard; None: no owner answers."""
+
+
+_NO_RIGHT = Explanation("no-right", "the grants of this caller are for other subscriptions")
+"""Without a cause, a subscription would seem to get its messages."""
+
+
+class ExplainAdmin:
+    def __init__(self, topics: TopicCatalog, owners: ShardOwners, groups: GroupReports) -> None:
+        self._topics = topics
+        self._owners = owners
+        self._groups = groups
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {"ExplainSubscription": self.explain}
+
+    async def explain(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.ExplainSubscriptionRequest, data)
+        topic = topic_name(request.topic)
+        layout = await self._topics.get(topic)
+        known = await self._records(topic, request.subscription)
+        records = [record for record in known if context.allows(Rule.CONSUME, Resource(topic, record.name))]
+        names = [record.name for record in records]
+        is_whole = not request.subscription
+        shards = [shard.shard_id for shard in layout.shards]
+        answers = await for_each_shard(
+            self._owners.describe(
+                pb.DescribeShardRequest(
+                    topic=topic,
+                    shard_id=shard_id,
+                    segments=is_whole,
+                    subscriptions=names,
+                    causes=True,
+                    open_only=request.open_only,
+                )
+            )
+            for shard_id in shards
+        )
+        by_shard = dict(zip(shards, answers, strict=True))
+        response = pb.ExplainSubscriptionResponse()
+        if is_whole:
+            is_subscribed = bool(known or await self._groups.of_topic(topic, open_only=request.open_only))
+            of_topic = _of_publishing(topic, by_shard, is_subscribed=is_subscribed)
+            of_topic += await self._of_schedule(topic, request.open_only)
+            response.causes.extend(encode_explanation("", cause) for cause in of_topic)
+        for number, record in enumerate(records):
+            keeps_letters = layout.purpose is TopicPurpose.DEAD_LETTERS and record.name == REDRIVE
+            causes = _of_subscription(record, number, by_shard, keeps_letters=keeps_letters)
+            response.causes.extend(encode_explanation(record.name, cause) for cause in causes)
+        response.causes.extend(encode_explanation(record.name, _NO_RIGHT) for record in known if record not in records)
+        return response.SerializeToString()
+
+    async def _of_schedule(self, topic: str, open_only: bool) -> list[Explanation]:
+        """Messages that wait for their time before they enter the topic."""
+        found = await self._topics.find(schedule_of(topic))
+        if found is None or found.record.source != topic:
+            return []
+        name, schedule = SCHEDULE_SUBSCRIPTION, found.record.topic
+        shards = [shard.shard_id for shard in found.record.shards]
+        answers = await for_each_shard(
+            self._owners.describe(
+                pb.DescribeShardRequest(
+                    topic=schedule, shard_id=shard_id, subscriptions=[name], causes=True, open_only=open_only
+                )
+            )
+            for shard_id in shards
+        )
+        obstacles = [
+            obstacle
+            for shard_id, answer in zip(shards, answers, strict=True)
+            for obstacle in (() if answer is None else _reported(shard_id, answer.subscriptions[0]))
+        ]
+        return explain(schedule, name, [one for one in obstacles if one.reason == WaitReason.SCHEDULED.value])
+
+    async def _records(self, topic: str, name: str) -> list[SubscriptionRecord]:
+        """Records of this subscription, or of all. Raises Refused(SUBSCRIPTION_NOT_FOUND)."""
+        if not name:
+            return await self._topics.subscriptions.all(topic)
+        record = await self._topics.subscriptions.get(topic, checked_name("subscription", name))
+        if record is None:
+            raise await self._groups.no_subscription(topic, name)
+        return [record]
+
+
+def _of_publishing(topic: str, answers: Answers, *, is_subscribed: bool) -> list[Explanation]:
+    obstacles = list(_without_owner(answers))
+    for shard_id, answer in answers.items():
+        if answer is not None and answer.causes:
+            obstacles += map(decode_obstacle, answer.causes)
+        elif answer is not None and answer.shard.stalled_because:
+            obstacles.append(Obstacle(WaitReason.NOT_STORED.value, shard_id, detail=answer.shard.stalled_because))
+    if not is_subscribed:
+        obstacles.append(Obstacle(WaitReason.NO_SUBSCRIPTION.value, 0))
+    return explain(topic, "", obstacles)
+
+
+def _of_subscription(
+    record: SubscriptionRecord, number: int, answers: Answers, *, keeps_letters: bool
+) -> list[Explanation]:
+    """`number`: its place in the answers. `keeps_letters`: it has no consumer but `magnetar topics redrive`."""
+    known = {shard_id: answer.subscriptions[number] for shard_id, answer in answers.items() if answer is not None}
+    obstacles = list(_without_owner(answers))
+    for shard_id, described in known.items():
+        obstacles += _reported(shard_id, described)
+    if record.type is SubscriptionType.STREAM:
+        obstacles += on_standby((one.consumer, one.active) for shard in known.values() for one in shard.consumers)
+    if keeps_letters:
+        waiting, without = WaitReason.DEAD_LETTERS.value, WaitReason.NO_CONSUMER.value
+        obstacles = [replace(one, reason=waiting) if one.reason == without else one for one in obstacles]
+    begun_us = (record.begun_us or record.created_us) if record.start is Anchor.LATEST else 0
+    return explain(record.topic, record.name, obstacles, begun_us)
+
+
+def _reported(shard_id: int, described: pb.SubscriptionDescription) -> Iterator[Obstacle]:
+    """A broker of an older version reports words only."""
+    if described.causes:
+        yield from map(decode_obstacle, described.causes)
+    else:
+        yield from (Obstacle("other", shard_id, detail=words) for words in described.waiting_for)
+
+
+def _without_owner(answers: Answers) -> Iterator[Obstacle]:
+    return (Obstacle(WaitReason.NO_OWNER.value, shard_id) for shard_id, answer in answers.items() if answer is None)

@@ -1,0 +1,43 @@
+"""Administration of the cluster's level: what its brokers may use of newer versions."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from magnetar.catalog.errors import order_refused
+from magnetar.metadata.cluster.feature_level import raise_level, read_versions
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import NEWEST_LEVEL
+from magnetar.metadata.store import MetadataStore
+from magnetar.node.authorization import Resource, Rule
+from magnetar.node.rpc import Context, UnaryHandler, parse
+from magnetar.v1 import admin_pb2 as pb
+
+
+class LevelAdmin:
+    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+        self._store = store
+        self._keyspace = keyspace
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {"ClusterLevel": self.cluster_level}
+
+    async def cluster_level(self, data: bytes, context: Context) -> bytes:
+        """Every client may ask what is enabled: it must know that before it schedules messages."""
+        request = parse(pb.ClusterLevelRequest, data)
+        if request.raise_it:
+            context.check(Rule.OPERATE, Resource())
+        versions = await read_versions(self._store, self._keyspace)
+        possible, outdated = versions.possible_level, versions.too_old(NEWEST_LEVEL)
+        if request.raise_it:
+            if possible == versions.level and outdated:
+                raise order_refused(
+                    f"the level cannot be raised yet: upgrade these brokers first brokers=`{', '.join(outdated)}`"
+                )
+            if not request.dry_run:
+                await raise_level(self._store, self._keyspace, possible)
+            versions = replace(versions, level=possible)
+        return pb.ClusterLevelResponse(
+            level=versions.level, possible_level=possible, features=versions.enabled(), outdated_brokers=outdated
+        ).SerializeToString()

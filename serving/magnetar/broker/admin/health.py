@@ -1,0 +1,151 @@
+"""Administration: the health of the cluster, judged by all of its records and what brokers report
+(`health/checks.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+
+from magnetar.broker.health.checks import Finding, Findings, commands_in
+from magnetar.broker.health.held_shards import HeldShards, SealedShards
+from magnetar.broker.health.kafka_ports import without_kafka_port
+from magnetar.broker.health.plaintext import plain_links, plain_ports
+from magnetar.broker.health.storage_reports import StorageReports
+from magnetar.broker.stats.reports import BrokerReports
+from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
+from magnetar.ledger.transport.bookie_rpc import Bookies
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.feature_level import read_versions
+from magnetar.metadata.model.codec import decode_broker, decode_restored
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import BrokerRegistration, Owner, ShardRecord
+from magnetar.metadata.store import MetadataStore
+from magnetar.node.rpc import Context, Refused, UnaryHandler, parse
+from magnetar.node.wording import number_of
+from magnetar.v1 import admin_pb2 as pb
+
+READINGS_MAX = 2
+"""How often all records are read, if bookies start meanwhile."""
+
+
+class HealthAdmin:
+    """ensemble_size   so many writable bookies a new ledger needs
+    is_enforced     whether access is
+    unattended      returns this broker's own report of subscriptions without a consumer
+    """
+
+    def __init__(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        records: ClusterRecords,
+        bookies: Bookies,
+        ensemble_size: int,
+        reports: BrokerReports,
+        unattended: Callable[[], Awaitable[pb.ReportUnattendedResponse]],
+        storage: StorageReports,
+        held_shards: HeldShards,
+        is_enforced: Callable[[], bool],
+    ) -> None:
+        self._store = store
+        self._keyspace = keyspace
+        self._records = records
+        self._bookies = bookies
+        self._ensemble_size = ensemble_size
+        self._reports = reports
+        self._unattended = unattended
+        self._storage = storage
+        self._held_shards = held_shards
+        self._is_enforced = is_enforced
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {"ClusterHealth": self.cluster_health}
+
+    async def cluster_health(self, data: bytes, _context: Context) -> bytes:
+        parse(pb.ClusterHealthRequest, data)
+        for _ in range(READINGS_MAX):
+            findings = await self._read()
+            if findings.lost_bookies.keys().isdisjoint(bookie.bookie_id for bookie in self._bookies.registered()):
+                break  # Else records name a bookie that has started since.
+        await asyncio.gather(self._add_unattended(findings), self._storage.add_to(findings))
+        problems, notices = findings.problems(self._ensemble_size), findings.notices()
+        return pb.ClusterHealthResponse(
+            healthy=not problems,
+            brokers=len(findings.sessions),
+            bookies=len(findings.bookies),
+            under_replicated_ledgers=len(findings.under_replicated),
+            unavailable_shards=findings.unavailable_shards,
+            problems=[one.text for one in problems],
+            notices=[one.text for one in notices],
+            findings=[*(_encoded(one) for one in problems), *(_encoded(one, is_notice=True) for one in notices)],
+        ).SerializeToString()
+
+    async def _read(self) -> Findings:
+        """What the records say."""
+        brokers = await self._brokers()
+        bookies = {bookie.bookie_id: bookie for bookie in self._bookies.registered()}
+        versions = await read_versions(self._store, self._keyspace)
+        findings = Findings(bookies, brokers.keys(), (await self._records.repair()).enabled, versions)
+        # A cluster without TLS is not a mistake. One that is half encrypted is.
+        if any(one.internal_address for one in brokers.values()) or any(b.internal_address for b in bookies.values()):
+            findings.plain_links = plain_links(brokers.values(), bookies.values())
+            if self._is_enforced():
+                findings.plain_links += plain_ports(brokers.values(), bookies.values())
+        restored = await self._store.get(self._keyspace.restored())
+        findings.restored = None if restored is None else decode_restored(restored.value)
+        findings.of_bookies = [f"bookie {b.bookie_id}: {notice}" for b in bookies.values() for notice in b.notices]
+        findings.of_brokers += without_kafka_port(brokers.values())
+        sealed = SealedShards()
+        async for record in self._records.shards():
+            if isinstance(record, ShardRecord):
+                findings.shard(record)
+                sealed.shard(record)
+            else:
+                findings.ledger(record)
+        if findings.orphans:
+            for joined in await self._brokers():  # While the shards were read.
+                findings.orphans.pop(joined, None)
+        async for ledger in self._records.closed_ledgers():
+            findings.ledger(ledger.record)
+        for copy in await self._records.copy_tasks():
+            findings.copy(copy.task)
+        await self._held_shards.add_to(findings, sealed)
+        return findings
+
+    async def _brokers(self) -> dict[Owner, BrokerRegistration]:
+        """The brokers with a session."""
+        found = {}
+        async for item in self._records.under(self._keyspace.brokers_prefix()):
+            broker = decode_broker(item.value)
+            found[Owner(broker.broker_id, item.create_revision)] = broker
+        return found
+
+    async def _add_unattended(self, findings: Findings) -> None:
+        reports = await self._reports.collect("ReportUnattended", pb.ReportUnattendedRequest(), self._unattended)
+        for broker, report in reports.items():
+            if isinstance(report, Refused):
+                findings.silent_brokers[broker] = report.message
+            else:
+                for held in report.subscriptions:
+                    findings.held_bytes[held.topic, held.subscription] += held.bytes
+                findings.of_brokers += [f"broker {broker}: {notice}" for notice in report.notices]
+                findings.refused_messages += [_refused(refused) for refused in report.refused]
+
+
+def _encoded(finding: Finding, *, is_notice: bool = False) -> pb.HealthFinding:
+    return pb.HealthFinding(
+        is_notice=is_notice,
+        text=finding.text,
+        about=finding.about,
+        name=finding.name,
+        topic=finding.topic,
+        commands=[pb.RecommendedCommand(arguments=command) for command in commands_in(finding.text)],
+    )
+
+
+def _refused(refused: pb.RefusedMessages) -> str:
+    return (
+        f"{number_of(refused.messages, 'message')} in {refused.topic} cannot enter the topic that it feeds; each is "
+        "tried again every hour: correct the cause, or drop it with `magnetar subscriptions skip "
+        f"{refused.topic} {SCHEDULE_SUBSCRIPTION} --id ID` cause=`{refused.problem}`"
+    )

@@ -1,0 +1,84 @@
+"""Where a message is: its topic, and its state in each subscription that the caller may use.
+
+1. The record of the shard names the topic. Without a right to read there, the answer is that of a shard that never was.
+2. The owner of the shard knows the states.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from magnetar.broker.admin.messages import STATES, find_unacknowledged
+from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.catalog.errors import topic_name
+from magnetar.catalog.internal_topics import KAFKA_GROUPS
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.node.authorization import Resource, Rule
+from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse
+from magnetar.shard.shard import ServedShard
+from magnetar.shard.subscriptions.unacknowledged import DeliveryState
+from magnetar.v1 import admin_pb2 as pb
+from magnetar.v1 import common_pb2
+
+
+class LocatingAdmin:
+    def __init__(self, topics: TopicCatalog, records: ClusterRecords, owners: ShardOwners) -> None:
+        self._topics = topics
+        self._records = records
+        self._owners = owners
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {"LocateMessage": self.locate}
+
+    async def locate(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.LocateMessageRequest, data)
+        if request.passed_on:
+            shard = await self._owners.find_here(topic_name(request.topic), request.shard_id)
+            return (await _located(shard, request)).SerializeToString()
+        found = await self._records.shard(request.shard_id)
+        topic = "" if found is None else found.record.topic
+        if topic in ("", KAFKA_GROUPS):
+            raise _no_such_shard(request.shard_id)
+        names = [record.name for record in await self._topics.subscriptions.all(topic)]
+        names = [name for name in names if context.allows(Rule.CONSUME, Resource(topic, name))]
+        if not names and not context.allows(Rule.CONSUME, Resource(topic)):
+            raise _no_such_shard(request.shard_id)
+        asked = pb.LocateMessageRequest(topic=topic, offset=request.offset, subscriptions=names)
+        answer = await self._owners.ask_owner(
+            request.shard_id,
+            "LocateMessage",
+            asked,
+            lambda shard: _located(shard, asked),
+            pb.LocateMessageResponse,
+        )
+        return answer.SerializeToString()
+
+
+def _no_such_shard(shard_id: int) -> Refused:
+    return Refused(
+        common_pb2.ERROR_REASON_TOPIC_NOT_FOUND,
+        "no topic has a shard with this id: compare it with the program's log; a shard that was split or merged is "
+        f"deleted with its last message shard=`{shard_id}`",
+    )
+
+
+# --- answering as the owner of the shard ---
+
+
+async def _located(shard: ServedShard, request: pb.LocateMessageRequest) -> pb.LocateMessageResponse:
+    offset, end = request.offset, shard.log.end_offset
+    if offset >= end:
+        await shard.check_end()  # A broker that was replaced does not know the newest messages.
+        raise invalid_argument(f"the shard has no such message yet: offset=`{offset}` end_offset=`{end}`")
+    response = pb.LocateMessageResponse(topic=request.topic, stored=offset >= shard.log.start_offset)
+    for name in request.subscriptions:
+        place = response.places.add(subscription=name)
+        cursor = shard.log.cursors.get(name)
+        found = await find_unacknowledged(shard, name, offset, None, 1)
+        if cursor is None or not found or found[0].offset != offset:
+            continue
+        place.state, place.consumer, place.before = STATES[found[0].state], found[0].consumer, cursor.backlog(offset)
+        if found[0].state is DeliveryState.DELAYED:
+            place.due_us = cursor.returned.due_us(offset)
+    return response

@@ -1,0 +1,176 @@
+"""Administration: ledgers that wait for entries which are lost for good (`ledger/loss_task.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.ledger.errors import LedgerError, RecoveryUndecided
+from magnetar.ledger.loss import Holdings
+from magnetar.ledger.loss_task import accept_loss, read_entry, take_stock
+from magnetar.ledger.quorum import is_recoverable
+from magnetar.ledger.transport.bookie_rpc import Bookies
+from magnetar.managed_log.errors import LogError
+from magnetar.managed_log.losses import lost_offsets, substitutes
+from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
+from magnetar.metadata.cluster.feature_level import feature_obstacle
+from magnetar.metadata.cluster.linearizable import compare_with_present
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import LOSSES
+from magnetar.metadata.model.records import NO_ENTRY, LedgerPurpose, LedgerRecord, LedgerState, Segment
+from magnetar.metadata.store import MetadataStore, unchanged
+from magnetar.metadata.txns.copies import StoredLedger
+from magnetar.node.rpc import Context, Refused, UnaryHandler, parse
+from magnetar.placement.idle_shards import IdleShards
+from magnetar.v1 import admin_pb2 as pb
+from magnetar.v1 import common_pb2
+from magnetar.wire import envelope
+from magnetar.wire.entry import peek_entry
+
+
+class LossAdmin:
+    def __init__(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        bookies: Bookies,
+        owners: ShardOwners,
+        idle_shards: IdleShards,
+    ) -> None:
+        self._store = store
+        self._keyspace = keyspace
+        self._records = ClusterRecords(store, keyspace)
+        self._bookies = bookies
+        self._owners = owners
+        self._idle_shards = idle_shards
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {"RecoverLedger": self.recover}
+
+    async def recover(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.RecoverLedgerRequest, data)
+        record, topic = await self._ledger(request.ledger_id)
+        try:
+            response = await self._look(record, topic)
+            if request.accept_loss and response.needed:
+                _check_answered(response)
+                if obstacle := await feature_obstacle(self._store, self._keyspace, LOSSES):
+                    raise _refused(obstacle)
+                await self._accept(record)
+                response.state = (await self._state(record.ledger_id)).value  # type: ignore[assignment]  # same numbers
+        except (RecoveryUndecided, LogError, LedgerError) as error:
+            raise _refused(f"nothing was given up: {error}") from None
+        return response.SerializeToString()
+
+    async def _ledger(self, ledger_id: int) -> tuple[LedgerRecord, str]:
+        found = await self._records.ledger(ledger_id)
+        if found is None:
+            raise Refused(
+                common_pb2.ERROR_REASON_LEDGER_NOT_FOUND,
+                f"there is no such ledger: see `magnetar ledgers list` ledger=`{ledger_id}`",
+            )
+        return found
+
+    async def _state(self, ledger_id: int) -> LedgerState:
+        """A recovered ledger without messages is deleted."""
+        found = await self._records.ledger(ledger_id)
+        return LedgerState.CLOSED if found is None else found[0].state
+
+    async def _look(self, record: LedgerRecord, topic: str) -> pb.RecoverLedgerResponse:
+        """What would be lost. Changes nothing."""
+        holdings, silent = await take_stock(record, self._bookies, joined=await self._joined())
+        lost = holdings.lost()
+        # The state of a ledger from a backup is known only once a recovery has decided it.
+        waits = bool(holdings.deleted or record.possible_bookies)
+        needed = bool(lost or holdings.unplaced() or waits) and record.state is not LedgerState.OPEN
+        if record.state is not LedgerState.CLOSED:
+            needed = needed or not is_recoverable(record, self._bookies.registered())
+        response = pb.RecoverLedgerResponse(
+            state=record.state.value,  # type: ignore[arg-type]  # same numbers
+            entries=holdings.last_entry + 1,
+            needed=needed or bool(silent),
+            waits_for=silent,
+            end_known=record.state is LedgerState.CLOSED,
+        )
+        if needed and not silent:
+            response.lost_entries = sum(last - first + 1 for first, last in lost)
+            response.lost_messages = await self._count_messages(holdings)
+            if record.state is not LedgerState.CLOSED:
+                beyond = await self._count_beyond(holdings, topic)
+                response.end_known = beyond is not None
+                response.lost_messages += beyond or 0
+        return response
+
+    async def _count_beyond(self, holdings: Holdings, topic: str) -> int | None:
+        """The messages after the last entry that a bookie returns. Only a broker that has the log open knows their
+        number: None without one."""
+        record = holdings.record
+        segment = await self._segment(record)
+        if segment is None:
+            return 0
+        request = pb.DescribeShardRequest(topic=topic, shard_id=record.shard_id, segments=True)
+        described = await self._owners.describe(request)
+        if described is None:
+            return None
+        end_offset = segment.first_offset
+        if holdings.last_entry != NO_ENTRY:
+            end_offset = peek_entry(await self._payload(holdings, holdings.last_entry)).end_offset
+        return max(0, described.shard.end_offset - end_offset)
+
+    async def _count_messages(self, holdings: Holdings) -> int:
+        record = holdings.record
+        if record.purpose is not LedgerPurpose.DATA:
+            return 0
+        segment = await self._segment(record)
+        messages = 0
+        for first, last in holdings.lost():
+            before = await self._payload(holdings, first - 1) if first else None
+            after = await self._payload(holdings, last + 1) if last < holdings.last_entry else None
+            start, end = lost_offsets(segment, before, after)
+            messages += end - start
+        return messages
+
+    async def _payload(self, holdings: Holdings, entry_id: int) -> bytes:
+        return bytes(envelope.payload(await read_entry(holdings, self._bookies, entry_id)))
+
+    async def _segment(self, record: LedgerRecord) -> Segment | None:
+        metadata = await self._records.shard(record.shard_id)
+        chain = [] if metadata is None else await segments(metadata)
+        return next((segment for segment in chain if segment.ledger_id == record.ledger_id), None)
+
+    async def _accept(self, record: LedgerRecord) -> None:
+        if record.state is not LedgerState.CLOSED:
+            await self._idle_shards.accept_loss(record.shard_id)
+        elif (found := await self._records.closed_ledger(record.ledger_id)) is not None:
+            substitute = partial(substitutes, found.record, await self._segment(found.record))
+            check = partial(self._check_unchanged, found)
+            await accept_loss(found.record, self._bookies, substitute, check, await self._joined())
+
+    async def _joined(self) -> set[str]:
+        """All bookies that were not decommissioned. One that is down has no session, and may have the entries."""
+        prefix = self._keyspace.cookies_prefix()
+        return {self._keyspace.parse_cookie(item.key) async for item in self._records.under(prefix)}
+
+    async def _check_unchanged(self, ledger: StoredLedger) -> None:
+        """Raises RecoveryUndecided."""
+        ledger_id = ledger.record.ledger_id
+        still = unchanged(self._keyspace.ledger(ledger_id), ledger.revision)
+        if not (await compare_with_present(self._store, self._keyspace, still)).succeeded:
+            raise RecoveryUndecided(ledger_id, "its bookies have changed meanwhile, try again", {})
+
+
+def _check_answered(response: pb.RecoverLedgerResponse) -> None:
+    """Raises Refused while a bookie may have the entries."""
+    if response.waits_for:
+        names = ", ".join(sorted(response.waits_for))
+        first = min(response.waits_for)
+        raise _refused(
+            f"{names} may have the entries and does not answer: start it again; only if its disk is lost for good, "
+            f"start it with an empty directory and --repair-bookie {first}, and repeat this command "
+            f"reason=`{response.waits_for[first]}`"
+        )
+
+
+def _refused(message: str) -> Refused:
+    return Refused(common_pb2.ERROR_REASON_REFUSED, message)

@@ -1,0 +1,306 @@
+"""Administration of the messages that a subscription has before it: look at them, and skip some.
+
+A request is divided among the shards of the topic, and each part is answered by the owner of its shard.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping
+
+from magnetar.broker.server.limits import for_each_shard
+from magnetar.broker.stats.group_reports import GroupReports
+from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, topic_name
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType
+from magnetar.node.rpc import Context, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.shard.scheduling.scheduled_batch import due_time_in
+from magnetar.shard.shard import ServedShard
+from magnetar.shard.subscriptions.unacknowledged import DeliveryState, Located, end_of, located, shares
+from magnetar.v1 import admin_pb2 as pb
+
+PEEKED_MAX = 1_000
+PEEKED_BYTES_MAX = 4 << 20
+"""Bytes of batches after which an answer ends; the last one may exceed it."""
+
+LOOKED_AT_ONCE = 100
+"""Groups of messages after which other work of the broker has its turn."""
+
+STATES = {
+    DeliveryState.WAITING: pb.DELIVERY_STATE_WAITING,
+    DeliveryState.PENDING: pb.DELIVERY_STATE_PENDING,
+    DeliveryState.DELAYED: pb.DELIVERY_STATE_DELAYED,
+}
+
+
+class MessageAdmin:
+    def __init__(self, topics: TopicCatalog, owners: ShardOwners, groups: GroupReports) -> None:
+        self._topics = topics
+        self._owners = owners
+        self._groups = groups
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {"PeekSubscription": self.peek, "SkipMessages": self.skip}
+
+    # --- peek ---
+
+    async def peek(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.PeekSubscriptionRequest, data)
+        topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
+        limit = min(request.limit or PEEKED_MAX, PEEKED_MAX)
+        if request.passed_on:
+            shard = await self._owners.find_here(topic, request.shard_id)
+            return (await _peek(shard, name, request, limit)).SerializeToString()
+        record = await self._record(topic, name)
+        if request.state == pb.DELIVERY_STATE_DELAYED and record.type is SubscriptionType.STREAM:
+            raise invalid_argument(
+                f"a stream delays no messages, as they come in order: ask for `pending` or `waiting` "
+                f"subscription=`{name}`"
+            )
+        response = pb.PeekSubscriptionResponse()
+        for shard_id in sorted(shard.shard_id for shard in (await self._topics.get(topic)).shards):
+            if shard_id < request.shard_id:
+                continue
+            if limit <= 0 or response.ByteSize() >= PEEKED_BYTES_MAX:
+                response.more = True
+                break
+            part = await self._peek_shard(topic, name, shard_id, request, limit)
+            limit -= sum(len(batch.messages) for batch in part.batches)
+            response.batches.extend(part.batches)
+            if part.more:
+                response.more = True
+                break
+        return response.SerializeToString()
+
+    async def _peek_shard(
+        self, topic: str, name: str, shard_id: int, request: pb.PeekSubscriptionRequest, limit: int
+    ) -> pb.PeekSubscriptionResponse:
+        first = request.first_offset if shard_id == request.shard_id else 0
+        part = pb.PeekSubscriptionRequest(
+            topic=topic, subscription=name, state=request.state, limit=limit, first_offset=first
+        )
+        return await self._owners.ask_owner(
+            shard_id,
+            "PeekSubscription",
+            part,
+            lambda shard: _peek(shard, name, part, limit),
+            pb.PeekSubscriptionResponse,
+        )
+
+    # --- skip ---
+
+    async def skip(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.SkipMessagesRequest, data)
+        topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
+        if request.passed_on:
+            shard = await self._owners.find_here(topic, request.shard_id)
+            return (await _skip(shard, name, request)).SerializeToString()
+        await self._record(topic, name)
+        parts = await self._parts(topic, name, request)
+        answers = await for_each_shard(self._skip_in(part) for part in parts)
+        response = pb.SkipMessagesResponse(messages=sum(answer.messages for answer in answers))
+        response.ranges.extend(found for answer in answers for found in answer.ranges)
+        return response.SerializeToString()
+
+    async def _skip_in(self, part: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
+        """Finds the messages first: a request that names them can be repeated at the next owner of the shard."""
+        found = part if part.ranges else None
+        if found is None:
+            plan = pb.SkipMessagesRequest()
+            plan.CopyFrom(part)
+            plan.dry_run = True
+            planned = await self._skip_at_owner(plan)
+            if part.dry_run or not planned.messages:
+                return planned
+            found = pb.SkipMessagesRequest(
+                topic=part.topic, subscription=part.subscription, shard_id=part.shard_id, ranges=planned.ranges
+            )
+        return await self._skip_at_owner(found)
+
+    async def _skip_at_owner(self, part: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
+        name = part.subscription
+        return await self._owners.ask_owner(
+            part.shard_id,
+            "SkipMessages",
+            part,
+            lambda shard: _skip(shard, name, part),
+            pb.SkipMessagesResponse,
+        )
+
+    async def _parts(self, topic: str, name: str, request: pb.SkipMessagesRequest) -> list[pb.SkipMessagesRequest]:
+        """The request for each shard that it concerns."""
+        shards = [shard.shard_id for shard in (await self._topics.get(topic)).shards]
+
+        def part(shard_id: int) -> pb.SkipMessagesRequest:
+            found = pb.SkipMessagesRequest()
+            found.CopyFrom(request)
+            found.shard_id = shard_id
+            del found.ranges[:]
+            found.ranges.extend(one for one in request.ranges if one.shard_id == shard_id)
+            return found
+
+        match request.WhichOneof("what"):
+            case "count":
+                parts = []
+                for shard_id, count in shares(request.count, await self._backlogs(topic, name, shards)).items():
+                    parts.append(part(shard_id))
+                    parts[-1].count = count
+                return [one for one in parts if one.count]
+            case "before_us":
+                return [part(shard_id) for shard_id in shards]
+            case "offset":
+                _check_shards(topic, [request.shard_id], shards)
+                return [part(request.shard_id)]
+        if not request.ranges:
+            raise invalid_argument("name the messages to skip: by number, time or id")
+        named = {found.shard_id for found in request.ranges}
+        _check_shards(topic, named, shards)
+        return [part(shard_id) for shard_id in sorted(named)]
+
+    async def _backlogs(self, topic: str, name: str, shards: Iterable[int]) -> dict[int, int]:
+        backlogs: dict[int, int] = {}
+        for shard_id in shards:
+            request = pb.DescribeShardRequest(topic=topic, shard_id=shard_id, subscriptions=[name])
+            known = await self._owners.describe(request)
+            if known is None:
+                raise unavailable(
+                    f"the owner of a shard does not answer, so its messages cannot be counted: try again, or skip by "
+                    f"time shard=`{shard_id}`",
+                    retry_after_ms=RETRY_AFTER_MS,
+                )
+            backlogs[shard_id] = sum(cursor.backlog_messages for cursor in known.subscriptions[0].shards)
+        return backlogs
+
+    async def _record(self, topic: str, name: str) -> SubscriptionRecord:
+        await self._topics.get(topic)
+        record = await self._topics.subscriptions.get(topic, name)
+        if record is None:
+            raise await self._groups.no_subscription(topic, name)
+        return record
+
+
+def _check_shards(topic: str, wanted: Iterable[int], shards: Iterable[int]) -> None:
+    for shard_id in wanted:
+        if shard_id not in shards:
+            raise invalid_argument(
+                f"the topic has no such shard: see `magnetar topics describe` topic=`{topic}` shard=`{shard_id}`"
+            )
+
+
+# --- answering as the owner of a shard ---
+
+
+async def _peek(
+    shard: ServedShard, name: str, request: pb.PeekSubscriptionRequest, limit: int
+) -> pb.PeekSubscriptionResponse:
+    state = next((state for state, code in STATES.items() if code == request.state), None)
+    found = await find_unacknowledged(shard, name, max(request.first_offset, shard.log.start_offset), state, limit + 1)
+    response = pb.PeekSubscriptionResponse(more=len(found) > limit)
+    size_bytes, end, peeked = 0, 0, pb.PeekedBatch()
+    returned = shard.log.cursors[name].returned if name in shard.log.cursors else None
+    for one in found[:limit]:
+        if one.offset >= end:
+            if size_bytes >= PEEKED_BYTES_MAX:
+                response.more = True
+                break
+            peeked, end = await _batch(shard, one.offset)
+            size_bytes += len(peeked.batch)
+            if peeked.batch:  # Else no bookie has these messages.
+                response.batches.append(peeked)
+                peeked = response.batches[-1]
+        index = one.offset - peeked.first_offset
+        due_us = returned.due_us(one.offset) if returned and one.state is DeliveryState.DELAYED else 0
+        if shard.schedule is not None and peeked.batch:
+            due_us = due_time_in(peeked.batch, index)
+        peeked.messages.add(
+            index=index,
+            state=STATES[one.state],
+            consumer=one.consumer,
+            deliveries=0 if returned is None else returned.count(one.offset),
+            due_us=due_us,
+        )
+    return response
+
+
+async def _batch(shard: ServedShard, offset: int) -> tuple[pb.PeekedBatch, int]:
+    """The batch that has this message, and its end offset."""
+    [entry, *_] = await shard.log.read(offset, max_bytes=1, tail=True)
+    found = pb.PeekedBatch(shard_id=shard.shard_id, publish_time_us=entry.publish_time_us)
+    for batch in entry.batches:
+        if batch.first_offset <= offset < batch.first_offset + batch.count:
+            found.first_offset, found.batch = batch.first_offset, bytes(batch.batch)
+            return found, batch.first_offset + batch.count
+    return found, entry.end_offset
+
+
+async def find_unacknowledged(
+    shard: ServedShard, name: str, first: int, state: DeliveryState | None, limit: int
+) -> list[Located]:
+    """From this offset on; `state`: only those in it."""
+    cursor, subscription = shard.log.cursors.get(name), shard.subscriptions.get(name)
+    found: list[Located] = []
+    if cursor is None:
+        return found
+    holders = (lambda start: ()) if subscription is None else subscription.facts().holders
+    delayed = cursor.returned.delayed_beyond(shard.log.time_us())
+    for number, group in enumerate(located(cursor, delayed, holders, first, shard.log.end_offset, state)):
+        found += group
+        if len(found) >= limit:
+            break
+        if number % LOOKED_AT_ONCE == LOOKED_AT_ONCE - 1:
+            await asyncio.sleep(0)
+    return found[:limit]
+
+
+async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
+    if _needs_end(request, shard.log.end_offset):
+        await shard.check_end()
+    cursor = shard.log.cursors.get(name)
+    if cursor is None:
+        return pb.SkipMessagesResponse()
+    ranges = [(found.first_offset, found.end_offset) for found in request.ranges] or [
+        await _range(shard, name, request)
+    ]
+    start, end = shard.log.start_offset, shard.log.end_offset
+    response = pb.SkipMessagesResponse()
+    for first, last in ranges:
+        first, last = max(first, cursor.floor, start), min(last, end)
+        # Messages that a schedule is publishing are not skipped: some may be in their topic already. The schedule may
+        # begin its next list while this loop waits, so the list is read for each part.
+        while part := next(_without(cursor.outgoing.offsets, first, last), None):
+            unacked = cursor.backlog(part[1]) - cursor.backlog(part[0])
+            response.messages += unacked if request.dry_run else await shard.skip(name, *part)
+            response.ranges.add(shard_id=shard.shard_id, first_offset=part[0], end_offset=part[1])
+            first = part[1]
+    return response
+
+
+def _needs_end(request: pb.SkipMessagesRequest, end: int) -> bool:
+    """Whether the answer depends on there being no later messages. A broker that was replaced does not know that."""
+    if request.ranges:
+        return any(found.end_offset > end for found in request.ranges)
+    return request.WhichOneof("what") != "offset" or request.offset >= end
+
+
+def _without(excluded: Iterable[int], first: int, end: int) -> Iterator[tuple[int, int]]:
+    """The parts of first <= offset < end between these offsets."""
+    for offset in sorted(excluded):
+        if first <= offset < end:
+            if first < offset:
+                yield first, offset
+            first = offset + 1
+    if first < end:
+        yield first, end
+
+
+async def _range(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) -> tuple[int, int]:
+    """The messages that a request describes, as first and end offset."""
+    cursor, end = shard.log.cursors[name], shard.log.end_offset
+    if request.WhichOneof("what") == "count":
+        return cursor.floor, end_of(cursor, request.count, end)
+    if request.WhichOneof("what") == "before_us":
+        return cursor.floor, await shard.log.offset_at(request.before_us)
+    if request.offset >= end:
+        raise invalid_argument(f"the shard has no such message yet: offset=`{request.offset}` end_offset=`{end}`")
+    return request.offset, request.offset + 1

@@ -1,0 +1,286 @@
+"""Administration of rebalancing: plan, apply, show, change and roll back.
+
+Any broker answers: it makes plans from the metadata store, and records operations there. The elected auditor moves
+ledgers between bookies, the elected balancer shards between brokers. Nothing here waits for them.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+
+from magnetar.catalog.errors import topic_name
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.model.codec import encode_operation
+from magnetar.metadata.model.records import (
+    CopyMove,
+    Goal,
+    Move,
+    MoveState,
+    Operation,
+    OperationState,
+    ShardMove,
+    ShardOperation,
+)
+from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse
+from magnetar.placement.balancing.operations import ShardOrders
+from magnetar.placement.balancing.planner import ShardPlan
+from magnetar.repair.rebalance.planner import Plan
+from magnetar.repair.rebalance.requests import InvalidOrder, Ordered, Orders, no_throttle
+from magnetar.v1 import common_pb2, metadata_pb2
+from magnetar.v1 import rebalance_pb2 as pb
+
+MOVES_PAGE_MAX = 5_000
+SKIPPED_SHOWN_MAX = 20
+MARK_BYTES_MAX = 64
+
+
+class RebalanceAdmin:
+    def __init__(
+        self,
+        topics: TopicCatalog,
+        orders: Orders,
+        shard_orders: ShardOrders,
+    ) -> None:
+        self._topics = topics
+        self._orders = orders
+        self._shard_orders = shard_orders
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {
+            "PlanRebalance": _refusing(self.plan),
+            "ApplyRebalance": _refusing(self.apply),
+            "RollBackRebalance": _refusing(self.roll_back),
+            "ChangeRebalance": _refusing(self.change),
+            "ListRebalances": _refusing(self.list),
+            "DescribeRebalance": _refusing(self.describe),
+            "ListRebalanceMoves": _refusing(self.list_moves),
+        }
+
+    # --- changing ---
+
+    async def plan(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.PlanRebalanceRequest, data)
+        shards = None
+        if request.topic:
+            layout = await self._topics.get(topic_name(request.topic))
+            shards = {shard.shard_id for shard in layout.shards}
+        max_bytes = request.max_bytes if request.HasField("max_bytes") else None
+        if request.goal != metadata_pb2.GOAL_BROKERS:
+            goal = _goal(request.goal)
+            return _plan(await self._orders.plan(goal, max_bytes=max_bytes, shards=shards)).SerializeToString()
+        if max_bytes is not None:
+            raise InvalidOrder("shards move by hand-off, which copies no bytes: use --topic instead of --max-bytes")
+        return _shard_plan(await self._shard_orders.plan(shards)).SerializeToString()
+
+    async def apply(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.ApplyRebalanceRequest, data)
+        mark, dry_run = _mark(request.mark), request.dry_run
+        if request.goal != metadata_pb2.GOAL_BROKERS:
+            goal, rate = _goal(request.goal), request.bytes_per_s
+            copies = [_copy_move(move, goal) for move in request.moves]
+            ordered = await self._orders.apply(goal, request.revision, copies, rate, mark, dry_run=dry_run)
+        elif request.bytes_per_s:
+            raise no_throttle()
+        else:
+            hand_offs = [_shard_move(move) for move in request.moves]
+            ordered = await self._shard_orders.apply(request.revision, hand_offs, mark, dry_run=dry_run)
+        response = pb.ApplyRebalanceResponse(operation=_description(ordered), notes=ordered.notes)
+        return response.SerializeToString()
+
+    async def roll_back(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.RollBackRebalanceRequest, data)
+        name, rate, mark = request.operation_id, request.bytes_per_s, _mark(request.mark)
+        if not isinstance((await self._orders.operation(name)).operation, ShardOperation):
+            ordered = await self._orders.roll_back(name, rate, mark, dry_run=request.dry_run)
+        elif rate:
+            raise no_throttle()
+        else:
+            ordered = await self._shard_orders.roll_back(name, mark, dry_run=request.dry_run)
+        response = pb.RollBackRebalanceResponse(operation=_description(ordered), notes=ordered.notes)
+        return response.SerializeToString()
+
+    async def change(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.ChangeRebalanceRequest, data)
+        state = _new_state(request.state)
+        changed = await self._orders.change(
+            request.operation_id, state=state, bytes_per_s=request.bytes_per_s, dry_run=request.dry_run
+        )
+        return pb.ChangeRebalanceResponse(operation=_operation(changed)).SerializeToString()
+
+    # --- reading ---
+
+    async def list(self, data: bytes, _context: Context) -> bytes:
+        parse(pb.ListRebalancesRequest, data)
+        operations = [_operation(one) for one in await self._orders.operations()]
+        return pb.ListRebalancesResponse(operations=operations).SerializeToString()
+
+    async def describe(self, data: bytes, _context: Context) -> bytes:
+        name = parse(pb.DescribeRebalanceRequest, data).operation_id
+        ordered = await (self._orders.operation(name) if name else self._orders.current())
+        return pb.DescribeRebalanceResponse(operation=_description(ordered)).SerializeToString()
+
+    async def list_moves(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.ListRebalanceMovesRequest, data)
+        if request.limit > MOVES_PAGE_MAX:
+            raise invalid_argument(
+                f"a page has at most {MOVES_PAGE_MAX} moves: request several pages limit=`{request.limit}`"
+            )
+        moves = (await self._orders.operation(request.operation_id)).moves
+        end = request.skip + (request.limit or MOVES_PAGE_MAX)
+        page = [_move(move) for move in moves[request.skip : end]]
+        return pb.ListRebalanceMovesResponse(moves=page, more=end < len(moves)).SerializeToString()
+
+
+def _refusing(method: UnaryHandler) -> UnaryHandler:
+    async def answer(data: bytes, context: Context) -> bytes:
+        try:
+            return await method(data, context)
+        except InvalidOrder as refused:
+            raise Refused(common_pb2.ERROR_REASON_REFUSED, str(refused)) from None
+
+    return answer
+
+
+# Requests.
+
+
+def _goal(value: int) -> Goal:
+    try:
+        return Goal(value)
+    except ValueError:
+        raise invalid_argument(f"unknown goal: use bytes, segments or brokers goal=`{value}`") from None
+
+
+def _new_state(value: int) -> OperationState | None:
+    if value == metadata_pb2.OPERATION_STATE_UNSPECIFIED:
+        return None
+    allowed = {OperationState.RUNNING, OperationState.PAUSED, OperationState.CANCELLED}
+    state = next((state for state in allowed if state.value == value), None)
+    if state is None:
+        raise invalid_argument(f"an operation can only be paused, resumed or cancelled state=`{value}`")
+    return state
+
+
+def _mark(mark: bytes) -> bytes:
+    if not 0 < len(mark) <= MARK_BYTES_MAX:
+        raise invalid_argument(f"the request needs a random mark of 1 to {MARK_BYTES_MAX} bytes bytes=`{len(mark)}`")
+    return mark
+
+
+def _copy_move(move: pb.RebalanceMove, goal: Goal) -> CopyMove:
+    _check_move(move, move.ledger_id > 0 and not move.shard_id, f"{goal.name.lower()} can only move ledgers")
+    return CopyMove(move.ledger_id, move.source, move.target, move.size_bytes)
+
+
+def _shard_move(move: pb.RebalanceMove) -> ShardMove:
+    _check_move(move, move.shard_id > 0 and not move.ledger_id, "brokers can only move shards")
+    return ShardMove(move.shard_id, move.source, move.target)
+
+
+def _check_move(move: pb.RebalanceMove, has_its_id: bool, rule: str) -> None:
+    ids = f"ledger=`{move.ledger_id}` shard=`{move.shard_id}`"
+    if not move.source or not move.target:
+        raise invalid_argument(f"a move needs a source and a target {ids}")
+    if not has_its_id:
+        raise invalid_argument(f"a plan with the goal {rule} {ids}")
+
+
+# Answers.
+
+
+def _plan(plan: Plan) -> pb.PlanRebalanceResponse:
+    return pb.PlanRebalanceResponse(
+        revision=plan.revision,
+        goal=plan.goal.value,  # type: ignore[arg-type]  # same numbers
+        moves=[_move(move) for move in plan.moves],
+        bookies=[
+            pb.BookieShare(bookie_id=share.bookie_id, before=share.before, after=share.after, even=share.even)
+            for share in plan.shares
+        ],
+        skew_before=plan.skew_before,
+        skew_after=plan.skew_after,
+        notes=plan.notes,
+    )
+
+
+def _shard_plan(plan: ShardPlan) -> pb.PlanRebalanceResponse:
+    moves = [_move(move) for move in plan.moves]
+    for move in moves:
+        move.load = plan.weights.get(move.shard_id, 0.0)
+    return pb.PlanRebalanceResponse(
+        revision=plan.revision,
+        goal=metadata_pb2.GOAL_BROKERS,
+        moves=moves,
+        brokers=[
+            pb.BrokerBalance(
+                broker_id=one.broker_id,
+                shards_before=one.shards_before,
+                shards_after=one.shards_after,
+                load_before=one.load_before,
+                load_after=one.load_after,
+            )
+            for one in plan.brokers
+        ],
+        skew_before=plan.skew_before,
+        skew_after=plan.skew_after,
+        notes=plan.notes,
+    )
+
+
+def _move(move: Move) -> pb.RebalanceMove:
+    shown = pb.RebalanceMove(
+        source=move.source,
+        target=move.target,
+        state=move.state.value,  # type: ignore[arg-type]  # same numbers
+        reason=move.reason,
+    )
+    if isinstance(move, ShardMove):
+        shown.shard_id = move.shard_id
+    else:
+        shown.ledger_id, shown.size_bytes = move.ledger_id, move.size_bytes
+    return shown
+
+
+def _operation(operation: Operation) -> metadata_pb2.Operation:
+    return metadata_pb2.Operation.FromString(encode_operation(operation))
+
+
+def _description(ordered: Ordered) -> pb.RebalanceDescription:
+    skipped = [move for move in ordered.moves if move.state is MoveState.SKIPPED]
+    return pb.RebalanceDescription(
+        operation=_operation(ordered.operation),
+        bookies=_traffic([move for move in ordered.moves if isinstance(move, CopyMove)]),
+        brokers=_shard_traffic([move for move in ordered.moves if isinstance(move, ShardMove)]),
+        skipped=[_move(move) for move in skipped[:SKIPPED_SHOWN_MAX]],
+    )
+
+
+def _traffic(moves: Sequence[CopyMove]) -> Iterable[pb.BookieTraffic]:
+    bookies: defaultdict[str, pb.BookieTraffic] = defaultdict(pb.BookieTraffic)
+    for move in moves:
+        if move.state is MoveState.SKIPPED:
+            continue
+        done = move.size_bytes if move.state is MoveState.DONE else 0
+        bookies[move.source].bytes_out += move.size_bytes
+        bookies[move.source].bytes_out_done += done
+        bookies[move.target].bytes_in += move.size_bytes
+        bookies[move.target].bytes_in_done += done
+    for name, traffic in sorted(bookies.items()):
+        traffic.bookie_id = name
+        yield traffic
+
+
+def _shard_traffic(moves: Sequence[ShardMove]) -> Iterable[pb.BrokerTraffic]:
+    brokers: defaultdict[str, pb.BrokerTraffic] = defaultdict(pb.BrokerTraffic)
+    for move in moves:
+        if move.state is MoveState.SKIPPED:
+            continue
+        done = move.state is MoveState.DONE
+        brokers[move.source].shards_out += 1
+        brokers[move.source].shards_out_done += done
+        brokers[move.target].shards_in += 1
+        brokers[move.target].shards_in_done += done
+    for name, traffic in sorted(brokers.items()):
+        traffic.broker_id = name
+        yield traffic

@@ -1,0 +1,136 @@
+"""Answers native clients: the calls of SchemaService."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+
+from magnetar.broker.server.limits import page_size
+from magnetar.metadata.model.codec import DamagedRecord
+from magnetar.metadata.model.schema_codec import (
+    compatibility_from_message,
+    compatibility_to_message,
+    schema_from_message,
+    schema_to_message,
+    type_to_message,
+)
+from magnetar.metadata.model.schema_records import SchemaRecord
+from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse
+from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
+from magnetar.schema_registry.registry import SchemaRegistry
+from magnetar.v1 import common_pb2
+from magnetar.v1 import schemas_pb2 as pb
+
+READ_MAX = 100
+"""Schemas in one call."""
+
+
+class SchemaCalls:
+    def __init__(self, registry: SchemaRegistry) -> None:
+        self._registry = registry
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        methods = {
+            "RegisterSchema": self.register,
+            "CheckSchema": self.check,
+            "ReadSchemas": self.read,
+            "ListSubjects": self.list,
+            "DescribeSubject": self.describe,
+            "DeleteSubject": self.delete,
+            "ConfigureSubject": self.configure,
+        }
+        return {name: _translating(method) for name, method in methods.items()}
+
+    async def register(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.RegisterSchemaRequest, data)
+        found = await self._registry.register(
+            context, request.subject, _schema(request.schema), dry_run=request.dry_run
+        )
+        return pb.RegisterSchemaResponse(schema_id=found.schema_id, version=found.version).SerializeToString()
+
+    async def check(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.CheckSchemaRequest, data)
+        problems = await self._registry.check(context, request.subject, _schema(request.schema))
+        return pb.CheckSchemaResponse(problems=problems).SerializeToString()
+
+    async def read(self, data: bytes, context: Context) -> bytes:
+        """Without those that do not exist."""
+        response = pb.ReadSchemasResponse()
+        for schema_id in parse(pb.ReadSchemasRequest, data).schema_ids[:READ_MAX]:
+            try:
+                schema = await self._registry.schema(context, schema_id)
+            except SchemaProblem:
+                continue
+            response.schemas[schema_id].CopyFrom(schema_to_message(schema))
+        return response.SerializeToString()
+
+    async def list(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.ListSubjectsRequest, data)
+        size = page_size(request.limit)
+        response = pb.ListSubjectsResponse()
+        async for subject, versions in self._registry.subjects(context, after=request.after):
+            if len(response.subjects) == size:
+                response.more = True
+                break
+            response.last = subject
+            newest = max(versions)
+            schema_id = versions[newest].schema_id
+            schema = await self._registry.schema(context, schema_id)
+            response.subjects.add(
+                subject=subject,
+                versions=len(versions),
+                version=newest,
+                schema_id=schema_id,
+                type=type_to_message(schema.type),
+            )
+        return response.SerializeToString()
+
+    async def describe(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.DescribeSubjectRequest, data)
+        found = await self._registry.version(context, request.subject, request.version)
+        return pb.DescribeSubjectResponse(
+            subject=found.subject,
+            version=found.version,
+            schema_id=found.schema_id,
+            schema=schema_to_message(found.schema),
+            versions=await self._registry.versions(context, request.subject),
+            compatibility=compatibility_to_message(await self._registry.compatibility(context, request.subject)),
+        ).SerializeToString()
+
+    async def delete(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.DeleteSubjectRequest, data)
+        versions = await self._registry.delete(
+            context, request.subject, request.version or None, dry_run=request.dry_run
+        )
+        return pb.DeleteSubjectResponse(versions=versions).SerializeToString()
+
+    async def configure(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.ConfigureSubjectRequest, data)
+        try:
+            compatibility = compatibility_from_message(request.compatibility)
+        except DamagedRecord as error:
+            raise invalid_argument(str(error)) from None
+        if compatibility is None:
+            compatibility = await self._registry.compatibility(context, request.subject)
+        else:
+            await self._registry.configure(context, request.subject, compatibility, dry_run=request.dry_run)
+        return pb.ConfigureSubjectResponse(compatibility=compatibility_to_message(compatibility)).SerializeToString()
+
+
+def _schema(message: pb.Schema) -> SchemaRecord:
+    try:
+        return schema_from_message(message)
+    except DamagedRecord as error:
+        raise invalid_argument(str(error)) from None
+
+
+def _translating(handler: Callable[[bytes, Context], Awaitable[bytes]]) -> UnaryHandler:
+    async def call(data: bytes, context: Context) -> bytes:
+        try:
+            return await handler(data, context)
+        except SchemaProblem as problem:
+            found = problem
+        if found.code is RegistryCode.INCOMPATIBLE:
+            raise Refused(common_pb2.ERROR_REASON_SCHEMA_MISMATCH, found.message)
+        raise invalid_argument(found.message)
+
+    return call

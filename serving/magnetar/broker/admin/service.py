@@ -1,0 +1,141 @@
+"""The admin service of a broker: a part for each noun of the `magnetar` command (`topics.py`, ...).
+
+Any broker answers for the whole cluster. What the records in the metadata store do not contain, it asks the owner of a
+shard (`stats/shard_owners.py`).
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from magnetar.auth.authorizer import AccessView
+from magnetar.broker.admin.bookies import BookieAdmin
+from magnetar.broker.admin.brokers import BrokerAdmin
+from magnetar.broker.admin.explain import ExplainAdmin
+from magnetar.broker.admin.feature_level import LevelAdmin
+from magnetar.broker.admin.health import HealthAdmin
+from magnetar.broker.admin.ledgers import LedgerAdmin
+from magnetar.broker.admin.locate import LocatingAdmin
+from magnetar.broker.admin.losses import LossAdmin
+from magnetar.broker.admin.messages import MessageAdmin
+from magnetar.broker.admin.policies import PolicyAdmin
+from magnetar.broker.admin.rebalance import RebalanceAdmin
+from magnetar.broker.admin.repair import RepairAdmin
+from magnetar.broker.admin.reshard import CutAdmin
+from magnetar.broker.admin.subscriptions import SubscriptionAdmin
+from magnetar.broker.admin.topics import TopicAdmin
+from magnetar.broker.admin.traffic import TrafficAdmin
+from magnetar.broker.admin.unused_topics import UnusedTopics
+from magnetar.broker.health.held_shards import HeldShards
+from magnetar.broker.health.policy_notices import policy_notices
+from magnetar.broker.health.storage_reports import StorageReports
+from magnetar.broker.server.features import EnabledFeatures
+from magnetar.broker.server.interceptor import AdminPart
+from magnetar.broker.stats.group_reports import GroupReports
+from magnetar.broker.stats.lag_task import LagTask
+from magnetar.broker.stats.open_ledgers import OpenLedgers
+from magnetar.broker.stats.reports import BrokerReports
+from magnetar.broker.stats.shard_owners import OwningBroker, ShardOwners
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.ledger.transport.bookie_rpc import Bookies
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.model.access_records import AccessMode
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import ELASTIC
+from magnetar.metadata.store import MetadataStore
+from magnetar.node.settings import BrokerSettings
+from magnetar.placement.balancing.balance_task import BalanceTask
+from magnetar.placement.balancing.operations import ShardOrders
+from magnetar.placement.cluster_view import ClusterView
+from magnetar.placement.idle_shards import IdleShards
+from magnetar.placement.resharding.autoscale_task import AutoscaleTask
+from magnetar.placement.resharding.reshard_task import CutterTask
+from magnetar.placement.served_shards import ServedShards
+from magnetar.repair.rebalance.requests import Orders
+
+
+class AdministeredBroker(OwningBroker, Protocol):
+    """What the service needs of its broker."""
+
+    settings: BrokerSettings
+    access: AccessView
+    topics: TopicCatalog
+    view: ClusterView
+    served: ServedShards
+    lag_task: LagTask
+    balance_task: BalanceTask
+    cutter_task: CutterTask
+    autoscale_task: AutoscaleTask
+    idle_shards: IdleShards
+    features: EnabledFeatures
+    group_reports: GroupReports
+
+    async def delete_topic(self, topic: str) -> None: ...
+
+
+def admin_parts(
+    broker: AdministeredBroker,
+    store: MetadataStore,
+    keyspace: Keyspace,
+    bookies: Bookies,
+    now_us: Callable[[], int],
+    rng: random.Random,
+) -> Sequence[AdminPart]:
+    settings, topics = broker.settings, broker.topics
+    records = ClusterRecords(store, keyspace)
+    owners = ShardOwners(broker, records, now_us, rng)
+    topics.ask_owner = owners.ask_ancestor
+    orders = Orders(store, keyspace, now_us=now_us, rng=rng)
+    shard_orders = ShardOrders(store, keyspace, orders, broker.view, broker.peers)
+    reports = BrokerReports(settings.id, broker.view, broker.peers)
+    open_ledgers = OpenLedgers(lambda: broker.served, reports)
+
+    def notices() -> list[str]:
+        return [*broker.autoscale_task.notices, *policy_notices(broker.served)]
+
+    broker.group_reports = groups = GroupReports(topics, owners, reports)
+    storage = StorageReports(lambda: broker.served, bookies, store, reports, notices)
+    cuts = CutAdmin(topics, owners, broker.cutter_task, broker.view, broker.peers, rng)
+    broker.autoscale_task.cut = cuts.cut
+    return (
+        owners,
+        open_ledgers,
+        storage,
+        groups,
+        TopicAdmin(
+            topics,
+            records,
+            owners,
+            broker.delete_topic,
+            UnusedTopics(topics, records, owners, cuts.cut),
+            broker.access.seen_namespace,
+        ),
+        cuts,
+        PolicyAdmin(topics, store, keyspace),
+        SubscriptionAdmin(topics, owners, groups, lambda: ELASTIC in broker.features),
+        ExplainAdmin(topics, owners, groups),
+        MessageAdmin(topics, owners, groups),
+        LocatingAdmin(topics, records, owners),
+        LedgerAdmin(topics, records, bookies),
+        LossAdmin(store, keyspace, bookies, owners, broker.idle_shards),
+        BrokerAdmin(store, keyspace),
+        BookieAdmin(store, keyspace, settings.write_quorum, settings.ensemble_size, now_us, open_ledgers.bytes_held),
+        RepairAdmin(store, keyspace),
+        LevelAdmin(store, keyspace),
+        TrafficAdmin(reports, broker.balance_task.load_report, broker.lag_task.unattended),
+        RebalanceAdmin(topics, orders, shard_orders),
+        HealthAdmin(
+            store,
+            keyspace,
+            records,
+            bookies,
+            settings.ensemble_size,
+            reports,
+            broker.lag_task.unattended,
+            storage,
+            HeldShards(topics, store, keyspace, now_us),
+            lambda: broker.access.mode is AccessMode.ENFORCE,
+        ),
+    )

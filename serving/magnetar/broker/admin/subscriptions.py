@@ -1,0 +1,233 @@
+"""Administration of subscriptions: create, list, describe, seek and delete."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+
+from magnetar.broker.server.limits import for_each_shard
+from magnetar.broker.stats.describe import cursor_at
+from magnetar.broker.stats.group_reports import GroupReports
+from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
+from magnetar.catalog.errors import checked_name, topic_name
+from magnetar.catalog.layout import shard_of
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.model.codec import start_position_from_message
+from magnetar.metadata.model.records import AtOffset, ShardState, StartPosition, SubscriptionRecord, SubscriptionType
+from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import admin_pb2 as pb
+from magnetar.wire.names import is_name
+
+MARK_BYTES = 16
+"""The length of the mark for a request from an older client, which has none."""
+
+MARK_BYTES_MAX = 64
+
+
+class SubscriptionAdmin:
+    """`follows_records`: every broker applies a seek that is stored in the subscription's record."""
+
+    def __init__(
+        self, topics: TopicCatalog, owners: ShardOwners, groups: GroupReports, follows_records: Callable[[], bool]
+    ) -> None:
+        self._topics = topics
+        self._owners = owners
+        self._groups = groups
+        self._follows_records = follows_records
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {
+            "CreateSubscription": self.create,
+            "ListSubscriptions": self.list_subscriptions,
+            "DescribeSubscription": self.describe,
+            "SeekSubscription": self.seek,
+            "DeleteSubscription": self.delete,
+        }
+
+    async def create(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.CreateSubscriptionRequest, data)
+        topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
+        kind = _subscription_type(request.type)
+        if request.start.HasField("shards"):
+            raise invalid_argument("create a subscription at the earliest or latest message or at a time, then seek it")
+        start = start_position_from_message(request.start)
+        await self._topics.subscriptions.create(topic, name, kind, start, _checked_mark(request.mark))
+        # On return every shard keeps the messages that the subscription has not seen. The owners' watches would notify
+        # them as well, but only after the answer.
+        await self._update_cursors(topic, name)
+        return pb.CreateSubscriptionResponse().SerializeToString()
+
+    async def _update_cursors(self, topic: str, name: str) -> None:
+        """Returns when all open shards have applied the subscription's record. A sealed one may do so later."""
+        layout = await self._topics.get(topic)
+        await for_each_shard(
+            self._try_update_cursor(topic, shard.shard_id, name)
+            if shard.state is ShardState.SEALED
+            else self._owners.update_cursor_in_time(topic, shard.shard_id, name)
+            for shard in layout.shards
+        )
+
+    async def list_subscriptions(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.ListSubscriptionsRequest, data)
+        topic = topic_name(request.topic)
+        response = pb.ListSubscriptionsResponse()
+        records = await self._topics.subscriptions.all(topic)
+        subscriptions = await self._describe(topic, records, open_only=request.open_only)
+        for described in [*subscriptions, *await self._groups.of_topic(topic, open_only=request.open_only)]:
+            response.subscriptions.add(
+                subscription=described.subscription,
+                type=described.type,
+                backlog_messages=described.backlog_messages,
+                consumers=len({consumer.consumer for consumer in described.consumers}),
+                uncounted_shards=described.uncounted_shards,
+            )
+        return response.SerializeToString()
+
+    async def describe(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.DescribeSubscriptionRequest, data)
+        topic, name = topic_name(request.topic), request.subscription
+        described = None
+        if name and (not is_name(name) or await self._topics.subscriptions.get(topic, name) is None):
+            described = await self._groups.find(topic, name, open_only=request.open_only)
+        if described is None:
+            records = [await self._record(topic, checked_name("subscription", name))]
+            [described] = await self._describe(topic, records, ages=True, open_only=request.open_only)
+        return pb.DescribeSubscriptionResponse(subscription=described).SerializeToString()
+
+    async def seek(self, data: bytes, _context: Context) -> bytes:
+        """Moves the cursors of all shards, or of one. An owner that is asked by another broker moves its own alone."""
+        request = parse(pb.SeekSubscriptionRequest, data)
+        topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
+        if request.position.WhichOneof("position") is None:
+            raise invalid_argument("a seek needs a position: earliest, latest, an offset or a time")
+        position, mark = start_position_from_message(request.position), _checked_mark(request.mark)
+        await self._topics.subscriptions.check_free(topic)
+        record = await self._record(topic, name)
+        layout = await self._topics.get(topic)
+        if request.shard_id and shard_of(layout, request.shard_id) is None:
+            raise invalid_argument(
+                "the topic has no such shard: see `magnetar topics describe` "
+                f"topic=`{topic}` shard=`{request.shard_id}`"
+            )
+        is_whole = not request.shard_id and not isinstance(position, AtOffset)
+        if is_whole and not request.dry_run and (layout.layout_epoch > 1 or self._follows_records()):
+            mark = mark or secrets.token_bytes(MARK_BYTES)
+            return (await self._seek_whole(topic, name, position, mark)).SerializeToString()
+        if request.passed_on:
+            shard = await self._owners.find_here(topic, request.shard_id)
+            return (await _seek(shard, record, position, request)).SerializeToString()
+        wanted = [request.shard_id] if request.shard_id else [shard.shard_id for shard in layout.shards]
+        # A shard without an owner refuses before any cursor moves. A seek that fails later can be repeated.
+        owners = await for_each_shard(self._owners.find(topic, shard_id) for shard_id in wanted)
+        response = pb.SeekSubscriptionResponse()
+        for shard_id, owner in zip(wanted, owners, strict=True):
+            if isinstance(owner, ServedShard):
+                moved = await _seek(owner, record, position, request)
+            else:
+                forwarded = pb.SeekSubscriptionRequest(passed_on=True)
+                forwarded.MergeFrom(request)
+                forwarded.shard_id = shard_id
+                moved = await self._owners.call(owner, "SeekSubscription", forwarded, pb.SeekSubscriptionResponse)
+            response.MergeFrom(moved)
+        return response.SerializeToString()
+
+    async def _seek_whole(
+        self, topic: str, name: str, position: StartPosition, mark: bytes
+    ) -> pb.SeekSubscriptionResponse:
+        """Each shard follows the record, also one that a cut creates meanwhile.
+
+        The record numbers its seeks. So acknowledgements that consumers have sent before they hear of this one do not
+        undo it.
+        """
+        record = await self._topics.subscriptions.seek(topic, name, position, mark)
+        await self._update_cursors(topic, name)
+        [described] = await self._describe(topic, [record])
+        return pb.SeekSubscriptionResponse(shards=described.shards)
+
+    async def delete(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.DeleteSubscriptionRequest, data)
+        topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
+        [described] = await self._describe(topic, [await self._record(topic, name)])
+        if not request.dry_run:
+            await self._topics.subscriptions.delete(topic, name)
+            layout = await self._topics.get(topic)
+            await for_each_shard(self._try_update_cursor(topic, shard.shard_id, name) for shard in layout.shards)
+        return pb.DeleteSubscriptionResponse(backlog_messages=described.backlog_messages).SerializeToString()
+
+    async def _try_update_cursor(self, topic: str, shard_id: int, name: str) -> None:
+        """Returns even if the shard's owner does not answer: it updates the cursor when it sees the record changed."""
+        try:
+            await self._owners.update_cursor(topic, shard_id, name)
+        except Refused as refused:
+            if refused.reason not in CHANGES_OWNER:
+                raise
+
+    async def _record(self, topic: str, name: str) -> SubscriptionRecord:
+        await self._topics.get(topic)
+        record = await self._topics.subscriptions.get(topic, name)
+        if record is None:
+            raise await self._groups.no_subscription(topic, name)
+        return record
+
+    async def _describe(
+        self, topic: str, records: Sequence[SubscriptionRecord], *, ages: bool = False, open_only: bool = False
+    ) -> list[pb.SubscriptionDescription]:
+        """Each subscription in all shards of the topic."""
+        layout = await self._topics.get(topic)
+        names = [record.name for record in records]
+        shards = await for_each_shard(
+            self._owners.describe(
+                pb.DescribeShardRequest(
+                    topic=topic, shard_id=shard.shard_id, subscriptions=names, ages=ages, open_only=open_only
+                )
+            )
+            for shard in layout.shards
+        )
+        described = [
+            pb.SubscriptionDescription(subscription=record.name, type=record.type.value)  # type: ignore[arg-type]
+            for record in records
+        ]
+        for shard, known in zip(layout.shards, shards, strict=True):
+            for number, description in enumerate(described):
+                if known is None:
+                    missing = f"shard {shard.shard_id}: its owner does not answer, so its messages are not counted"
+                    description.waiting_for.append(missing)
+                    description.uncounted_shards += 1
+                else:
+                    _merge(description, known.subscriptions[number])
+        return described
+
+
+async def _seek(
+    shard: ServedShard, record: SubscriptionRecord, position: StartPosition, request: pb.SeekSubscriptionRequest
+) -> pb.SeekSubscriptionResponse:
+    floor = await shard.position(position)
+    if not request.dry_run:
+        await shard.seek(record.name, floor, request.mark)
+    return pb.SeekSubscriptionResponse(shards=[cursor_at(shard, floor)])
+
+
+def _merge(description: pb.SubscriptionDescription, known: pb.SubscriptionDescription) -> None:
+    """Adds the description of the subscription in one more shard."""
+    description.backlog_messages += sum(cursor.backlog_messages for cursor in known.shards)
+    description.backlog_bytes += sum(cursor.backlog_bytes for cursor in known.shards)
+    description.oldest_age_s = max(description.oldest_age_s, known.oldest_age_s)
+    description.shards.extend(known.shards)
+    description.consumers.extend(known.consumers)
+    description.waiting_for.extend(known.waiting_for)
+    description.uncounted_shards += known.uncounted_shards
+
+
+def _checked_mark(mark: bytes) -> bytes:
+    """It is stored in the subscription's record."""
+    if len(mark) > MARK_BYTES_MAX:
+        raise invalid_argument(f"the mark of a request has at most {MARK_BYTES_MAX} bytes bytes=`{len(mark)}`")
+    return mark
+
+
+def _subscription_type(value: int) -> SubscriptionType:
+    try:
+        return SubscriptionType(value)
+    except ValueError:
+        raise invalid_argument(f"unknown subscription type: use stream or queue type=`{value}`") from None

@@ -1,0 +1,181 @@
+"""Administration of topics: create, list, describe and delete."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from typing import TypeVar
+
+from magnetar.broker.admin.unused_topics import UnusedTopics
+from magnetar.broker.server.limits import PAGE_MAX, for_each_shard, page_size
+from magnetar.broker.stats.describe import describe_shard, past_cut, records_suffice
+from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.catalog.errors import topic_name
+from magnetar.catalog.layout import even_ranges
+from magnetar.catalog.partitions import Partitions, partition_shards
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.model.records import ShardState, TopicRecord
+from magnetar.node.authorization import Caller, Resource, Rule
+from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.v1 import admin_pb2 as pb
+from magnetar.v1 import common_pb2, metadata_pb2
+
+T = TypeVar("T")
+Creation = Callable[[str, int], Awaitable[T]]
+
+LOOKS_MAX = 3
+"""At a topic that is split or merged each time while it is being described."""
+
+
+class TopicAdmin:
+    """`delete_topic` returns when nothing is left of a topic.
+
+    `seen_namespace` returns the `tenant/namespace`, or `tenant`, that has all topics which a caller may see; or "".
+    """
+
+    def __init__(
+        self,
+        topics: TopicCatalog,
+        records: ClusterRecords,
+        owners: ShardOwners,
+        delete_topic: Callable[[str], Awaitable[None]],
+        unused: UnusedTopics,
+        seen_namespace: Callable[[Caller], str],
+    ) -> None:
+        self._topics = topics
+        self._records = records
+        self._owners = owners
+        self._delete_topic = delete_topic
+        self._unused = unused
+        self._seen_namespace = seen_namespace
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {
+            "CreateTopic": self.create,
+            "ListTopics": self.list_topics,
+            "DescribeTopic": self.describe,
+            "DeleteTopic": self.delete,
+        }
+
+    async def create(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.CreateTopicRequest, data)
+        topic = topic_name(request.topic)
+        if request.partitions:
+            return await self._create_with_partitions(topic, request)
+        if request.dry_run:
+            await self._or_unused(self._topics.check_creatable, self._unused.check, topic, request.shards)
+            return pb.CreateTopicResponse(topic=_planned(topic, request.shards)).SerializeToString()
+        record = await self._or_unused(self._topics.create, self._unused.divide, topic, request.shards)
+        record = replace(record, shards=tuple(one for one in record.shards if one.state is ShardState.OPEN))
+        return pb.CreateTopicResponse(topic=await self._description(record)).SerializeToString()
+
+    async def _create_with_partitions(self, topic: str, request: pb.CreateTopicRequest) -> bytes:
+        if request.shards:
+            raise invalid_argument("a topic has a shard for each partition: set shards or partitions")
+        if request.dry_run:
+            await self._topics.check_creatable(topic, request.partitions, Partitions())
+            planned = _planned(topic, request.partitions)
+            planned.partitions.extend([0] * request.partitions)
+            return pb.CreateTopicResponse(topic=planned).SerializeToString()
+        record = await self._topics.create(topic, request.partitions, Partitions())
+        return pb.CreateTopicResponse(topic=await self._description(record)).SerializeToString()
+
+    async def _or_unused(self, create: Creation[T], create_unused: Creation[T], topic: str, shards: int) -> T:
+        """The second one if the topic exists."""
+        try:
+            return await create(topic, shards)
+        except Refused as refused:
+            if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
+                raise
+        return await create_unused(topic, shards)
+
+    async def list_topics(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.ListTopicsRequest, data)
+        prefix, size = request.prefix or self._seen_namespace(context.caller), page_size(request.limit)
+        names: list[str] = []
+        after, more, read = request.after, True, size
+        while more and not names:  # Clients stop at an empty page.
+            page, more = await self._topics.page(prefix, after, read)
+            names = [name for name in page if context.allows(Rule.DESCRIBE, Resource(name))]
+            after = page[-1] if page else after
+            read = PAGE_MAX  # Those whom a caller may not see cost no read each.
+        return pb.ListTopicsResponse(topics=names[:size], more=more or len(names) > size).SerializeToString()
+
+    async def describe(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.DescribeTopicRequest, data)
+        topic = topic_name(request.topic)
+        epoch = 0
+        for _ in range(LOOKS_MAX):
+            record = await self._topics.layout_since(topic, epoch)
+            described = await self._description(record, open_only=request.open_only)
+            if not _was_cut(record, described):
+                break
+            epoch = record.layout_epoch + 1  # The cache may not have the cut yet.
+        else:
+            if not await self._topics.is_current(record):  # Else no cut explains it, and nothing would change.
+                raise unavailable(f"the topic's shards are being split or merged: try again topic=`{topic}`")
+        return pb.DescribeTopicResponse(topic=described).SerializeToString()
+
+    async def delete(self, data: bytes, _context: Context) -> bytes:
+        """Counts what the topic has, then deletes it. Of a topic whose deletion was begun, the records are counted."""
+        request = parse(pb.DeleteTopicRequest, data)
+        topic = topic_name(request.topic)
+        if (marked := await self._topics.marked(topic)) is not None:
+            found = await for_each_shard(self._from_records(shard.shard_id) for shard in marked.shards)
+            shards = [shard for shard in found if shard is not None]
+        else:
+            shards = list((await self._description(await self._topics.get(topic))).shards)
+        if not request.dry_run:
+            await self._delete_topic(topic)
+        segments = [segment for shard in shards for segment in shard.segments]
+        return pb.DeleteTopicResponse(
+            shards=len(shards),
+            messages=sum(segment.messages for segment in segments),
+            bytes=sum(segment.bytes for segment in segments),
+        ).SerializeToString()
+
+    async def _description(self, record: TopicRecord, *, open_only: bool = False) -> pb.TopicDescription:
+        shards = await for_each_shard(self._shard(record.topic, shard.shard_id, open_only) for shard in record.shards)
+        subscriptions = await self._topics.subscriptions.all(record.topic)
+        return pb.TopicDescription(
+            topic=record.topic,
+            epoch=record.layout_epoch,
+            shards=[shard for shard in shards if shard is not None],
+            subscriptions=[subscription.name for subscription in subscriptions],
+            cuts=map(past_cut, record.cuts),
+            partitions=partition_shards(record) if record.partitions else (),
+        )
+
+    async def _shard(self, topic: str, shard_id: int, open_only: bool) -> pb.ShardDescription | None:
+        metadata = await self._records.shard(shard_id)
+        if metadata is None:
+            return None
+        if not records_suffice(metadata):
+            known = await self._owners.describe(
+                pb.DescribeShardRequest(topic=topic, shard_id=shard_id, segments=True, open_only=open_only)
+            )
+            if known is not None:
+                return known.shard
+        return await describe_shard(metadata, None)
+
+    async def _from_records(self, shard_id: int) -> pb.ShardDescription | None:
+        metadata = await self._records.shard(shard_id)
+        return None if metadata is None else await describe_shard(metadata, None)
+
+
+def _was_cut(record: TopicRecord, described: pb.TopicDescription) -> bool:
+    """The topic was split or merged between the reading of this record and of its shards: the new ones are missing."""
+    open_before = {shard.shard_id for shard in record.shards if shard.state is ShardState.OPEN}
+    # A shard that was sealed may be gone already.
+    unsealed = {shard.shard_id for shard in described.shards if shard.state != metadata_pb2.SHARD_STATE_SEALED}
+    return not open_before <= unsealed
+
+
+def _planned(topic: str, shards: int) -> pb.TopicDescription:
+    """What a dry run shows: the shards have no ids yet."""
+    described = [
+        pb.ShardDescription(first_slot=first, last_slot=last, state=metadata_pb2.SHARD_STATE_OPEN)
+        for first, last in even_ranges(shards)
+    ]
+    return pb.TopicDescription(topic=topic, epoch=1, shards=described)

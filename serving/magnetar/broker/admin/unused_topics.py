@@ -1,0 +1,88 @@
+"""`topics create` for a topic that a program has used first, and that never had a message.
+
+A consumer may start before the deployment creates its topic, and then the topic has one shard. It gets the shards that
+the request asks for by splits, while consumers and producers are connected:
+
+1. Unless it appeared by use, has no message and at most so many shards, the request is refused as for every topic that
+   exists.
+2. Its shards are split where those of a new topic begin, in as many steps as it takes. After a failure the next request
+   continues.
+3. Then a person has chosen its number of shards, and its record says so. So only one of two requests succeeds.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Awaitable, Callable
+
+from magnetar.broker.stats.describe import describe_shard, records_suffice
+from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.catalog.errors import RETRY_AFTER_MS, already_exists
+from magnetar.catalog.layout import open_shards, splits_towards
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.model.records import TopicRecord
+from magnetar.node.rpc import Refused, unavailable
+from magnetar.v1 import admin_pb2 as pb
+from magnetar.v1 import common_pb2
+
+MARK_BYTES = 16
+REASON = "the topic was created after its first use"
+
+
+class UnusedTopics:
+    """`split` carries a split out."""
+
+    def __init__(
+        self,
+        topics: TopicCatalog,
+        records: ClusterRecords,
+        owners: ShardOwners,
+        split: Callable[[pb.SplitShardRequest], Awaitable[object]],
+    ) -> None:
+        self._topics = topics
+        self._records = records
+        self._owners = owners
+        self._split = split
+
+    async def check(self, topic: str, shards: int) -> None:
+        """Raises Refused(ALREADY_EXISTS) if the topic has to stay as it is, UNAVAILABLE if that is not known."""
+        record = (await self._topics.read(topic)).record
+        if not record.by_use or record.purpose is not None or record.partitions or len(open_shards(record)) > shards:
+            raise already_exists("topic", topic)
+        for shard in record.shards:
+            if not await self._is_empty(topic, shard.shard_id):
+                raise already_exists("topic", topic)
+
+    async def divide(self, topic: str, shards: int) -> TopicRecord:
+        """Returns the topic's record with this number of open shards. Raises as `check`."""
+        await self.check(topic, shards)
+        while splits := splits_towards((await self._topics.read(topic)).record, shards):
+            for shard_id, first_slots in splits:
+                mark = secrets.token_bytes(MARK_BYTES)
+                request = pb.SplitShardRequest(
+                    topic=topic, shard_id=shard_id, at_slots=first_slots, mark=mark, reason=REASON
+                )
+                try:
+                    await self._split(request)
+                except Refused as refused:
+                    if refused.reason != common_pb2.ERROR_REASON_REFUSED:
+                        raise
+                    why = f"the topic exists already, and cannot be split: {refused.message}"
+                    raise Refused(common_pb2.ERROR_REASON_ALREADY_EXISTS, why) from None
+        return await self._topics.chosen(topic)
+
+    async def _is_empty(self, topic: str, shard_id: int) -> bool:
+        """It never had a message. Raises Refused(UNAVAILABLE)."""
+        metadata = await self._records.shard(shard_id)
+        if metadata is None:
+            return True  # It has left the layout meanwhile.
+        if records_suffice(metadata):
+            return (await describe_shard(metadata, None)).end_offset == 0
+        known = await self._owners.describe(pb.DescribeShardRequest(topic=topic, shard_id=shard_id, segments=True))
+        if known is None:
+            raise unavailable(
+                f"the topic exists, and no broker reports whether it has messages: try again topic=`{topic}`",
+                retry_after_ms=RETRY_AFTER_MS,
+            )
+        return known.shard.end_offset == 0

@@ -1,0 +1,1 @@
+"""The checks behind `magnetar cluster health`. Start with `checks.py`."""

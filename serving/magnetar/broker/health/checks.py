@@ -1,0 +1,441 @@
+"""The health of a cluster, judged by its records: which ledgers miss copies, and which shards no broker can serve.
+
+Brokers report which subscriptions without a consumer hold messages.
+
+A bookie without a session counts as missing, although it may come back or be replaced. A bookie that was restarted with
+an empty directory has a session, but misses every ledger that it still has to copy. Until it knows which these are, all
+older ledgers count as missing there.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from magnetar.ledger.ensemble import lacks_racks
+from magnetar.ledger.quorum import is_recoverable
+from magnetar.metadata.model.levels import NEWEST_LEVEL, Versions
+from magnetar.metadata.model.records import (
+    VACANT,
+    BookieRegistration,
+    BookieState,
+    CopyTask,
+    LedgerRecord,
+    LedgerState,
+    Owner,
+    Restored,
+    ShardRecord,
+)
+from magnetar.node.wording import number_of
+from magnetar.repair.copying import NO_SOURCE
+from magnetar.wire.names import REDRIVE
+
+NAMED_PROBLEMS_MAX = 20
+"""Problems of one kind that are listed individually; the others are counted."""
+
+HELD_BYTES_MIN = 1 << 30
+"""A subscription without a consumer that holds less is not listed."""
+
+FULL_SOON_S = 24 * 3600
+"""A disk that will be full within this time is a problem."""
+
+UPGRADED = Versions(NEWEST_LEVEL, {})
+
+REPAIR_IS_OFF = "repair is switched off, so no ledger is re-replicated: run `magnetar cluster repair --on`"
+
+_COMMAND = re.compile("`(magnetar [^`]+)`")
+_FACTS = re.compile("=`")
+"""They come last, and may be texts of users."""
+
+
+class Finding(NamedTuple):
+    """What is wrong or could be better, with what to do about it.
+
+    text    its commands are in backticks
+    about   bookie, broker, shard, ledger, subscription or cluster
+    name    of that one; empty: of several, or it is in the text alone
+    topic   of a shard or subscription, if it is known
+    """
+
+    text: str
+    about: str = "cluster"
+    name: str = ""
+    topic: str = ""
+
+
+class HeldShard(NamedTuple):
+    """A shard that was split or merged so many days ago, and that this subscription has not consumed."""
+
+    topic: str
+    shard_id: int
+    subscription: str
+    days: int
+
+
+@dataclass(slots=True)
+class Findings:
+    """Takes all records of a cluster, one by one. `bookies` have a session; `sessions` are those of brokers."""
+
+    bookies: Mapping[str, BookieRegistration]
+    sessions: Collection[Owner]
+    repairs: bool = True
+    """Repair is switched on."""
+    versions: Versions = UPGRADED
+    under_replicated: set[int] = field(default_factory=set)
+    vacant: int = 0
+    lost_bookies: Counter[str] = field(default_factory=Counter)
+    refilled: Counter[str] = field(default_factory=Counter)
+    """Bookies that lost their directory, and how many ledgers each still has to copy."""
+    unknown_gaps: Counter[str] = field(default_factory=Counter)
+    """Bookies that lost entries and do not know yet which, and how many ledgers each may lack."""
+    orphans: dict[Owner, set[int]] = field(default_factory=dict)
+    """Sessions that have ended, and their shards."""
+    unreadable: dict[int, set[int]] = field(default_factory=dict)
+    halted: dict[int, set[str]] = field(default_factory=dict)
+    """Shards whose open ledger accepts no entries, and the bookies that it misses."""
+    undecided: dict[int, set[int]] = field(default_factory=dict)
+    """Shards, and their ledgers of which too many copies are lost to know where they end."""
+    incomplete: set[int] = field(default_factory=set)
+    """Closed ledgers with entries that no bookie returns."""
+    lacking_racks: int = 0
+    """Closed ledgers that are stored in fewer racks than possible."""
+    held_bytes: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """Bytes by topic and subscription, for those without a consumer."""
+    held_shards: list[HeldShard] = field(default_factory=list)
+    refused_messages: list[str] = field(default_factory=list)
+    """Messages of schedules that their topics refuse, in words."""
+    plain_links: list[str] = field(default_factory=list)
+    """Connections between servers that are not encrypted yet, in words."""
+    of_bookies: list[str] = field(default_factory=list)
+    of_brokers: list[str] = field(default_factory=list)
+    """What brokers report about themselves, in words."""
+    overloads: list[str] = field(default_factory=list)
+    """Busy shards that cannot be split, in words."""
+    silent_brokers: dict[str, str] = field(default_factory=dict)
+    """Brokers that did not report their shards, and why."""
+    stalled: dict[int, tuple[str, str]] = field(default_factory=dict)
+    """Shards whose published messages wait: topic and reason, as their brokers report it."""
+    cut_off: dict[tuple[str, str], str] = field(default_factory=dict)
+    """Bookie and broker: the bookie has a session, and does not answer this broker."""
+    restored: Restored | None = None
+    """The metadata comes from a backup, and bookies keep what it does not know."""
+    metadata_refusal: str = ""
+    """Why the metadata store accepts no changes; empty if it does."""
+    _racks: dict[str, str] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._racks = {b.bookie_id: b.rack for b in self.bookies.values() if b.state is not BookieState.DRAINING}
+
+    def ledger(self, record: LedgerRecord) -> None:
+        missing = {bookie for bookie in record.bookies() if bookie not in self.bookies}
+        vacant = any(bookie == VACANT for fragment in record.fragments for bookie in fragment.bookies)
+        self.lost_bookies.update(missing)
+        self.vacant += vacant
+        unknown_gaps = [b for b in record.bookies() - missing if self.bookies[b].has_unknown_gaps(record.ledger_id)]
+        self.unknown_gaps.update(unknown_gaps)
+        if missing or vacant or unknown_gaps:
+            self.under_replicated.add(record.ledger_id)
+        if any(not any(bookie in self.bookies for bookie in fragment.bookies) for fragment in record.fragments):
+            self.unreadable.setdefault(record.shard_id, set()).add(record.ledger_id)
+        members = record.fragments[-1].bookies
+        living = sum(bookie in self.bookies for bookie in members)
+        if record.state is LedgerState.OPEN and living < record.ack_quorum:
+            self.halted.setdefault(record.shard_id, set()).update({*members} - {VACANT} - {*self.bookies})
+        # A ledger that was deleted after the backup of the metadata cannot be recovered, whatever its bookies are.
+        waits = (self.restored is not None or record.possible_bookies) and record.state is LedgerState.IN_RECOVERY
+        is_undecided = waits or not is_recoverable(record, self.bookies.values())
+        if record.state is not LedgerState.CLOSED and not missing and is_undecided:
+            self.undecided.setdefault(record.shard_id, set()).add(record.ledger_id)
+        self.lacking_racks += record.state is LedgerState.CLOSED and lacks_racks(record, self._racks)
+
+    def copy(self, task: CopyTask) -> None:
+        if task.problem.startswith(NO_SOURCE):
+            self.incomplete.add(task.ledger_id)
+        bookie = self.bookies.get(task.replica_slot)
+        if bookie is not None and task.completes and bookie.gaps_known and task.ledger_id < bookie.ledger_floor:
+            self.refilled[task.replica_slot] += 1
+            self.under_replicated.add(task.ledger_id)
+
+    def shard(self, record: ShardRecord) -> None:
+        if record.owner is not None and record.owner not in self.sessions:
+            self.orphans.setdefault(record.owner, set()).add(record.shard_id)
+
+    @property
+    def unavailable_shards(self) -> int:
+        return len(set(self.unreadable).union(self.halted, self.stalled, self.undecided, *self.orphans.values()))
+
+    def problems(self, ensemble_size: int) -> list[Finding]:
+        """Each problem with its remedy; empty if the cluster is healthy."""
+        explained = {*self.halted, *self.undecided}
+        return [
+            *([_refusing(self.metadata_refusal)] if self.metadata_refusal else []),
+            *self._bookie_problems(ensemble_size),
+            *_limited([_cut_off(*names, why) for names, why in sorted(self.cut_off.items())], "bookie"),
+            *([Finding(REPAIR_IS_OFF)] if self.under_replicated and not self.repairs else []),
+            *_limited([_unreadable(shard, ledgers) for shard, ledgers in sorted(self.unreadable.items())], "shard"),
+            *_limited([_undecided(shard, min(ids)) for shard, ids in sorted(self.undecided.items())], "shard"),
+            *_limited([_incomplete(ledger_id) for ledger_id in sorted(self.incomplete)], "ledger"),
+            *_limited([_halted(shard, bookies) for shard, bookies in sorted(self.halted.items())], "shard"),
+            *_limited([_stalled(s, *why) for s, why in sorted(self.stalled.items()) if s not in explained], "shard"),
+            *(
+                Finding(
+                    f"broker {owner.broker_id} has no session and owns {number_of(len(shards), 'shard')}: the other "
+                    "brokers are taking over; start it again",
+                    "broker",
+                    owner.broker_id,
+                )
+                for owner, shards in sorted(self.orphans.items(), key=lambda item: item[0].broker_id)
+            ),
+            *_limited([_too_old(b, self.versions.level) for b in self.versions.too_old(self.versions.level)], "broker"),
+        ]
+
+    def notices(self) -> list[Finding]:
+        """What is not a problem but could be better, each with what to do about it."""
+        notices: list[Finding] = []
+        if self.versions.possible_level > self.versions.level:
+            notices.append(
+                Finding(
+                    "all brokers know more than the cluster uses: once you are sure not to go back to the older "
+                    "version, run `magnetar cluster level --raise`"
+                )
+            )
+        if self.restored is not None:
+            notices.append(Finding(_restored(self.restored, self.bookies.values())))
+        if self.lacking_racks:
+            notices.append(
+                Finding(
+                    f"{number_of(self.lacking_racks, 'closed ledger')} in fewer racks than possible: "
+                    "`magnetar rebalance plan` shows the moves that restore the spread"
+                )
+            )
+        held = [(topic, name, size) for (topic, name), size in self.held_bytes.most_common() if size]
+        large = [(topic, name, size) for topic, name, size in held if name != REDRIVE and size >= HELD_BYTES_MIN]
+        notices += _limited([_unattended(*one) for one in large], "subscription")
+        notices += _limited([_dead_letters(topic) for topic, name, _ in held if name == REDRIVE], "topic")
+        notices += _limited([_held(shard) for shard in self.held_shards], "shard")
+        notices += _limited(_about("schedule", self.refused_messages), "schedule")
+        notices += _limited(_about("shard", self.overloads), "shard")
+        notices += _about("cluster", self.plain_links)
+        notices += _limited(_about("bookie", sorted(self.of_bookies)), "bookie")
+        notices += _limited(_about("broker", sorted(self.of_brokers)), "broker")
+        notices += _limited(
+            [
+                Finding(f"broker {broker} did not report its shards: {problem}", "broker", broker)
+                for broker, problem in sorted(self.silent_brokers.items())
+            ],
+            "broker",
+        )
+        return notices
+
+    def _bookie_problems(self, ensemble_size: int) -> list[Finding]:
+        leave_it = ""
+        if self.repairs:
+            leave_it = ", or leave it: repair re-replicates its ledgers to others, see `magnetar cluster repair`"
+        wait = "wait" if self.repairs else "switch repair on and wait"
+        problems = _limited(
+            [
+                Finding(
+                    f"bookie {bookie} has no session and stores {number_of(ledgers, 'ledger')}: start it "
+                    f"again{leave_it}; if its disk is lost and there is no spare bookie, start it with an empty "
+                    f"directory and --repair-bookie {bookie}",
+                    "bookie",
+                    bookie,
+                )
+                for bookie, ledgers in sorted(self.lost_bookies.items())
+            ],
+            "bookie",
+        )
+        problems += _limited(
+            [
+                Finding(
+                    f"bookie {bookie} started with an empty directory and still lacks {number_of(ledgers, 'ledger')} "
+                    f"or more: {wait}, and stop no other bookie; `magnetar cluster repair` shows the progress",
+                    "bookie",
+                    bookie,
+                )
+                for bookie, ledgers in sorted(self.refilled.items())
+            ],
+            "bookie",
+        )
+        problems += _limited(
+            [
+                Finding(
+                    f"bookie {bookie} lost its directory or its last writes, and may lack "
+                    f"{number_of(ledgers, 'ledger')}: {wait} until it has checked and copied them, and stop no other "
+                    "bookie",
+                    "bookie",
+                    bookie,
+                )
+                for bookie, ledgers in sorted(self.unknown_gaps.items())
+            ],
+            "bookie",
+        )
+        read_only = sorted(b.bookie_id for b in self.bookies.values() if b.state is BookieState.READ_ONLY)
+        problems.extend(
+            _limited(
+                [
+                    Finding(f"bookie {b} is read-only: free space on its disk, or add bookies", "bookie", b)
+                    for b in read_only
+                ],
+                "bookie",
+            )
+        )
+        filling = sorted((b.disk_full_in_s, b.bookie_id) for b in self.bookies.values() if b.disk_full_in_s)
+        problems += _limited([_filling(b, left_s) for left_s, b in filling if left_s < FULL_SOON_S], "bookie")
+        writable = sum(1 for b in self.bookies.values() if b.state is BookieState.WRITABLE)
+        if self.vacant:
+            waiting = "wait, they are completed within minutes" if writable >= ensemble_size else "start more bookies"
+            text = f"{number_of(self.vacant, 'ledger')} with fewer copies than configured: {waiting}"
+            problems.append(Finding(text))
+        if writable < ensemble_size:
+            problems.append(
+                Finding(
+                    f"new ledgers need {number_of(ensemble_size, 'writable bookie')}, but there are only {writable}: "
+                    f"start {ensemble_size - writable} more"
+                )
+            )
+        return problems
+
+
+def _restored(restored: Restored, bookies: Iterable[BookieRegistration]) -> str:
+    copies, size_bytes = unknown_copies(bookies)
+    copied = datetime.fromtimestamp(restored.copied_us / 1e6, UTC)
+    kept = f"{copies:,} copies of ledgers with {size_bytes / (1 << 30):,.1f} GiB"
+    return (
+        f"the metadata was restored from a backup of {copied:%Y-%m-%d %H:%M} UTC, so bookies delete nothing older than "
+        f"the restore, and keep {kept} that it does not know: once you are sure that they are not needed, run "
+        "`magnetar cluster repair --forget-unknown`"
+    )
+
+
+def unknown_copies(bookies: Iterable[BookieRegistration]) -> tuple[int, int]:
+    """Number and bytes of the copies that bookies keep although restored metadata does not know their ledgers."""
+    known = list(bookies)
+    return sum(one.unknown_copies for one in known), sum(one.unknown_bytes for one in known)
+
+
+def _filling(bookie: str, left_s: int) -> Finding:
+    left = f"{left_s / 3600:.0f} h" if left_s >= 7200 else f"{max(1, left_s // 60)} min"
+    return Finding(
+        f"the disk of bookie {bookie} will be full in about {left} at this rate, and then it stores no messages: "
+        "`magnetar cluster traffic` shows which subscriptions keep most; free space, or add bookies",
+        "bookie",
+        bookie,
+    )
+
+
+def _too_old(broker: str, level: int) -> Finding:
+    return Finding(
+        f"broker {broker} runs a version that does not know the cluster's level {level}: stop it, and upgrade it",
+        "broker",
+        broker,
+    )
+
+
+def _halted(shard: int, bookies: set[str]) -> Finding:
+    missing = f"start {', '.join(sorted(bookies))} again" if bookies else "start more bookies"
+    return Finding(
+        f"shard {shard}: publishing is stalled, fewer bookies are running than must store an entry: {missing}",
+        "shard",
+        str(shard),
+    )
+
+
+def _undecided(shard: int, ledger_id: int) -> Finding:
+    return Finding(
+        f"shard {shard} lost so many copies of its last messages that no broker can take it over: "
+        f"`magnetar ledgers recover {ledger_id} --dry-run` shows what is lost, --accept-loss goes on without it",
+        "shard",
+        str(shard),
+    )
+
+
+def _incomplete(ledger_id: int) -> Finding:
+    return Finding(
+        f"ledger {ledger_id} has entries that no bookie returns: `magnetar ledgers recover {ledger_id} --dry-run` "
+        "shows what is lost, --accept-loss lets readers pass it",
+        "ledger",
+        str(ledger_id),
+    )
+
+
+def _stalled(shard: int, topic: str, reason: str) -> Finding:
+    return Finding(f"shard {shard} of topic {topic} stores no messages: {reason}", "shard", str(shard), topic)
+
+
+def _cut_off(bookie: str, broker: str, reason: str) -> Finding:
+    return Finding(
+        f"bookie {bookie} has a session, but does not answer broker {broker}: check the network between them, and "
+        f"whether the bookie hangs reason=`{reason}`",
+        "bookie",
+        bookie,
+    )
+
+
+def _refusing(reason: str) -> Finding:
+    return Finding(
+        "the metadata store accepts no changes, so there are no new topics and no takeovers: free space on its disk, "
+        f"or see `etcdctl alarm list` reason=`{reason}`",
+        "cluster",
+        "",
+    )
+
+
+def _unreadable(shard_id: int, ledgers: Collection[int]) -> Finding:
+    unreadable = number_of(len(ledgers), "ledger")
+    return Finding(
+        f"shard {shard_id} has {unreadable} without a reachable copy: start the bookies again", "shard", str(shard_id)
+    )
+
+
+def _unattended(topic: str, subscription: str, size_bytes: int) -> Finding:
+    return Finding(
+        f"subscription {subscription} of topic {topic} has no consumer and holds {size_bytes / (1 << 30):,.1f} GiB: "
+        f"delete it with `magnetar subscriptions delete {topic} {subscription}`, or skip its messages with "
+        f"`magnetar subscriptions seek {topic} {subscription} --to latest`",
+        "subscription",
+        subscription,
+        topic,
+    )
+
+
+def _dead_letters(topic: str) -> Finding:
+    return Finding(
+        f"dead letters wait in topic {topic}: publish them again with `magnetar topics redrive {topic}`, or skip them "
+        f"with `magnetar subscriptions seek {topic} {REDRIVE} --to latest`",
+        "subscription",
+        REDRIVE,
+        topic,
+    )
+
+
+def _held(held: HeldShard) -> Finding:
+    topic, name = held.topic, held.subscription
+    return Finding(
+        f"subscription {name} of topic {topic} has not consumed shard {held.shard_id}, which was split or merged "
+        f"{number_of(held.days, 'day')} ago: start a consumer, delete the subscription with `magnetar subscriptions "
+        f"delete {topic} {name}`, or skip its messages with `magnetar subscriptions seek {topic} {name} --to latest`",
+        "subscription",
+        name,
+        topic,
+    )
+
+
+def _about(kind: str, texts: Iterable[str]) -> list[Finding]:
+    return [Finding(text, kind) for text in texts]
+
+
+def _limited(findings: list[Finding], kind: str) -> list[Finding]:
+    if len(findings) <= NAMED_PROBLEMS_MAX:
+        return findings
+    more = number_of(len(findings) - NAMED_PROBLEMS_MAX, f"more {kind}")
+    return [*findings[:NAMED_PROBLEMS_MAX], Finding(f"and {more} like these", kind)]
+
+
+def commands_in(text: str) -> list[list[str]]:
+    """The commands that a finding recommends, as lists of arguments."""
+    return [command.split() for command in _COMMAND.findall(_FACTS.split(text)[0])]

@@ -1,0 +1,56 @@
+"""What is plain text in a cluster that has TLS, and what to do about it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+from magnetar.metadata import listing
+from magnetar.metadata.model.codec import decode_bookie, decode_broker
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import BookieRegistration, BrokerRegistration
+from magnetar.metadata.store import MetadataStore
+
+NAMED_MAX = 20
+"""Servers that are named in one line."""
+
+
+async def read_plain_links(store: MetadataStore, keyspace: Keyspace) -> list[str]:
+    """The plain links of all registered servers; see `plain_links`. Raises MetadataUnavailable."""
+    brokers = [decode_broker(item.value) async for item in listing.items(store, keyspace.brokers_prefix())]
+    bookies = [decode_bookie(item.value) async for item in listing.items(store, keyspace.bookies_prefix())]
+    return plain_links(brokers, bookies)
+
+
+def plain_links(brokers: Collection[BrokerRegistration], bookies: Collection[BookieRegistration]) -> list[str]:
+    """At most one line for each remedy; none if all is encrypted, or the whole cluster is one process."""
+    servers: dict[str, BrokerRegistration | BookieRegistration] = {
+        f"broker {broker.broker_id}": broker for broker in brokers
+    }
+    servers |= {f"bookie {bookie.bookie_id}": bookie for bookie in bookies if bookie.address}
+    if len(servers) == len(brokers) == 1:
+        return []
+    without_port = sorted(name for name, server in servers.items() if not server.internal_address)
+    plain_metadata = sorted(name for name, server in servers.items() if server.plain_metadata)
+    found = []
+    if without_port:
+        found.append(f"other servers reach {_named(without_port)} in plain text: set tls_dir and internal_listen there")
+    if plain_metadata:
+        found.append(
+            f"{_named(plain_metadata)}: the connection to the metadata store is plain text: set metadata to etcds:// "
+            "there"
+        )
+    return found
+
+
+def plain_ports(brokers: Iterable[BrokerRegistration], bookies: Iterable[BookieRegistration]) -> list[str]:
+    """At most one line: servers that could do without, as they have ports with TLS."""
+    servers: list[tuple[str, BrokerRegistration | BookieRegistration]]
+    servers = [(f"broker {broker.broker_id}", broker) for broker in brokers]
+    servers += [(f"bookie {bookie.bookie_id}", bookie) for bookie in bookies]
+    found = sorted(name for name, one in servers if one.internal_address not in ("", one.address))
+    return [f"plain ports of {_named(found)}: remove listen there when all clients use TLS"] if found else []
+
+
+def _named(servers: Sequence[str]) -> str:
+    more = f" and {len(servers) - NAMED_MAX} more" if len(servers) > NAMED_MAX else ""
+    return ", ".join(servers[:NAMED_MAX]) + more

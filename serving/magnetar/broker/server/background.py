@@ -1,0 +1,62 @@
+"""Tasks that a broker runs beside its requests. They are cancelled when it stops."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+
+import structlog
+
+from magnetar.catalog.errors import refusal_of
+from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.v1 import common_pb2
+
+Work = Callable[[], Awaitable[None]]
+
+log = structlog.get_logger("magnetar.broker")
+
+
+class BackgroundTasks:
+    """`run` logs what fails; `until_answered` repeats what no later event would trigger again."""
+
+    def __init__(self, broker_id: str, rng: random.Random) -> None:
+        self._broker_id = broker_id
+        self._rng = rng
+        self.tasks: set[asyncio.Task[None]] = set()
+
+    def spawn(self, work: Work, name: str) -> None:
+        task = asyncio.create_task(self.run(work, name), name=f"{self._broker_id} {name}")
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+
+    def spawn_until_answered(self, work: Work, name: str) -> None:
+        self.spawn(lambda: self.until_answered(work), name)
+
+    async def run(self, work: Work, name: str) -> None:
+        try:
+            await work()
+        except Exception as error:
+            if refusal_of(error) is not None:
+                log.warning("background work failed", work=name, problem=str(error))
+            else:
+                log.exception("background work failed", work=name)
+
+    async def until_answered(self, work: Work) -> None:
+        """Repeats the work until metadata store and bookies answer, however long that takes."""
+        backoff = ExponentialBackoff(self._rng.random)
+        while True:
+            try:
+                return await work()
+            except Exception as error:
+                refused = refusal_of(error)
+                if refused is None or refused.reason != common_pb2.ERROR_REASON_UNAVAILABLE:
+                    raise
+                log.warning("background work is retried", problem=str(error))
+            await asyncio.sleep(backoff.next_s())
+
+    async def stop(self) -> None:
+        tasks = list(self.tasks)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,42 @@
+"""Which features the cluster's level allows, as far as this broker knows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from magnetar.metadata.cluster.feature_level import read_level
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import FEATURE_LEVELS, FIRST_LEVEL, NEWEST_LEVEL
+from magnetar.metadata.store import MetadataStore, MetadataUnavailable
+
+READ_INTERVAL_S = 5.0
+
+
+class EnabledFeatures:
+    """A feature stays enabled, because the level never falls. One that the level allows is noticed within seconds, and
+    `on_raised` is called."""
+
+    def __init__(self, store: MetadataStore, keyspace: Keyspace, on_raised: Callable[[], None]) -> None:
+        self._store = store
+        self._keyspace = keyspace
+        self._on_raised = on_raised
+        self._level = FIRST_LEVEL
+
+    def __contains__(self, feature: str) -> bool:
+        return FEATURE_LEVELS[feature] <= self._level
+
+    async def read(self) -> None:
+        """Raises MetadataUnavailable."""
+        level = await read_level(self._store, self._keyspace)
+        if level > self._level:
+            self._level = level
+            self._on_raised()
+
+    async def follow(self) -> None:
+        """Ends once the level is the newest that this version knows."""
+        while self._level < NEWEST_LEVEL:
+            await asyncio.sleep(READ_INTERVAL_S)
+            with suppress(MetadataUnavailable):
+                await self.read()

@@ -1,0 +1,104 @@
+"""Rules for all calls of a broker.
+
+A broker that starts or stops refuses calls, and administration needs a session. Operating errors become refusals, and
+refusals are counted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Protocol
+
+from magnetar.broker.server.similar_names import SimilarNames
+from magnetar.catalog.errors import RETRY_AFTER_MS, NameNotFound, refusal_of
+from magnetar.node.authorization import Resource, Rule
+from magnetar.node.rpc import GONE, Context, Refused, ServerStream, UnaryHandler, unavailable
+from magnetar.placement.ownership import Ownership
+from magnetar.shard.metrics import BrokerMetrics
+from magnetar.v1 import common_pb2
+
+StreamHandler = Callable[[ServerStream], Awaitable[None]]
+"""Handles a stream in both directions."""
+
+AnswerHandler = Callable[[bytes, ServerStream], Awaitable[None]]
+"""Handles one request that is answered by a stream."""
+
+
+class AdminPart(Protocol):
+    """Answers some methods of the admin service."""
+
+    def methods(self) -> Mapping[str, UnaryHandler]: ...
+
+
+class CallGuard:
+    """Wraps the handlers of a broker's services."""
+
+    def __init__(
+        self, is_serving: Callable[[], bool], ownership: Ownership, metrics: BrokerMetrics, names: SimilarNames
+    ) -> None:
+        self._is_serving = is_serving
+        self._names = names
+        self._ownership = ownership
+        self._metrics = metrics
+
+    def unary(self, handler: UnaryHandler) -> UnaryHandler:
+        async def call(data: bytes, context: Context) -> bytes:
+            with self._translating():
+                try:
+                    return await handler(data, context)
+                except NameNotFound as refused:
+                    # The exception itself would form a cycle with this frame, which keeps the request in memory.
+                    topic, subscription = refused.topic, refused.subscription
+                raise await self._names.not_found(
+                    topic, subscription, lambda name: context.allows(Rule.DESCRIBE, Resource(name))
+                )
+
+        return call
+
+    def administration(self, handler: UnaryHandler) -> UnaryHandler:
+        """A broker without a session cannot reach the metadata store: it says so at once."""
+
+        async def call(data: bytes, context: Context) -> bytes:
+            if self._ownership.session is None:
+                raise unavailable(
+                    "the metadata store does not answer: check that it runs and that this broker reaches it "
+                    f"broker=`{self._ownership.broker_id}`",
+                    retry_after_ms=RETRY_AFTER_MS,
+                )
+            return await handler(data, context)
+
+        return self.unary(call)
+
+    def answer(self, kind: str, handler: AnswerHandler) -> AnswerHandler:
+        async def call(data: bytes, stream: ServerStream) -> None:
+            with self._translating(), self._metrics.stream(kind):
+                await handler(data, stream)
+
+        return call
+
+    def stream(self, kind: str, handler: StreamHandler) -> StreamHandler:
+        async def call(stream: ServerStream) -> None:
+            with self._translating(), self._metrics.stream(kind):
+                await handler(stream)
+
+        return call
+
+    @contextmanager
+    def _translating(self) -> Iterator[None]:
+        try:
+            if not self._is_serving():
+                raise unavailable("the broker is starting or stopping: use another one", retry_after_ms=RETRY_AFTER_MS)
+            yield
+        except Refused as refused:
+            # Raised from itself it would be a cycle, which keeps the request in memory until the collector runs.
+            self._metrics.refused(refused.reason)
+            raise
+        except Exception as error:
+            translated = refusal_of(error)
+            if translated is None:
+                if not isinstance(error, GONE):
+                    self._metrics.refused(common_pb2.ERROR_REASON_INTERNAL)
+                raise
+            self._metrics.refused(translated.reason)
+            raise translated from error

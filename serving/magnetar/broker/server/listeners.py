@@ -1,0 +1,110 @@
+"""The ports of a broker, and the addresses that callers of each kind can use."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+
+from magnetar.metadata.model.access_records import AccessMode
+from magnetar.node.authorization import Gate, PortKind
+from magnetar.node.rpc import AddressFor, Serve, Server, Service, as_registered
+from magnetar.node.server import PortCertificate
+from magnetar.node.settings import BrokerSettings, is_every_interface
+from magnetar.placement.broker_links import BrokerLinks
+from magnetar.placement.cluster_view import ClusterView, address_at, is_at
+from magnetar.rpc.address import split_address
+
+
+class Ports:
+    """See `cluster_view.Reachable` for the addresses. They are known when the ports are open.
+
+    port       the number of the first port
+    tls_port   that of the port for clients with TLS; 0: there is none
+    links      to other brokers
+    """
+
+    def __init__(
+        self, settings: BrokerSettings, view: ClusterView, serve: Serve, certificate: PortCertificate | None
+    ) -> None:
+        self.port = self.tls_port = 0
+        self.address = settings.advertised_address if settings.listen else ""
+        self.tls_address = self.internal_address = ""
+        self._settings = settings
+        self._view = view
+        self._serve = serve
+        self._certificate = certificate
+        self._servers: list[Server] = []
+        tls = certificate.channel_tls if certificate is not None and settings.internal_listen else None
+        self.links = BrokerLinks(view, self, tls)
+
+    async def open(self, services: Sequence[Service], gate: Gate) -> None:
+        """Raises ListenError."""
+        settings = self._settings
+        if settings.listen:
+            address_for = partial(self._address_for, PortKind.PLAIN) if settings.internal_listen else as_registered
+            plain = await self._listen(services, settings.listen, gate, PortKind.PLAIN, address_for)
+            self.address = self.address or _address_for_others(settings.listen, plain.port)
+            self.links.here = _address_here(settings.listen, plain.port)
+        if settings.internal_listen:
+            address_for = partial(self._address_for, PortKind.SERVERS)
+            internal = await self._listen(services, settings.internal_listen, gate, PortKind.SERVERS, address_for)
+            self.internal_address = f"{settings.internal_host}:{internal.port}"
+            self.address = self.address or self.internal_address
+            self.links.here = _address_here(settings.internal_listen, internal.port)
+        if settings.tls_listen and self._certificate is not None:
+            address_for = partial(self._address_for, PortKind.CLIENTS)
+            clients = await self._listen(services, settings.tls_listen, gate, PortKind.CLIENTS, address_for)
+            self.tls_port = clients.port
+            self.tls_address = settings.tls_advertised_address or f"{settings.tls_host}:{clients.port}"
+
+    def notices(self, mode: AccessMode) -> list[str]:
+        """What an operator should do about them."""
+        found = [] if self._certificate is None else self._certificate.notices()
+        settings = self._settings
+        # With a port for servers, too, one line names the plain ports of the whole cluster: see `health/plaintext.py`.
+        if mode is AccessMode.ENFORCE and settings.listen and settings.tls_listen and not settings.internal_listen:
+            found.append(
+                "clients can still connect in plain text: when all of them use TLS, remove its setting `listen` "
+                f"listen=`{settings.listen}`"
+            )
+        return found
+
+    async def close(self, grace_s: float) -> None:
+        await asyncio.gather(*(server.stop(grace_s) for server in self._servers))
+
+    async def _listen(
+        self, services: Sequence[Service], listen: str, gate: Gate, kind: PortKind, address_for: AddressFor
+    ) -> Server:
+        credentials = None
+        if kind is not PortKind.PLAIN:
+            assert self._certificate is not None, "this port needs a certificate"
+            credentials = self._certificate.credentials(for_servers=kind is PortKind.SERVERS)
+        server = await self._serve(
+            services, listen, gate=gate, port_kind=kind, credentials=credentials, address_for=address_for
+        )
+        self._servers.append(server)
+        self.port = self.port or server.port
+        return server
+
+    def _address_for(self, kind: PortKind, address: str) -> str:
+        """Callers are sent to the ports by whose kind they came. Records and other brokers name any of them."""
+        if is_at(self, address):
+            return address_at(self, kind)
+        broker = self._view.at(address)
+        return "" if broker is None else address_at(broker, kind)
+
+
+def _address_for_others(listen: str, port: int) -> str:
+    """Empty if it listens on every interface: clients cannot connect to that, and which address is right depends on
+    the client. `magnetar broker` refuses to start like this, because other brokers need an address."""
+    host = split_address(listen)[0]
+    return "" if is_every_interface(host) else f"{host}:{port}"
+
+
+def _address_here(listen: str, port: int) -> str:
+    """The address by which a client in this process reaches the broker."""
+    host = split_address(listen)[0]
+    if is_every_interface(host):
+        host = "[::1]" if host.startswith("[") else "127.0.0.1"
+    return f"{host}:{port}"

@@ -1,0 +1,94 @@
+"""Who may call which method of a broker. Pure.
+
+A new method gets a line here, or no broker starts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from magnetar.node.authorization import Rule
+
+BROKER_SERVICE: Mapping[str, Rule] = {
+    "Resolve": Rule.TOPIC,
+    "WatchLayout": Rule.TOPIC,
+    "WatchTopics": Rule.TOPIC,
+    "RegisterProducer": Rule.PRODUCE,
+    "Produce": Rule.PRODUCE,
+    "Consume": Rule.CONSUME,
+}
+
+ADMIN_SERVICE: Mapping[str, Rule] = {
+    "ListTopics": Rule.DESCRIBE,
+    "DescribeTopic": Rule.DESCRIBE,
+    "ListSubscriptions": Rule.DESCRIBE,
+    "CreateSubscription": Rule.CONSUME,
+    "DescribeSubscription": Rule.CONSUME,
+    "ExplainSubscription": Rule.CONSUME,
+    "PeekSubscription": Rule.CONSUME,
+    "LocateMessage": Rule.CONSUME,
+    "SeekSubscription": Rule.CONSUME,
+    "SkipMessages": Rule.CONSUME,
+    "DeleteSubscription": Rule.CONSUME,
+    "CreateTopic": Rule.ADMIN,
+    "DeleteTopic": Rule.ADMIN,
+    "SplitShard": Rule.ADMIN,
+    "MergeShards": Rule.ADMIN,
+    "ConfigurePolicy": Rule.ADMIN,
+    "ListLedgers": Rule.ADMIN,
+    "DescribeLedger": Rule.OPERATE,
+    "VerifyLedger": Rule.OPERATE,
+    "RecoverLedger": Rule.OPERATE,
+    "ClusterHealth": Rule.VIEW,
+    "DescribeTraffic": Rule.VIEW,
+    "ClusterLevel": Rule.DESCRIBE,
+    "ListBrokers": Rule.VIEW,
+    "ListBookies": Rule.VIEW,
+    "DrainBroker": Rule.OPERATE,
+    "UndrainBroker": Rule.OPERATE,
+    "DrainBookie": Rule.OPERATE,
+    "UndrainBookie": Rule.OPERATE,
+    "DecommissionBookie": Rule.OPERATE,
+    "ForgetDisk": Rule.OPERATE,
+    "ConfigureRepair": Rule.VIEW,
+    "PlanRebalance": Rule.OPERATE,
+    "ApplyRebalance": Rule.OPERATE,
+    "RollBackRebalance": Rule.OPERATE,
+    "ChangeRebalance": Rule.OPERATE,
+    "ListRebalances": Rule.VIEW,
+    "DescribeRebalance": Rule.VIEW,
+    "ListRebalanceMoves": Rule.VIEW,
+    "MoveShard": Rule.MOVE,
+    "DescribeShard": Rule.BROKERS,
+    "SettleSubscription": Rule.BROKERS,
+    "ReceiveShard": Rule.BROKERS,
+    "TakeShard": Rule.BROKERS,
+    "AskHandOff": Rule.BROKERS,
+    "ReportLoads": Rule.BROKERS,
+    "ReportUnattended": Rule.BROKERS,
+    "ReportOpenLedgers": Rule.BROKERS,
+    "ReportStorage": Rule.BROKERS,
+    "ReportGroups": Rule.BROKERS,
+}
+
+SCHEMA_SERVICE: Mapping[str, Rule] = {
+    "RegisterSchema": Rule.PRODUCE,
+    "CheckSchema": Rule.PRODUCE,
+    "ReadSchemas": Rule.DESCRIBE,
+    "ListSubjects": Rule.DESCRIBE,
+    "DescribeSubject": Rule.DESCRIBE,
+    "DeleteSubject": Rule.SCHEMAS,
+    "ConfigureSubject": Rule.DESCRIBE,
+}
+"""The handlers ask for the right on the topic that a subject names."""
+
+ACCESS_SERVICE: Mapping[str, Rule] = {
+    "ChangeGrant": Rule.GRANTS,
+    "ListGrants": Rule.GRANTS,
+    "CheckAccess": Rule.GRANTS,
+    "ConfigureAccess": Rule.OPERATE,
+    "CreateToken": Rule.OPERATE,
+    "ListTokens": Rule.OPERATE,
+    "RevokeToken": Rule.OPERATE,
+    "WhoAmI": Rule.ANYONE,
+}

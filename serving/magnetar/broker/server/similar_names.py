@@ -1,0 +1,84 @@
+"""Which existing name was probably meant by one that does not exist.
+
+At most three pages of names are read, however many there are: those that begin like the wrong one, the first ones of
+its namespace, and the first ones of the cluster.
+"""
+
+from __future__ import annotations
+
+import difflib
+import heapq
+from collections.abc import Callable, Iterable
+from os.path import commonprefix
+
+from magnetar.catalog.errors import NameNotFound
+from magnetar.metadata.model.codec import decode_topic
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.store import MetadataError, MetadataStore
+from magnetar.wire.names import TopicName
+
+PAGE_NAMES = 200
+COMPARED_MAX = 20
+"""Names that are compared letter by letter: those that share the most at their ends. All of them would take long."""
+ALIKE = 0.7
+"""How similar a name must be, from 0 to 1. One wrong letter of four is enough."""
+
+
+class SimilarNames:
+    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+        self._store = store
+        self._keyspace = keyspace
+
+    async def not_found(
+        self, topic: str, subscription: str = "", may_see: Callable[[str], bool] = lambda topic: True
+    ) -> NameNotFound:
+        """The refusal for a name that does not exist, with the most similar one if there is one.
+
+        It names only topics that the caller may see.
+        """
+        try:
+            if subscription:
+                meant = nearest(subscription, await self._subscriptions(topic))
+            else:
+                meant = nearest_topic(topic, filter(may_see, await self._topics(topic)))
+        except MetadataError:
+            meant = ""
+        return NameNotFound(topic, subscription, meant)
+
+    async def _subscriptions(self, topic: str) -> list[str]:
+        page = await self._store.range(self._keyspace.subscriptions_prefix(topic), limit=PAGE_NAMES)
+        return [self._keyspace.parse_subscription(item.key)[1] for item in page.items]
+
+    async def _topics(self, topic: str) -> set[str]:
+        name = TopicName.parse(topic)
+        namespace = self._keyspace.topics_prefix(name.tenant, name.namespace)
+        found: set[str] = set()
+        for prefix in (namespace + name.topic[: len(name.topic) // 2], namespace, self._keyspace.topics_prefix()):
+            page = await self._store.range(prefix, limit=PAGE_NAMES)
+            records = [decode_topic(item.value) for item in page.items]
+            found |= {record.topic for record in records if not record.deleting}
+        return found
+
+
+def nearest(name: str, known: Iterable[str]) -> str:
+    """The known name that is most similar to this one, in any letter case; empty if none is similar enough."""
+    wanted = name.lower()
+    by_letters = {one.lower(): one for one in known}
+    candidates = heapq.nlargest(COMPARED_MAX, by_letters, key=lambda one: _common_ends(wanted, one))
+    alike = difflib.get_close_matches(wanted, candidates, n=1, cutoff=ALIKE)
+    return by_letters[alike[0]] if alike else ""
+
+
+def _common_ends(one: str, other: str) -> int:
+    """How many letters two names share at their beginnings and ends."""
+    pairs = ((one, other), (one[::-1], other[::-1]))
+    return sum(len(commonprefix(pair)) for pair in pairs)  # noqa: RUF071  # letters are meant, not folders
+
+
+def nearest_topic(topic: str, known: Iterable[str]) -> str:
+    """As `nearest`, by the topic's own name; of equal ones that in the same namespace."""
+    namespace = topic.rpartition("/")[0]
+    by_name = {
+        one.rpartition("/")[2]: one for one in sorted(known, key=lambda one: one.rpartition("/")[0] == namespace)
+    }
+    return by_name.get(nearest(topic.rpartition("/")[2], by_name), "")

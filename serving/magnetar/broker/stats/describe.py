@@ -1,0 +1,146 @@
+"""Descriptions of shards, subscriptions and ledgers, from their records and from the shards that this broker serves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from magnetar.managed_log.errors import OffsetTrimmed
+from magnetar.managed_log.log import ManagedLog
+from magnetar.metadata.cluster.cluster_records import segments
+from magnetar.metadata.cluster.shards import ShardMetadata
+from magnetar.metadata.model.codec import encode_ledger
+from magnetar.metadata.model.records import Cut, CutShard, LedgerRecord, LedgerState, Segment
+from magnetar.shard.dispatch.dispatcher import WaitReason
+from magnetar.shard.shard import ServedShard
+from magnetar.shard.subscriptions.explain import Obstacle, sentence
+from magnetar.v1 import admin_pb2, metadata_pb2
+
+
+async def describe_shard(metadata: ShardMetadata, served: ServedShard | None) -> admin_pb2.ShardDescription:
+    """`served` is the shard if this broker serves it: only its log knows the end of the open segment."""
+    record = metadata.record
+    if served is not None and served.log.record.epoch != record.epoch:
+        served = None  # Another broker has taken over, and this one has not noticed it yet.
+    chain = await segments(metadata)
+    closed = await metadata.closed_ledgers(segment.ledger_id for segment in chain)
+    ledgers = {**closed, **metadata.ledgers}
+    start_offset = chain[0].first_offset if chain else record.start_offset
+    end_offset = chain[-1].end_offset if chain else record.start_offset
+    if served is not None:
+        start_offset, end_offset = served.log.start_offset, served.log.end_offset
+    return admin_pb2.ShardDescription(
+        shard_id=record.shard_id,
+        first_slot=record.first_slot,
+        last_slot=record.last_slot,
+        state=record.state.value,  # type: ignore[arg-type]  # same numbers
+        parents=record.parents,
+        owner="" if record.owner is None else record.owner.broker_id,
+        start_offset=start_offset,
+        end_offset=end_offset,
+        segments=[_segment(segment, ledgers.get(segment.ledger_id), served) for segment in chain],
+        stalled_because="" if served is None else served.log.stalled_because() or served.quota.problem,
+    )
+
+
+def past_cut(cut: Cut) -> admin_pb2.PastCut:
+    def parts(shards: Sequence[CutShard]) -> list[admin_pb2.CutPart]:
+        return [admin_pb2.CutPart(shard_id=s.shard_id, first_slot=s.first_slot, last_slot=s.last_slot) for s in shards]
+
+    return admin_pb2.PastCut(
+        time_us=cut.time_us,
+        kind=cut.kind.value,  # type: ignore[arg-type]  # same numbers
+        reason=cut.reason,
+        parents=parts(cut.parents),
+        children=parts(cut.children),
+    )
+
+
+def records_suffice(metadata: ShardMetadata) -> bool:
+    """Without an owner and an open ledger nothing can be appended, so the records are complete."""
+    return not metadata.ledgers and metadata.record.owner is None
+
+
+def _segment(segment: Segment, ledger: LedgerRecord | None, served: ServedShard | None) -> admin_pb2.SegmentDescription:
+    messages, size_bytes = segment.messages, segment.bytes
+    is_open = ledger is not None and ledger.state is not LedgerState.CLOSED
+    if served is not None and is_open:
+        messages = max(0, served.log.end_offset - segment.first_offset)
+        size_bytes = served.log.backlog_bytes(segment.first_offset)
+    return admin_pb2.SegmentDescription(
+        ledger_id=segment.ledger_id,
+        first_offset=segment.first_offset,
+        messages=messages,
+        bytes=size_bytes,
+        state=LedgerState.CLOSED.value if ledger is None else ledger.state.value,  # type: ignore[arg-type]
+        ensemble=() if ledger is None else ledger.fragments[-1].bookies,
+    )
+
+
+def describe_subscription(description: admin_pb2.SubscriptionDescription, shard: ServedShard) -> Sequence[Obstacle]:
+    """Adds the state of the subscription in this shard. Returns why nothing is delivered there."""
+    name = description.subscription
+    cursor = shard.log.cursors.get(name)
+    if cursor is None:
+        return ()
+    shown = cursor_at(shard, cursor.floor)
+    shown.acked_above_floor = cursor.acked_above
+    shown.backlog_messages = cursor.backlog(shown.end_offset)
+    served = shard.subscriptions.get(name)
+    obstacles: Sequence[Obstacle] = ()
+    if served is not None:
+        facts = served.facts()
+        shown.unacked_messages = facts.unacked_messages
+        description.consumers.extend(facts.consumers)
+        obstacles = facts.obstacles
+    elif shown.backlog_messages:
+        reason = WaitReason.NO_CONSUMER if shard.schedule is None else WaitReason.SCHEDULED
+        obstacles = [Obstacle(reason.value, shard.shard_id, messages=shown.backlog_messages)]
+    description.waiting_for.extend(f"shard {shard.shard_id}: {sentence(obstacle)}" for obstacle in obstacles)
+    description.shards.append(shown)
+    return obstacles
+
+
+def cursor_at(shard: ServedShard, floor: int) -> admin_pb2.CursorDescription:
+    end_offset = shard.log.end_offset
+    return admin_pb2.CursorDescription(
+        shard_id=shard.shard_id,
+        floor=floor,
+        end_offset=end_offset,
+        backlog_messages=max(0, end_offset - floor),
+        backlog_bytes=shard.log.backlog_bytes(floor),
+    )
+
+
+async def oldest_age_s(subscription: str, shard: ServedShard, now_us: int) -> float:
+    """The age of the oldest message that is not acknowledged; 0 if all are."""
+    cursor = shard.log.cursors.get(subscription)
+    return 0.0 if cursor is None else await _age_s(shard.log, lambda: cursor.next_unacked(cursor.floor), now_us)
+
+
+async def _age_s(shard_log: ManagedLog, first: Callable[[], int], now_us: int) -> float:
+    """The age of the first message from this offset on; 0 at the end of the log."""
+    while (oldest := max(first(), shard_log.start_offset)) < shard_log.end_offset:
+        with suppress(OffsetTrimmed):  # Trimmed meanwhile: now another one is the oldest.
+            return max(0.0, (now_us - await shard_log.publish_time_of(oldest)) / 1e6)
+    return 0.0
+
+
+async def describe_position(
+    response: admin_pb2.DescribeShardResponse, shard: ServedShard, offset: int, now_us: int, *, exact: bool
+) -> None:
+    """Adds how much lies behind a position of Kafka clients: it may be older than the log, whose messages are kept by
+    retention alone, and holds nothing back."""
+    floor = min(max(offset, shard.log.start_offset), shard.log.end_offset)
+    described = cursor_at(shard, floor)
+    described.floor = offset
+    response.positions.append(described)
+    if exact or not described.backlog_messages:
+        response.ages_s.append(await _age_s(shard.log, lambda: offset, now_us))
+    else:
+        response.ages_s.append(max(0.0, (now_us - (shard.log.published_about_us(floor) or now_us)) / 1e6))
+
+
+def ledger_description(ledger: LedgerRecord, topic: str) -> admin_pb2.LedgerDescription:
+    record = metadata_pb2.LedgerRecord.FromString(encode_ledger(ledger))
+    return admin_pb2.LedgerDescription(record=record, topic=topic)

@@ -1,0 +1,116 @@
+"""The consumer groups of Kafka clients, as operators see them: beside the subscriptions of a topic.
+
+A group's coordinator knows its members and offsets, and the owner of each shard how much lies behind an offset.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+from magnetar.broker.server.limits import for_each_shard
+from magnetar.broker.stats.reports import BrokerReports
+from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.catalog.errors import order_refused, subscription_not_found, topic_name
+from magnetar.catalog.internal_topics import KAFKA_GROUPS
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.node.rpc import Context, Refused, UnaryHandler, parse, unavailable
+from magnetar.v1 import admin_pb2 as pb
+
+OwnGroups = Callable[[str, str], Awaitable[Sequence[pb.SubscriptionDescription]]]
+"""Takes a topic, and the name of a group or "" for all. The cursors have only the shard and the floor."""
+
+
+class GroupReports:
+    """`own`: the groups that this broker coordinates. Its door for Kafka clients sets it."""
+
+    def __init__(self, topics: TopicCatalog, owners: ShardOwners, reports: BrokerReports) -> None:
+        self.own: OwnGroups = _none
+        self._topics = topics
+        self._owners = owners
+        self._reports = reports
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {"ReportGroups": self.report_groups}
+
+    async def report_groups(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.ReportGroupsRequest, data)
+        return (await self._report(topic_name(request.topic), request.group)).SerializeToString()
+
+    async def _report(self, topic: str, group: str) -> pb.ReportGroupsResponse:
+        return pb.ReportGroupsResponse(groups=await self.own(topic, group))
+
+    async def of_topic(self, topic: str, *, open_only: bool = False) -> list[pb.SubscriptionDescription]:
+        """Groups that have offsets in the topic, or members that consume it, as far as coordinators answer."""
+        return (await self._ask(topic, open_only=open_only))[0]
+
+    async def find(self, topic: str, group: str, *, open_only: bool = False) -> pb.SubscriptionDescription | None:
+        """None: no group of this name uses the topic. Raises Refused if that is not certain."""
+        groups, problem = await self._ask(topic, group, ages=True, open_only=open_only)
+        if groups:
+            return groups[0]
+        if problem is not None:
+            raise unavailable(f"a broker does not report its consumer groups: try again cause=`{problem.message}`")
+        return None
+
+    async def no_subscription(self, topic: str, name: str) -> Refused:
+        """What an order for a subscription is answered if there is none: it may be a group."""
+        if await self.find(topic, name) is None:
+            return subscription_not_found(topic, name)
+        return order_refused(
+            f"this is a consumer group of Kafka clients: `magnetar subscriptions describe {topic} {name}` shows it, "
+            f"and Kafka's tools change it, as kafka-consumer-groups topic=`{topic}` group=`{name}`"
+        )
+
+    async def _ask(
+        self, topic: str, group: str = "", *, ages: bool = False, open_only: bool = False
+    ) -> tuple[list[pb.SubscriptionDescription], Refused | None]:
+        if await self._topics.find(KAFKA_GROUPS) is None:
+            return [], None  # No Kafka client has used the cluster.
+        await self._topics.get(topic)
+        request = pb.ReportGroupsRequest(topic=topic, group=group)
+        reports = await self._reports.collect("ReportGroups", request, lambda: self._report(topic, group))
+        groups: list[pb.SubscriptionDescription] = []
+        problem = None
+        for report in reports.values():
+            if isinstance(report, Refused):
+                problem = report
+            else:
+                groups += report.groups
+        await self.measure(topic, groups, ages=ages, open_only=open_only)
+        return sorted(groups, key=lambda one: one.subscription), problem
+
+    async def measure(
+        self, topic: str, groups: Sequence[pb.SubscriptionDescription], *, ages: bool = False, open_only: bool = False
+    ) -> None:
+        """Completes the descriptions with what lies behind each offset. `ages`: exact, which reads messages."""
+        positions: dict[int, list[tuple[pb.SubscriptionDescription, pb.CursorDescription]]] = defaultdict(list)
+        for group in groups:
+            for cursor in group.shards:
+                positions[cursor.shard_id].append((group, cursor))
+        answers = await for_each_shard(
+            self._owners.describe(
+                pb.DescribeShardRequest(
+                    topic=topic,
+                    shard_id=shard_id,
+                    positions=[cursor.floor for _, cursor in asked],
+                    ages=ages,
+                    open_only=open_only,
+                )
+            )
+            for shard_id, asked in positions.items()
+        )
+        for (shard_id, asked), answer in zip(positions.items(), answers, strict=True):
+            for number, (group, cursor) in enumerate(asked):
+                if answer is None or number >= len(answer.positions):
+                    missing = f"shard {shard_id}: its owner does not answer, so its messages are not counted"
+                    group.waiting_for.append(missing)
+                    continue
+                cursor.CopyFrom(answer.positions[number])
+                group.backlog_messages += cursor.backlog_messages
+                group.backlog_bytes += cursor.backlog_bytes
+                group.oldest_age_s = max(group.oldest_age_s, answer.ages_s[number])
+
+
+async def _none(_topic: str, _group: str) -> Sequence[pb.SubscriptionDescription]:
+    return ()

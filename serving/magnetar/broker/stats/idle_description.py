@@ -1,0 +1,91 @@
+"""Describes a shard that no broker has open, from its records. So looking at it does not open it.
+
+A shard that was closed in order has small cursors in its record. Larger ones are in a ledger, which is not read: then
+the messages of its subscriptions are not counted, which is another answer than "none".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from magnetar.broker.stats.blockers import encode_obstacle
+from magnetar.broker.stats.describe import describe_shard
+from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
+from magnetar.managed_log.cursors.codec import DamagedCursorEntry, replay_entry
+from magnetar.managed_log.cursors.cursor import Cursor, CursorReplay
+from magnetar.metadata.cluster.cluster_records import segments
+from magnetar.metadata.cluster.shards import ShardMetadata
+from magnetar.metadata.model.records import Segment
+from magnetar.shard.dispatch.dispatcher import WaitReason
+from magnetar.shard.subscriptions.explain import Obstacle, sentence
+from magnetar.v1 import admin_pb2 as pb
+
+
+async def describe_idle(metadata: ShardMetadata, request: pb.DescribeShardRequest) -> pb.DescribeShardResponse:
+    """The answer of its owner, as far as the records have it. Ages are those of whole segments: at most too old."""
+    shard = await describe_shard(metadata, None)
+    response = pb.DescribeShardResponse(idle=True)
+    if request.segments:
+        response.shard.CopyFrom(shard)
+    chain = await segments(metadata)
+    cursors = _cursors(metadata)
+    for name in request.subscriptions:
+        described = response.subscriptions.add(subscription=name)
+        if cursors is None:
+            described.uncounted_shards = 1
+        elif (cursor := cursors.get(name)) is not None:
+            _add(described, shard, chain, cursor)
+    for offset in request.positions:
+        response.positions.append(_position(shard, chain, offset))
+        response.ages_s.append(0.0)
+    return response
+
+
+def _cursors(metadata: ShardMetadata) -> Mapping[str, Cursor] | None:
+    """None: the record does not have them, or does not know where the log ends."""
+    record = metadata.record
+    if metadata.ledgers or record.cursor_ledger:
+        return None
+    replay = CursorReplay()
+    if record.inline_cursors:
+        try:
+            replay_entry(record.inline_cursors, replay)
+        except DamagedCursorEntry:
+            return None
+    return replay.table.cursors
+
+
+def _add(
+    described: pb.SubscriptionDescription, shard: pb.ShardDescription, chain: Sequence[Segment], cursor: Cursor
+) -> None:
+    shown = _position(shard, chain, cursor.floor)
+    shown.acked_above_floor = cursor.acked_above
+    shown.backlog_messages = cursor.backlog(shard.end_offset)
+    described.shards.append(shown)
+    if shown.backlog_messages:
+        is_schedule = described.subscription == SCHEDULE_SUBSCRIPTION
+        reason = WaitReason.SCHEDULED if is_schedule else WaitReason.NO_CONSUMER
+        obstacle = Obstacle(reason.value, shard.shard_id, messages=shown.backlog_messages)
+        described.waiting_for.append(f"shard {shard.shard_id}: {sentence(obstacle)}")
+        described.causes.append(encode_obstacle(obstacle))
+    else:
+        stored = shard.end_offset - shard.start_offset
+        described.causes.append(
+            encode_obstacle(Obstacle(WaitReason.ALL_ACKNOWLEDGED.value, shard.shard_id, messages=stored))
+        )
+
+
+def _position(shard: pb.ShardDescription, chain: Sequence[Segment], floor: int) -> pb.CursorDescription:
+    return pb.CursorDescription(
+        shard_id=shard.shard_id,
+        floor=floor,
+        end_offset=shard.end_offset,
+        backlog_messages=max(0, shard.end_offset - max(floor, shard.start_offset)),
+        backlog_bytes=sum(_bytes_above(segment, floor) for segment in chain),
+    )
+
+
+def _bytes_above(segment: Segment, floor: int) -> int:
+    """About how many bytes of it begin at or above the offset."""
+    above = min(segment.messages, max(0, segment.end_offset - floor))
+    return segment.bytes * above // segment.messages if above else 0

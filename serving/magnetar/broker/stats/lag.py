@@ -1,0 +1,133 @@
+"""Consumer lag: what subscriptions have not acknowledged, by what a broker has in memory of its shards. Pure.
+
+A broker may have many thousands of subscriptions. So a measurement is an iterator of short steps, between which the
+broker does other work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from heapq import nlargest, nsmallest
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from magnetar.catalog.internal_topics import is_internal
+
+if TYPE_CHECKING:
+    from magnetar.shard.shard import ServedShard
+
+SHOWN_MAX = 50
+"""Subscriptions that are shown because of each metric of lag: those that are behind most by it."""
+
+REPORTED_MAX = 1_000
+"""Subscriptions without a consumer that a broker reports."""
+
+RANKED_PER_STEP = 100
+
+SubscriptionKey = tuple[str, str]
+"""Topic and name of a subscription."""
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionLag:
+    """The lag of one subscription, in one or more shards.
+
+    oldest_us   about when the oldest message that is not acknowledged was published
+    consumers   attached, in all these shards together
+    """
+
+    messages: int
+    size_bytes: int
+    oldest_us: int
+    consumers: int = 0
+
+    def __add__(self, other: SubscriptionLag) -> SubscriptionLag:
+        return SubscriptionLag(
+            self.messages + other.messages,
+            self.size_bytes + other.size_bytes,
+            min(self.oldest_us, other.oldest_us),
+            self.consumers + other.consumers,
+        )
+
+
+Lags = Mapping[SubscriptionKey, SubscriptionLag]
+
+
+@dataclass(slots=True)
+class LagMeasurement:
+    """Complete after the last of its steps.
+
+    behind_most   SHOWN_MAX subscriptions by messages, by bytes and by age
+    unattended    the REPORTED_MAX subscriptions without a consumer that hold most
+    """
+
+    now_us: int
+    behind_most: dict[SubscriptionKey, SubscriptionLag] = field(default_factory=dict)
+    unattended: dict[SubscriptionKey, SubscriptionLag] = field(default_factory=dict)
+
+    def steps(self, served: Iterable[ServedShard], idle: Mapping[int, Lags]) -> Iterator[None]:
+        """`idle`: the lags of idle shards. A shard that is closed after it was measured counts once."""
+        lags: dict[SubscriptionKey, SubscriptionLag] = {}
+        measured = set()
+        for shard in served:
+            measured.add(shard.shard_id)
+            for key, lag in lags_of(shard, self.now_us):
+                _add(lags, key, lag)
+                yield
+            yield
+        for shard_id, known in list(idle.items()):
+            if shard_id not in measured:
+                for key, lag in known.items():
+                    _add(lags, key, lag)
+            yield
+        ranked = iter(lags.items())
+        while some := dict(islice(ranked, RANKED_PER_STEP)):
+            self.behind_most = _behind_most(self.behind_most | some)
+            self.unattended |= {key: lag for key, lag in some.items() if not lag.consumers}
+            if len(self.unattended) > 2 * REPORTED_MAX:
+                self.unattended = _largest(self.unattended)
+            yield
+        self.unattended = _largest(self.unattended)
+
+
+def lags_of(shard: ServedShard, now_us: int) -> Iterator[tuple[SubscriptionKey, SubscriptionLag]]:
+    """The subscriptions that are behind in this shard. Cursors may come and go meanwhile.
+
+    That of a schedule is not behind: its messages wait for their time. Nor is that of a table, which holds what the
+    table needs.
+    """
+    if shard.schedule is not None or is_internal(shard.topic):
+        return
+    shard_log = shard.log
+    for name, cursor in list(shard_log.cursors.items()):
+        messages = cursor.backlog(shard_log.end_offset)
+        if messages:
+            first = max(cursor.floor, shard_log.start_offset)
+            subscription = shard.subscriptions.get(name)
+            lag = SubscriptionLag(
+                messages,
+                shard_log.backlog_bytes(first),
+                shard_log.published_about_us(first) or now_us,
+                0 if subscription is None else len(subscription.consumers),
+            )
+            yield (shard.topic, name), lag
+
+
+def _add(lags: dict[SubscriptionKey, SubscriptionLag], key: SubscriptionKey, lag: SubscriptionLag) -> None:
+    known = lags.get(key)
+    lags[key] = lag if known is None else known + lag
+
+
+def _behind_most(lags: Lags) -> dict[SubscriptionKey, SubscriptionLag]:
+    """The subscriptions that lead by each metric: one message from last week matters as much as a million new ones."""
+    shown = {
+        *nlargest(SHOWN_MAX, lags, key=lambda key: lags[key].messages),
+        *nlargest(SHOWN_MAX, lags, key=lambda key: lags[key].size_bytes),
+        *nsmallest(SHOWN_MAX, lags, key=lambda key: lags[key].oldest_us),
+    }
+    return {key: lags[key] for key in shown}
+
+
+def _largest(lags: Lags) -> dict[SubscriptionKey, SubscriptionLag]:
+    return dict(nlargest(REPORTED_MAX, lags.items(), key=lambda item: item[1].size_bytes))

@@ -1,0 +1,118 @@
+"""Measures consumer lag every few seconds, for the metrics and for the health of the cluster (`lag.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+
+from magnetar.broker.stats.lag import LagMeasurement, Lags, lags_of
+from magnetar.broker.topics.schedules import refused_messages
+from magnetar.node.rpc import Context, UnaryHandler, parse
+from magnetar.placement.served_shards import ServedShards
+from magnetar.placement.shard_table import ServingState
+from magnetar.shard.metrics import BrokerMetrics
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import admin_pb2 as pb
+
+MEASURE_S = 5.0
+"""Between two measurements."""
+
+TURN_S = 0.002
+PAUSE_S = 0.04
+"""After each TURN_S of a measurement: it takes at most a twentieth of the broker's time."""
+
+IDLE_MAX = 10_000
+"""Idle shards with a lag that count. Beyond it, those that were closed first are left out."""
+
+NO_SHARD = 0
+"""The number of no shard."""
+
+CLOSED = (ServingState.CLOSING, ServingState.IDLE, ServingState.OPENING)
+
+
+class LagTask:
+    """Asks neither bookies nor the metadata store.
+
+    An idle shard has no log in memory, and nothing in it changes: it counts with the lag that it was closed with.
+
+    notices   what the operator of this broker should know, in words
+    """
+
+    def __init__(
+        self,
+        served: ServedShards,
+        metrics: BrokerMetrics,
+        now_us: Callable[[], int],
+        notices: Callable[[], list[str]] = list,
+    ) -> None:
+        self._notices = notices
+        self._served = served
+        self._metrics = metrics
+        self._now_us = now_us
+        self._idle: dict[int, Lags] = {}
+        self._latest = LagMeasurement(0)
+        self.groups: Lags = {}
+        """The lags of Kafka clients' consumer groups, which are measured elsewhere."""
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {"ReportUnattended": self.report_unattended}
+
+    async def run(self) -> None:
+        """Until it is cancelled."""
+        while True:
+            await self.measure()
+            await asyncio.sleep(MEASURE_S)
+
+    async def measure(self) -> None:
+        time = asyncio.get_running_loop().time
+        for shard_id in [shard_id for shard_id in self._idle if self._served.state(shard_id) not in CLOSED]:
+            del self._idle[shard_id]
+        measurement = LagMeasurement(self._now_us())
+        pause_at = time() + TURN_S
+        for _ in measurement.steps(self._served, {**self._idle, NO_SHARD: self.groups}):
+            if time() >= pause_at:
+                await asyncio.sleep(PAUSE_S)
+                pause_at = time() + TURN_S
+        self._latest = measurement
+        self._metrics.lag.show(
+            {
+                key: (lag.messages, lag.size_bytes, max(0, measurement.now_us - lag.oldest_us) / 1e6)
+                for key, lag in measurement.behind_most.items()
+            }
+        )
+
+    def closing_idle(self, shard: ServedShard) -> None:
+        """The shard refuses clients and is being closed, because it is idle. It stays this broker's."""
+        self._idle.pop(shard.shard_id, None)
+        lags = dict(lags_of(shard, self._now_us()))
+        if lags:
+            self._idle[shard.shard_id] = lags
+            if len(self._idle) > IDLE_MAX:
+                del self._idle[next(iter(self._idle))]
+
+    async def report_unattended(self, data: bytes, _context: Context) -> bytes:
+        parse(pb.ReportUnattendedRequest, data)
+        return (await self.unattended()).SerializeToString()
+
+    async def unattended(self) -> pb.ReportUnattendedResponse:
+        """The subscriptions without a consumer that hold most here, and those that are behind most, as last measured;
+        scheduled messages without a topic that takes them."""
+        return pb.ReportUnattendedResponse(
+            subscriptions=[
+                pb.UnattendedSubscription(topic=topic, subscription=name, messages=lag.messages, bytes=lag.size_bytes)
+                for (topic, name), lag in self._latest.unattended.items()
+            ],
+            behind=[
+                pb.SubscriptionBehind(
+                    topic=topic,
+                    subscription=name,
+                    messages=lag.messages,
+                    bytes=lag.size_bytes,
+                    oldest_age_s=max(0, self._latest.now_us - lag.oldest_us) / 1e6,
+                    consumers=lag.consumers,
+                )
+                for (topic, name), lag in self._latest.behind_most.items()
+            ],
+            refused=refused_messages(self._served),
+            notices=self._notices(),
+        )

@@ -1,0 +1,54 @@
+"""How much bookies store in open ledgers: records have the size of closed ledgers only, the owners know the others."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+
+import structlog
+
+from magnetar.broker.stats.reports import BrokerReports
+from magnetar.node.rpc import Context, Refused, UnaryHandler, parse
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import admin_pb2 as pb
+
+SHARDS_PER_TURN = 100
+"""Then other tasks of the broker have their turn."""
+
+log = structlog.get_logger("magnetar.broker")
+
+
+class OpenLedgers:
+    """`served` returns the shards that this broker serves."""
+
+    def __init__(self, served: Callable[[], Iterable[ServedShard]], reports: BrokerReports) -> None:
+        self._served = served
+        self._reports = reports
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        """Calls of other brokers."""
+        return {"ReportOpenLedgers": self.report_open_ledgers}
+
+    async def report_open_ledgers(self, data: bytes, _context: Context) -> bytes:
+        parse(pb.ReportOpenLedgersRequest, data)
+        return (await self._report()).SerializeToString()
+
+    async def _report(self) -> pb.ReportOpenLedgersResponse:
+        held = Counter[str]()
+        for number, shard in enumerate(self._served(), 1):
+            held.update(shard.log.open_bytes_held())
+            if number % SHARDS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        return pb.ReportOpenLedgersResponse(bytes=held)
+
+    async def bytes_held(self) -> Counter[str]:
+        """Bytes of each bookie in the open ledgers of all brokers that answer."""
+        held = Counter[str]()
+        reports = await self._reports.collect("ReportOpenLedgers", pb.ReportOpenLedgersRequest(), self._report)
+        for broker, report in reports.items():
+            if isinstance(report, Refused):
+                log.warning("open ledgers are not counted", owner=broker, problem=report.message)
+            else:
+                held.update(report.bytes)
+        return held

@@ -1,0 +1,240 @@
+"""What only the owner of a shard knows or changes: any broker asks the owner.
+
+A broker answers these calls for shards that it serves itself, else with NOT_OWNER. It never asks another broker on
+behalf of the caller, so two brokers that take each other for the owner do not ask in circles.
+
+Where no owner answers, a description is incomplete and says so, and a change is refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Protocol, TypeVar
+
+from google.protobuf.message import Message
+
+from magnetar.broker.stats.blockers import causes_in_shard, quota_in_shard
+from magnetar.broker.stats.describe import describe_position, describe_shard, describe_subscription, oldest_age_s
+from magnetar.broker.stats.idle_description import describe_idle
+from magnetar.catalog.drained_records import AncestorState
+from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, refusal_of, topic_name, topic_of_shard
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.node.rpc import Context, Refused, UnaryHandler, parse, unavailable
+from magnetar.placement.cluster_view import ClusterView
+from magnetar.placement.ownership import Ownership
+from magnetar.placement.peers import ADMIN_SERVICE, Peers
+from magnetar.placement.served_shards import ServedShards
+from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import admin_pb2 as pb
+from magnetar.v1 import common_pb2
+
+DESCRIBE_ATTEMPTS = 3
+"""The owner of a shard may change while it is asked."""
+
+CONFIRM_S = 10.0
+"""For the owners of all shards to confirm a new subscription. A crashed owner has to be replaced first."""
+
+CHANGES_OWNER = (common_pb2.ERROR_REASON_NOT_OWNER, common_pb2.ERROR_REASON_UNAVAILABLE)
+"""Refusals while a shard moves to another broker."""
+
+AnswerT = TypeVar("AnswerT", bound=Message)
+OwnerRequest = pb.PeekSubscriptionRequest | pb.SkipMessagesRequest | pb.LocateMessageRequest
+
+
+class OwningBroker(Protocol):
+    """What this module needs of its broker."""
+
+    peers: Peers
+    ownership: Ownership
+    served: ServedShards
+    view: ClusterView
+
+    async def shard(self, topic: str, shard_id: int) -> ServedShard: ...
+
+
+class ShardOwners:
+    def __init__(
+        self, broker: OwningBroker, records: ClusterRecords, now_us: Callable[[], int], rng: random.Random
+    ) -> None:
+        self._broker = broker
+        self._records = records
+        self._now_us = now_us
+        self._rng = rng
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        """Calls of other brokers."""
+        return {"DescribeShard": self.describe_shard, "SettleSubscription": self.settle_subscription}
+
+    # --- answering as the owner ---
+
+    async def describe_shard(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.DescribeShardRequest, data)
+        if request.open_only:
+            # Not `shard()`: that is a use of the shard, and would keep it open for as long as a program looks at it.
+            served = self._broker.served.get(request.shard_id)
+            if served is None:
+                return pb.DescribeShardResponse(idle=True).SerializeToString()
+            return (await self._describe_here(served, request)).SerializeToString()
+        shard = await self._broker.shard(topic_of_shard(request.topic), request.shard_id)
+        return (await self._describe_here(shard, request)).SerializeToString()
+
+    async def settle_subscription(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.SettleSubscriptionRequest, data)
+        name = checked_name("subscription", request.subscription)
+        shard = await self._broker.shard(topic_name(request.topic), request.shard_id)
+        state = await _update_cursor_here(shard, name, request.consumer)
+        response = pb.SettleSubscriptionResponse(consumer=state.consumer, backlog_messages=state.backlog_messages)
+        return response.SerializeToString()
+
+    async def _describe_here(self, shard: ServedShard, request: pb.DescribeShardRequest) -> pb.DescribeShardResponse:
+        response = pb.DescribeShardResponse()
+        if request.segments:
+            # Read only now: opening the shard may have closed ledgers.
+            metadata = await self._records.shard(shard.shard_id)
+            if metadata is not None:
+                response.shard.CopyFrom(await describe_shard(metadata, shard))
+        if request.causes:
+            response.causes.extend(quota_in_shard(shard))
+        for name in request.subscriptions:
+            described = response.subscriptions.add(subscription=name)
+            obstacles = describe_subscription(described, shard)
+            if request.causes:
+                described.causes.extend(await causes_in_shard(name, shard, obstacles))
+            if request.ages:
+                described.oldest_age_s = await oldest_age_s(name, shard, self._now_us())
+        for offset in request.positions:
+            await describe_position(response, shard, offset, self._now_us(), exact=request.ages)
+        return response
+
+    # --- asking the owner ---
+
+    async def describe(self, request: pb.DescribeShardRequest) -> pb.DescribeShardResponse | None:
+        """The owner's answer, whether that is this broker or another one. None if no owner answers.
+
+        With `open_only` an idle shard stays closed, and its records answer.
+        """
+        if request.open_only:
+            return await self._describe_open(request)
+        for _ in range(DESCRIBE_ATTEMPTS):
+            try:
+                owner = await self.find(request.topic, request.shard_id)
+                if isinstance(owner, ServedShard):
+                    return await self._describe_here(owner, request)
+                return await self.call(owner, "DescribeShard", request, pb.DescribeShardResponse)
+            except Refused as refused:
+                if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
+                    return None
+                if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER:
+                    raise
+        return None
+
+    async def _describe_open(self, request: pb.DescribeShardRequest) -> pb.DescribeShardResponse | None:
+        served = self._broker.served.get(request.shard_id)
+        if served is not None:
+            return await self._describe_here(served, request)
+        metadata = await self._records.shard(request.shard_id)
+        if metadata is None:
+            return None
+        owner = metadata.record.owner
+        living = None if owner is None else self._broker.view.living(owner)
+        if living is not None and living.owner != self._broker.ownership.session:
+            try:
+                answer = await self.call(living.address, "DescribeShard", request, pb.DescribeShardResponse)
+            except Refused as refused:
+                if refused.reason not in CHANGES_OWNER:
+                    raise
+                return None
+            if not answer.idle:
+                return answer
+        return await describe_idle(metadata, request)
+
+    async def find(self, topic: str, shard_id: int) -> ServedShard | str:
+        """The shard if this broker serves it or can open it, else its owner's address. Raises Refused without one."""
+        try:
+            return await self._broker.shard(topic, shard_id)
+        except Refused as refused:
+            if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER or not refused.owner:
+                raise
+            return refused.owner
+
+    async def find_here(self, topic: str, shard_id: int) -> ServedShard:
+        """Raises Refused(NOT_OWNER) if another broker serves the shard."""
+        return await self._broker.shard(topic, shard_id)
+
+    async def call(self, address: str, method: str, request: Message, answer: type[AnswerT]) -> AnswerT:
+        return await self._broker.peers.call(address, ADMIN_SERVICE + method, request, answer)
+
+    async def ask_owner(
+        self,
+        shard_id: int,
+        method: str,
+        request: OwnerRequest,
+        here: Callable[[ServedShard], Awaitable[AnswerT]],
+        answer: type[AnswerT],
+    ) -> AnswerT:
+        """The answer for one shard: by `here` if this broker serves it, else the request is passed on to its owner.
+
+        The owner may change meanwhile, so the request must be one that can be repeated. Raises Refused.
+        """
+        request.shard_id, request.passed_on = shard_id, True
+        for attempt in range(DESCRIBE_ATTEMPTS):
+            try:
+                owner = await self.find(request.topic, shard_id)
+                if isinstance(owner, ServedShard):
+                    return await here(owner)
+                return await self.call(owner, method, request, answer)
+            except Exception as error:
+                refused = refusal_of(error)
+                if refused is None:
+                    raise
+                if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER or attempt == DESCRIBE_ATTEMPTS - 1:
+                    raise refused from None
+        raise AssertionError
+
+    async def update_cursor(self, topic: str, shard_id: int, subscription: str) -> None:
+        """The shard creates or deletes the subscription's cursor, as the record says, durably. Raises Refused."""
+        owner = await self.find(topic, shard_id)
+        if isinstance(owner, ServedShard):
+            await owner.subscription_changed(subscription)
+        else:
+            request = pb.SettleSubscriptionRequest(topic=topic, shard_id=shard_id, subscription=subscription)
+            await self.call(owner, "SettleSubscription", request, pb.SettleSubscriptionResponse)
+
+    async def ask_ancestor(self, topic: str, shard_id: int, subscription: str, consumer: str) -> AncestorState:
+        """How far a subscription is in a sealed shard, on which another one waits. Raises Refused."""
+        owner = await self.find(topic, shard_id)
+        if isinstance(owner, ServedShard):
+            return await _update_cursor_here(owner, subscription, consumer)
+        request = pb.SettleSubscriptionRequest(
+            topic=topic, shard_id=shard_id, subscription=subscription, consumer=consumer
+        )
+        answer = await self.call(owner, "SettleSubscription", request, pb.SettleSubscriptionResponse)
+        return AncestorState(answer.consumer, answer.backlog_messages)
+
+    async def update_cursor_in_time(self, topic: str, shard_id: int, subscription: str) -> None:
+        """Tries again while the shard changes its owner. Raises Refused(UNAVAILABLE) after CONFIRM_S."""
+        backoff = ExponentialBackoff(self._rng.random)
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + CONFIRM_S
+        while True:
+            try:
+                return await self.update_cursor(topic, shard_id, subscription)
+            except Refused as refused:
+                if refused.reason not in CHANGES_OWNER:
+                    raise
+                if loop.time() >= deadline:
+                    raise unavailable(
+                        "the change was saved, but a shard's owner did not confirm it in time; it will be applied "
+                        f"automatically, do not retry topic=`{topic}` shard=`{shard_id}` cause=`{refused.message}`",
+                        retry_after_ms=RETRY_AFTER_MS,
+                    ) from None
+            await asyncio.sleep(backoff.next_s())
+
+
+async def _update_cursor_here(shard: ServedShard, subscription: str, consumer: str) -> AncestorState:
+    if not shard.is_sealed:
+        await shard.subscription_changed(subscription)
+    return await shard.answer_descendant(subscription, consumer) if shard.is_sealed else AncestorState("", 0)

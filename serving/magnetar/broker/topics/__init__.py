@@ -1,0 +1,1 @@
+"""Finding, watching and deleting topics on behalf of clients. Start with `lookup.py`."""

@@ -1,0 +1,103 @@
+"""The schedules in which messages wait for their time, as far as this broker is concerned.
+
+The owner of a schedule's shard publishes what is due there. No client opens the shard for that, so brokers do:
+
+1. A shard without an owner, as after a clean stop of all brokers, is opened at the next sweep.
+2. A shard that this broker has claimed is opened once, to learn when its next message is due.
+3. One that is idle is opened again a minute before that (`idle_shards.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+
+from magnetar.metadata.cluster.shards import ShardNotFound
+from magnetar.metadata.model.records import TopicPurpose, TopicRecord
+from magnetar.metadata.store import MetadataUnavailable
+from magnetar.node.rpc import Refused
+from magnetar.placement.cluster_view import ClusterView
+from magnetar.placement.ownership import Ownership
+from magnetar.placement.served_shards import ServedShards
+from magnetar.placement.shard_table import ServingState
+from magnetar.shard.scheduling.scheduler_task import SchedulerTask, ScheduleTarget
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import admin_pb2 as pb
+
+CLOSED = (ServingState.CLOSING, ServingState.IDLE)
+
+
+class Schedules:
+    """`target`: through it messages are published; None: this broker has none, and schedules stay as they are."""
+
+    def __init__(
+        self, served: ServedShards, ownership: Ownership, view: ClusterView, now_us: Callable[[], int]
+    ) -> None:
+        self.target: ScheduleTarget | None = None
+        self._served = served
+        self._ownership = ownership
+        self._view = view
+        self._now_us = now_us
+        self._idle: dict[int, int] = {}
+        """How many messages wait in idle shards."""
+        self._shards: dict[str, tuple[int, ...]] = {}
+        served.on_served = self._begin
+
+    def _begin(self, shard: ServedShard, topic: TopicRecord) -> None:
+        if topic.purpose is TopicPurpose.SCHEDULE and self.target is not None:
+            shard.schedule = SchedulerTask(shard.log, topic.source, self.target, self._now_us)
+            shard.schedule.start()
+
+    def saw(self, topic: str, record: TopicRecord | None) -> None:
+        """The topic has this record; None: it was deleted."""
+        if record is not None and record.purpose is TopicPurpose.SCHEDULE and not record.deleting:
+            self._shards[topic] = tuple(shard.shard_id for shard in record.shards)
+        else:
+            self._shards.pop(topic, None)
+
+    async def open_unowned(self) -> None:
+        """Opens the shards of schedules that no broker owns, and this one should. The next sweep repeats what fails."""
+
+        async def one(shard_id: int) -> None:
+            with suppress(Refused, ShardNotFound, MetadataUnavailable):
+                await self._served.open(shard_id)
+
+        known = [shard_id for shards in self._shards.values() for shard_id in shards]
+        await asyncio.gather(*(one(shard_id) for shard_id in known if self._should_open(shard_id)))
+
+    def _should_open(self, shard_id: int) -> bool:
+        if self._ownership.session is None or self._view.recorded_owner(shard_id) is not None:
+            return False
+        return self._ownership.preferred(shard_id) is None
+
+    # --- for metrics and health ---
+
+    def closing_idle(self, shard: ServedShard) -> None:
+        """The shard is being closed because nothing is due soon."""
+        if shard.schedule is not None:
+            self._idle[shard.shard_id] = shard.schedule.messages
+
+    def _tasks(self) -> Iterator[SchedulerTask]:
+        return (shard.schedule for shard in self._served if shard.schedule is not None)
+
+    @property
+    def messages(self) -> int:
+        """That wait in the shards of this broker."""
+        for shard_id in [one for one in self._idle if self._served.state(one) not in CLOSED]:
+            del self._idle[shard_id]
+        return sum(task.messages for task in self._tasks()) + sum(self._idle.values())
+
+    @property
+    def late_s(self) -> float:
+        return max((task.late_s for task in self._tasks()), default=0.0)
+
+
+def refused_messages(served: ServedShards) -> Iterator[pb.RefusedMessages]:
+    """Messages that are due, and that their topic refuses."""
+    for shard in served:
+        if shard.schedule is not None and (refused := shard.schedule.refused()):
+            offset, problem = next(iter(refused.items()))
+            yield pb.RefusedMessages(
+                topic=shard.topic, messages=len(refused), problem=f"message {shard.shard_id}:{offset}: {problem}"
+            )

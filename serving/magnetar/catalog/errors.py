@@ -1,0 +1,120 @@
+"""Checks of names in requests, and the errors that clients get. Only this module translates errors into refusals."""
+
+from __future__ import annotations
+
+from magnetar.catalog.internal_topics import KAFKA_GROUPS
+from magnetar.ledger.errors import LedgerError
+from magnetar.managed_log.errors import LogError, LogReleased, OffsetTrimmed
+from magnetar.metadata.cluster.shards import ClaimLost, OutcomeUnknown, OwnershipLost, StaleChange
+from magnetar.metadata.store import MetadataError
+from magnetar.node.rpc import Refused, invalid_argument, unavailable
+from magnetar.v1 import common_pb2
+from magnetar.wire.names import InvalidName, TopicName, check_name
+
+RETRY_AFTER_MS = 100
+"""Hint to clients for problems that usually end soon."""
+
+
+def topic_name(text: str) -> str:
+    """A topic name from a request as `tenant/namespace/topic`. Raises Refused(INVALID_ARGUMENT)."""
+    try:
+        return str(TopicName.parse(text))
+    except InvalidName as error:
+        raise invalid_argument(str(error)) from None
+
+
+def topic_of_shard(text: str) -> str:
+    """The topic that another broker names with a shard: an internal one, too. Raises as `topic_name`."""
+    return text if text == KAFKA_GROUPS else topic_name(text)
+
+
+def checked_name(kind: str, value: str) -> str:
+    """The name of a subscription, producer or consumer. Raises Refused(INVALID_ARGUMENT)."""
+    try:
+        return check_name(kind, value)
+    except InvalidName as error:
+        raise invalid_argument(str(error)) from None
+
+
+class NameNotFound(Refused):
+    """There is no such topic, or the topic has no such subscription."""
+
+    def __init__(self, topic: str, subscription: str = "", meant: str = "") -> None:
+        kind = "subscription" if subscription else "topic"
+        reason = (
+            common_pb2.ERROR_REASON_SUBSCRIPTION_NOT_FOUND if subscription else common_pb2.ERROR_REASON_TOPIC_NOT_FOUND
+        )
+        listing = f"subscriptions list {topic}" if subscription else "topics list"
+        remedy = f"did you mean {meant}?" if meant else f"create it, or choose one of `magnetar {listing}`"
+        named = f"topic=`{topic}`" + (f" subscription=`{subscription}`" if subscription else "")
+        super().__init__(reason, f"the {kind} does not exist: {remedy} {named}")
+        self.topic = topic
+        self.subscription = subscription
+
+
+def topic_not_found(topic: str) -> Refused:
+    return NameNotFound(topic)
+
+
+def topic_being_deleted(topic: str) -> Refused:
+    return Refused(
+        common_pb2.ERROR_REASON_TOPIC_NOT_FOUND, f"the topic is being deleted: use another one topic=`{topic}`"
+    )
+
+
+def subscription_not_found(topic: str, name: str) -> Refused:
+    return NameNotFound(topic, name)
+
+
+def already_exists(kind: str, name: str) -> Refused:
+    return Refused(
+        common_pb2.ERROR_REASON_ALREADY_EXISTS,
+        f"the {kind} exists already: use it, delete it, or choose another name {kind}=`{name}`",
+    )
+
+
+def too_many_changes(kind: str, name: str) -> Refused:
+    return unavailable(
+        f"too many concurrent changes to this {kind}: try again {kind}=`{name}`", retry_after_ms=RETRY_AFTER_MS
+    )
+
+
+def not_owner(shard_id: int, owner: str = "", why: str = "another broker serves this shard") -> Refused:
+    return Refused(
+        common_pb2.ERROR_REASON_NOT_OWNER,
+        f"{why}: resolve the topic again shard=`{shard_id}` owner=`{owner or 'unknown'}`",
+        owner=owner,
+        retry_after_ms=0 if owner else RETRY_AFTER_MS,
+    )
+
+
+def shard_sealed(shard_id: int) -> Refused:
+    return Refused(
+        common_pb2.ERROR_REASON_WRONG_SHARD,
+        f"the shard was split or merged, and others have its slots: resolve the topic again shard=`{shard_id}`",
+    )
+
+
+def order_refused(message: str) -> Refused:
+    """Tells an operator why a request cannot be carried out."""
+    return Refused(common_pb2.ERROR_REASON_REFUSED, message)
+
+
+def refusal_of(error: Exception) -> Refused | None:
+    """The refusal for an operating error that any request may meet; None for a defect of the program."""
+    if isinstance(error, Refused):
+        return error
+    if isinstance(error, OffsetTrimmed):
+        return Refused(common_pb2.ERROR_REASON_OFFSET_TRIMMED, f"{error}: continue at the start of the log")
+    if isinstance(error, LogReleased):
+        return Refused(
+            common_pb2.ERROR_REASON_NOT_OWNER, f"{error}: resolve the topic again", retry_after_ms=RETRY_AFTER_MS
+        )
+    if isinstance(error, ClaimLost | OwnershipLost | StaleChange | OutcomeUnknown | LogError | LedgerError):
+        return unavailable(str(error), retry_after_ms=RETRY_AFTER_MS)
+    if isinstance(error, MetadataError):
+        return unavailable(
+            f"the metadata store does not answer: check that it runs, then try again cause=`{error}`",
+            retry_after_ms=RETRY_AFTER_MS,
+        )
+    return None

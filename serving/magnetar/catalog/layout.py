@@ -1,0 +1,308 @@
+"""How a topic's slots are divided into shards, and how a cut changes that. Pure.
+
+A cut seals shards, the parents, and creates others with the same slots, the children. The open shards of a layout have
+every slot once, before and after.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+
+from magnetar.metadata.model.records import (
+    Cut,
+    CutKind,
+    CutShard,
+    LayoutShard,
+    Scaling,
+    ShardRecord,
+    ShardState,
+    TopicRecord,
+)
+from magnetar.wire.slots import SLOTS
+
+SHARDS_MAX = 64
+"""Shards of a new topic: one transaction writes its record and those of its shards."""
+
+OPEN_SHARDS_MAX = 256
+SEALED_SHARDS_MAX = 1_000
+"""Sealed shards of one topic. Each client opens all of them."""
+
+CHILDREN_MAX = 8
+PARENTS_MAX = 4
+"""Parents of one cut: it is one transaction."""
+
+CUTS_KEPT = 32
+"""Cuts that the topic's record keeps. A request that is sent again finds its result there."""
+
+QUIET_S = 300
+QUIET_S_MAX = 24 * 3600
+"""Neighbours are merged by themselves when they were quiet for so long."""
+
+WRONG_MERGE_US = 3600 * 1_000_000
+"""A merge was wrong if the new shard is split within this time."""
+
+DAY_US = 24 * 3600 * 1_000_000
+
+
+class CannotCut(Exception):
+    """The shards cannot be cut like that. The message has the reason and the next step."""
+
+
+@dataclass(frozen=True, slots=True)
+class CutPlan:
+    """The shards to seal, and the first and last slots of those that replace them, both in the order of slots."""
+
+    kind: CutKind
+    parents: tuple[LayoutShard, ...]
+    ranges: tuple[tuple[int, int], ...]
+
+
+def even_ranges(count: int) -> list[tuple[int, int]]:
+    """`count` contiguous slot ranges (first, last), inclusive, that cover all slots and differ by one slot at most."""
+    bounds = [SLOTS * i // count for i in range(count + 1)]
+    return [(first, end - 1) for first, end in pairwise(bounds)]
+
+
+def new_topic(
+    topic: str, shard_ids: Sequence[int], now_us: int, *, by_use: bool = False
+) -> tuple[TopicRecord, tuple[ShardRecord, ...]]:
+    """The records of a new topic with one shard per id. No broker owns them yet.
+
+    `by_use`: no person chose the number of shards, the topic appears with its first use.
+    """
+    ranges = even_ranges(len(shard_ids))
+    layout = tuple(
+        LayoutShard(shard_id, first, last, ShardState.OPEN)
+        for shard_id, (first, last) in zip(shard_ids, ranges, strict=True)
+    )
+    records = tuple(
+        ShardRecord(s.shard_id, topic, s.state, 0, None, s.first_slot, s.last_slot, created_us=now_us) for s in layout
+    )
+    return TopicRecord(topic, 1, layout, created_us=now_us, by_use=by_use), records
+
+
+def deleting(record: TopicRecord) -> TopicRecord:
+    """The record that marks a topic as being deleted: from then on nothing of it is served."""
+    shards = tuple(replace(shard, state=ShardState.DELETING) for shard in record.shards)
+    return replace(record, layout_epoch=record.layout_epoch + 1, shards=shards, deleting=True)
+
+
+def shard_of(record: TopicRecord, shard_id: int) -> LayoutShard | None:
+    return next((shard for shard in record.shards if shard.shard_id == shard_id), None)
+
+
+def open_shards(record: TopicRecord) -> tuple[int, ...]:
+    """The shards that take messages, in the order of their slots."""
+    found = sorted((shard for shard in record.shards if shard.state is ShardState.OPEN), key=lambda s: s.first_slot)
+    return tuple(shard.shard_id for shard in found)
+
+
+# --- cuts ---
+
+
+def split_at(record: TopicRecord, shard_id: int, first_slots: Sequence[int]) -> CutPlan:
+    """`first_slots`: of the second child and those after it. Raises CannotCut."""
+    shard = _divisible(record, shard_id)
+    allowed = f"cut between {shard.first_slot + 1} and {shard.last_slot}"
+    for slot in first_slots:
+        if slot == shard.first_slot:
+            raise CannotCut(f"slot {slot} begins shard {shard_id}: {allowed}")
+        if not shard.first_slot < slot <= shard.last_slot:
+            raise CannotCut(f"slot {slot} is not in shard {shard_id}: {allowed}")
+    bounds = [shard.first_slot, *sorted(set(first_slots)), shard.last_slot + 1]
+    if len(bounds) < 3:
+        raise CannotCut(f"a split needs a slot that begins the second part: {allowed}")
+    if len(bounds) - 1 > CHILDREN_MAX:
+        raise CannotCut(f"a shard can be split into {CHILDREN_MAX} parts at most: name {CHILDREN_MAX - 1} slots")
+    _check_room(record, len(bounds) - 2)
+    return CutPlan(CutKind.SPLIT, (shard,), tuple((first, end - 1) for first, end in pairwise(bounds)))
+
+
+def splits_towards(record: TopicRecord, count: int) -> list[tuple[int, list[int]]]:
+    """The next splits on the way to `count` shards with equal slot ranges: each shard, and the slots for `split_at`.
+
+    After them there may be others, as a split has a limit. Empty: no shard has to be split.
+    """
+    firsts = [first for first, _ in even_ranges(count)]
+    splits = []
+    for shard in record.shards:
+        inner = [first for first in firsts if shard.first_slot < first <= shard.last_slot]
+        if shard.state is ShardState.OPEN and inner:
+            step = -(-(len(inner) + 1) // CHILDREN_MAX)
+            splits.append((shard.shard_id, inner[step - 1 :: step]))
+    return splits
+
+
+def split_evenly(record: TopicRecord, shard_id: int, parts: int) -> CutPlan:
+    """Parts with as many slots each, but for one. Raises CannotCut."""
+    shard = _divisible(record, shard_id)
+    slots = shard.last_slot - shard.first_slot + 1
+    most = min(slots, CHILDREN_MAX)
+    if not 2 <= parts <= most:
+        raise CannotCut(f"shard {shard_id} cannot be split into {parts} parts: name a number from 2 to {most}")
+    return split_at(record, shard_id, [shard.first_slot + slots * i // parts for i in range(1, parts)])
+
+
+def isolate(record: TopicRecord, shard_id: int, slot: int) -> CutPlan:
+    """The slot gets a shard of its own; those before and after it one each. Raises CannotCut."""
+    shard = _divisible(record, shard_id)
+    if not shard.first_slot <= slot <= shard.last_slot:
+        actual = next(s for s in record.shards if s.state is ShardState.OPEN and s.first_slot <= slot <= s.last_slot)
+        raise CannotCut(f"the key has slot {slot}, which is in shard {actual.shard_id}: name that one")
+    return split_at(record, shard_id, [at for at in (slot, slot + 1) if shard.first_slot < at <= shard.last_slot])
+
+
+def merge(record: TopicRecord, shard_ids: Sequence[int]) -> CutPlan:
+    """Raises CannotCut."""
+    if not 2 <= len(set(shard_ids)) <= PARENTS_MAX:
+        raise CannotCut(f"a merge joins 2 to {PARENTS_MAX} shards: name so many neighbours")
+    parents = sorted((_open_shard(record, one) for one in set(shard_ids)), key=lambda shard: shard.first_slot)
+    for before, after in pairwise(parents):
+        between = [
+            shard.shard_id
+            for shard in record.shards
+            if shard.state is ShardState.OPEN and before.last_slot < shard.first_slot < after.first_slot
+        ]
+        if between:
+            lies = f"shard {between[0]} lies" if len(between) == 1 else f"shards {_listed(between)} lie"
+            raise CannotCut(
+                f"shards {before.shard_id} and {after.shard_id} are not neighbours: "
+                f"{lies} between them, name neighbours"
+            )
+    return CutPlan(CutKind.MERGE, tuple(parents), ((parents[0].first_slot, parents[-1].last_slot),))
+
+
+def cut(
+    record: TopicRecord, plan: CutPlan, child_ids: Sequence[int], *, now_us: int, mark: bytes, reason: str
+) -> TopicRecord:
+    """The topic's record after the cut. `mark` identifies the request."""
+    epoch = record.layout_epoch + 1
+    parent_ids = tuple(parent.shard_id for parent in plan.parents)
+    children = tuple(
+        LayoutShard(shard_id, first, last, ShardState.OPEN, parent_ids, epoch)
+        for shard_id, (first, last) in zip(child_ids, plan.ranges, strict=True)
+    )
+    shards = tuple(replace(s, state=ShardState.SEALED) if s.shard_id in parent_ids else s for s in record.shards)
+    done = Cut(now_us, plan.kind, reason, mark, _cut_shards(plan.parents), _cut_shards(children))
+    cuts = (*record.cuts, done)[-CUTS_KEPT:]
+    scaling = _scaling_after(record, plan, now_us)
+    return replace(record, layout_epoch=epoch, shards=shards + children, cuts=cuts, scaling=scaling)
+
+
+def quiet_s(scaling: Scaling, now_us: int) -> int:
+    """How long neighbours must be quiet before they are merged. Each day without a wrong merge halves it."""
+    days = max(0, now_us - scaling.quiet_us) // DAY_US
+    return max(QUIET_S, scaling.quiet_s >> days)
+
+
+def _scaling_after(record: TopicRecord, plan: CutPlan, now_us: int) -> Scaling:
+    """A split that undoes a merge doubles the quiet time, so that a load that comes and goes soon cuts no more."""
+    if plan.kind is CutKind.MERGE:
+        return replace(record.scaling, merged_us=now_us)
+    merged = {
+        child.shard_id
+        for done in record.cuts
+        if done.kind is CutKind.MERGE and now_us - done.time_us < WRONG_MERGE_US
+        for child in done.children
+    }
+    if merged.isdisjoint(parent.shard_id for parent in plan.parents):
+        return replace(record.scaling, split_us=now_us)
+    longer_s = min(2 * quiet_s(record.scaling, now_us), QUIET_S_MAX)
+    return replace(record.scaling, split_us=now_us, quiet_s=longer_s, quiet_us=now_us)
+
+
+def cut_with_mark(record: TopicRecord, mark: bytes) -> Cut | None:
+    """What became of the request with this mark, if it is one of the last cuts."""
+    return next((done for done in record.cuts if done.mark == mark), None) if mark else None
+
+
+def may_retire(record: TopicRecord, shard_id: int) -> bool:
+    """Whether a sealed shard with nothing left in it can go: its parents go first, or consumers would not see them."""
+    shard = shard_of(record, shard_id)
+    present = {other.shard_id for other in record.shards}
+    return shard is not None and shard.state is ShardState.SEALED and present.isdisjoint(shard.parents)
+
+
+def retired(record: TopicRecord, shard_id: int) -> TopicRecord:
+    """The topic's record without a shard that `may_retire`."""
+    assert may_retire(record, shard_id)
+    shards = tuple(shard for shard in record.shards if shard.shard_id != shard_id)
+    return replace(record, layout_epoch=record.layout_epoch + 1, shards=shards)
+
+
+def _cut_shards(shards: Sequence[LayoutShard]) -> tuple[CutShard, ...]:
+    return tuple(CutShard(shard.shard_id, shard.first_slot, shard.last_slot) for shard in shards)
+
+
+def _divisible(record: TopicRecord, shard_id: int) -> LayoutShard:
+    shard = _open_shard(record, shard_id)
+    if shard.first_slot == shard.last_slot:
+        raise CannotCut(f"shard {shard_id} has one slot, which cannot be divided: name another shard")
+    return shard
+
+
+def _open_shard(record: TopicRecord, shard_id: int) -> LayoutShard:
+    """One that may be cut."""
+    if record.partitions:
+        raise CannotCut(
+            "the topic has partitions, which Kafka clients know by their numbers, so its shards never split or merge: "
+            f"copy it to a topic with another number of partitions topic=`{record.topic}`"
+        )
+    shard = shard_of(record, shard_id)
+    if shard is not None and shard.state is ShardState.OPEN:
+        return shard
+    for done in record.cuts:
+        for parent in done.parents:
+            if parent.shard_id == shard_id:
+                raise CannotCut(_what_became_of(record, parent, done))
+    is_open = [other.shard_id for other in record.shards if other.state is ShardState.OPEN]
+    raise CannotCut(f"the topic has no open shard {shard_id}: name one of {_listed(is_open[:CHILDREN_MAX])}")
+
+
+def _what_became_of(record: TopicRecord, parent: CutShard, done: Cut) -> str:
+    """Names the children of the cut, and the open shards that have the parent's slots if these are others."""
+    children = [child.shard_id for child in done.children]
+    present = [
+        shard.shard_id
+        for shard in sorted(record.shards, key=lambda shard: shard.first_slot)
+        if shard.state is ShardState.OPEN
+        and shard.first_slot <= parent.last_slot
+        and parent.first_slot <= shard.last_slot
+    ]
+    became = "split" if done.kind is CutKind.SPLIT else "merged"
+    since = "" if present == children else f", and its slots are now in {_listed(present)}"
+    this = "name that one" if len(present) == 1 else "name one of these"
+    return f"shard {parent.shard_id} was {became} into {_listed(children)}{since}: {this}"
+
+
+def check_limit(record: TopicRecord, plan: CutPlan, max_shards: int) -> None:
+    """Raises CannotCut for a split that would lead to more open shards than the topic's policy allows."""
+    is_open = sum(shard.state is ShardState.OPEN for shard in record.shards)
+    after = is_open + len(plan.ranges) - len(plan.parents)
+    if after > max(is_open, max_shards):
+        raise CannotCut(
+            f"the topic would have {after} open shards, and its policy allows {max_shards}: merge some first, or raise "
+            f"the limit with `magnetar topics policy {record.topic} --max-shards {after}`"
+        )
+
+
+def _check_room(record: TopicRecord, more: int) -> None:
+    is_open = sum(shard.state is ShardState.OPEN for shard in record.shards)
+    sealed = sum(shard.state is ShardState.SEALED for shard in record.shards)
+    if is_open + more > OPEN_SHARDS_MAX:
+        remedy = "merge some first" if is_open >= OPEN_SHARDS_MAX else "split into fewer parts, or merge some first"
+        raise CannotCut(f"the topic has {is_open} open shards, and {OPEN_SHARDS_MAX} are allowed: {remedy}")
+    if sealed >= SEALED_SHARDS_MAX:
+        raise CannotCut(
+            f"the topic has {sealed} shards that were cut and still have messages: consume them, delete subscriptions "
+            "that are not used (`magnetar cluster health` names them), or keep messages for a shorter time: `magnetar "
+            "topics policy`"
+        )
+
+
+def _listed(shard_ids: Sequence[int]) -> str:
+    """`7`, `7 and 8`, `7, 8 and 9`."""
+    *others, last = map(str, shard_ids)
+    return f"{', '.join(others)} and {last}" if others else last

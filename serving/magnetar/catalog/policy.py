@@ -1,0 +1,161 @@
+"""What applies to a topic: when its shards split and merge by themselves, and what it keeps for how long. Pure.
+
+Each field by itself comes from the topic's policy, else from that of its namespace, else from the cluster's, else from
+DEFAULT. A new field has its place in `ScalingPolicy` or `KeepingPolicy` and in DEFAULT.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import fields, replace
+from functools import lru_cache
+from typing import Any
+
+from magnetar.catalog.layout import OPEN_SHARDS_MAX
+from magnetar.managed_log.segments.retention import DEFAULT_RULES, KeepingRules
+from magnetar.metadata.model.records import (
+    AutoScaling,
+    KeepingPolicy,
+    Policy,
+    QuotaAction,
+    ScalingPolicy,
+    TopicPurpose,
+    TopicRecord,
+)
+
+DEFAULT = Policy(
+    ScalingPolicy(AutoScaling.BY_USE, min_shards=1, max_shards=64, split_above=16_000_000),
+    KeepingPolicy(
+        retention_us=0,
+        retention_bytes=0,
+        ttl_us=0,
+        quota_bytes=0,
+        quota_action=QuotaAction.WAIT,
+        expire_subscriptions_us=0,
+    ),
+)
+"""16 MB/s are about a third of what one broker stores."""
+
+KAFKA_RETENTION_US = 7 * 24 * 3600 * 1_000_000
+DEFAULT_FOR_KAFKA = replace(DEFAULT, keeping=replace(DEFAULT.keeping, retention_us=KAFKA_RETENTION_US))
+"""The policy of topics that were created with partitions. Kafka groups hold nothing back: without it messages would be
+deleted unread."""
+
+_UNSET = Policy()
+FIELDS = {
+    field.name.removesuffix("_us"): (part.name, field.name)
+    for part in fields(Policy)
+    for field in fields(getattr(_UNSET, part.name))
+}
+"""By the name that requests use: the part of a policy and the field in it."""
+
+CACHED_MAX = 4096
+"""Policies that are not put together again: brokers ask for that of each shard every few seconds."""
+
+DAY_US = 24 * 3600 * 1_000_000
+TIME_MAX_US = 36_500 * DAY_US
+
+
+class InvalidPolicy(ValueError):
+    """The message has the reason and the next step."""
+
+
+def default_of(record: TopicRecord) -> Policy:
+    return DEFAULT_FOR_KAFKA if record.exact_retention else DEFAULT
+
+
+def resolved(policies: Mapping[str, Policy], default: Policy = DEFAULT) -> tuple[Policy, dict[str, str]]:
+    """What applies, and where the value of each field comes from. `policies`: by scope, the narrowest first."""
+    scopes = {**policies, "default": default}
+    sources = {name: next(s for s, policy in scopes.items() if _has(policy, name)) for name in FIELDS}
+    return _with(_UNSET, {name: _value(scopes[source], name) for name, source in sources.items()}), sources
+
+
+def policy_of(record: TopicRecord, policies: Mapping[str, Policy]) -> Policy:
+    """What applies to the topic. `policies`: those of namespaces by name, and that of the cluster as ""."""
+    wider = (policies.get(record.topic.rpartition("/")[0]), policies.get(""))
+    if record.policy == _UNSET and wider == (None, None):
+        return default_of(record)
+    applied = _applied(record.policy, *(policy or _UNSET for policy in wider), default_of(record))
+    if record.purpose is TopicPurpose.SCHEDULE:
+        return replace(applied, keeping=DEFAULT.keeping)  # Its messages are waiting to be published.
+    return applied
+
+
+@lru_cache(CACHED_MAX)
+def _applied(topic: Policy, namespace: Policy, cluster: Policy, default: Policy) -> Policy:
+    return resolved({"topic": topic, "namespace": namespace, "cluster": cluster}, default)[0]
+
+
+def changed(policy: Policy, values: Policy, unset: Iterable[str]) -> Policy:
+    """The policy with these values, and without those of the fields `unset`. Raises InvalidPolicy."""
+    unset = set(unset)
+    if unknown := unset - FIELDS.keys():
+        raise InvalidPolicy(f"a policy has no field {min(unknown)}: name one of {', '.join(FIELDS)}")
+    given = {name: _value(values, name) for name in FIELDS if _has(values, name)}
+    if both := unset & given.keys():
+        raise InvalidPolicy(f"{min(both)} is set and unset in one request: do one of them")
+    return _with(policy, {name: _value(_UNSET, name) for name in unset} | given)
+
+
+def check(applied: Policy, before: Policy = DEFAULT) -> None:
+    """Raises InvalidPolicy. `before`: what applied until now. A wider policy may have made its numbers of shards
+    contradict each other, and that must not prevent other changes."""
+    scaling = applied.scaling
+    numbers = scaling.min_shards, scaling.max_shards
+    if scaling.max_shards > OPEN_SHARDS_MAX:
+        raise InvalidPolicy(f"a topic has at most {OPEN_SHARDS_MAX} open shards: choose a lower maximum")
+    if scaling.min_shards > scaling.max_shards and numbers != (before.scaling.min_shards, before.scaling.max_shards):
+        raise InvalidPolicy(
+            f"the least number of shards would be {scaling.min_shards}, and the greatest {scaling.max_shards}: "
+            "change the other one, too"
+        )
+    for name, (_, field) in FIELDS.items():
+        if field.endswith("_us") and not 0 <= _value(applied, name) <= TIME_MAX_US:
+            raise InvalidPolicy(f"{name} must be a time from 0 to 100 years")
+    if 0 < (applied.keeping.expire_subscriptions_us or 0) < DAY_US:
+        raise InvalidPolicy("expire_subscriptions must be at least a day: it is noted once a day that one is used")
+
+
+def is_automatic(applied: ScalingPolicy, record: TopicRecord) -> bool:
+    """Whether brokers split and merge the topic's shards by themselves. Those of a topic with partitions never do."""
+    if record.partitions:
+        return False
+    return applied.auto is AutoScaling.ON or (applied.auto is AutoScaling.BY_USE and record.by_use)
+
+
+def rules_of(record: TopicRecord, policies: Mapping[str, Policy]) -> KeepingRules:
+    """What the topic's shards keep. `policies`: as in `policy_of`."""
+    return keeping_rules(policy_of(record, policies), record.exact_retention)
+
+
+@lru_cache(CACHED_MAX)
+def keeping_rules(applied: Policy, exact_retention: bool = False) -> KeepingRules:
+    """As the log of a shard needs them. Without any, this is DEFAULT_RULES itself."""
+    keeping = applied.keeping
+    rules = KeepingRules(
+        retention_us=keeping.retention_us or 0,
+        retention_bytes=keeping.retention_bytes or 0,
+        ttl_us=keeping.ttl_us or 0,
+        quota_bytes=keeping.quota_bytes or 0,
+        drops_oldest=keeping.quota_action is QuotaAction.DROP_OLDEST,
+        expire_subscriptions_us=keeping.expire_subscriptions_us or 0,
+        exact_retention=exact_retention,
+    )
+    return DEFAULT_RULES if rules == DEFAULT_RULES else rules
+
+
+def _value(policy: Policy, name: str) -> Any:
+    part, field = FIELDS[name]
+    return getattr(getattr(policy, part), field)
+
+
+def _has(policy: Policy, name: str) -> bool:
+    return bool(_value(policy, name) != _value(_UNSET, name))
+
+
+def _with(policy: Policy, values: Mapping[str, Any]) -> Policy:
+    for name, value in values.items():
+        part, field = FIELDS[name]
+        policy = replace(policy, **{part: replace(getattr(policy, part), **{field: value})})
+    return policy

@@ -1,0 +1,72 @@
+"""The policies of namespaces and of the cluster in the metadata store, changed by compare-and-set."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+from magnetar.catalog.errors import too_many_changes
+from magnetar.catalog.topic_cache import CAS_ATTEMPTS
+from magnetar.metadata import listing
+from magnetar.metadata.model.codec import decode_policy, encode_policy
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import Policy
+from magnetar.metadata.store import Change, Delete, KeyValue, MetadataStore, Operation, Put, unchanged
+
+
+class PolicyRecords:
+    """A namespace is `tenant/namespace`; "" stands for the cluster. Every call reads the store.
+
+    known   all policies by namespace, as a watch last saw them, if it calls `listed` and `changed`
+    """
+
+    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+        self._store = store
+        self._keyspace = keyspace
+        self.known: Mapping[str, Policy] = {}
+
+    async def read(self, namespace: str) -> Policy:
+        """Raises MetadataUnavailable."""
+        found = await self._store.get(self._keyspace.policy(namespace))
+        return Policy() if found is None else decode_policy(found.value)
+
+    async def over(self, topic: str) -> dict[str, Policy]:
+        """The policies of the topic's namespace and of the cluster, by namespace. Raises MetadataUnavailable."""
+        return {namespace: await self.read(namespace) for namespace in (topic.rpartition("/")[0], "")}
+
+    async def all(self) -> dict[str, Policy]:
+        """The policies by namespace. Raises MetadataUnavailable."""
+        prefix = self._keyspace.policies_prefix()
+        return self._decoded([item async for item in listing.items(self._store, prefix)])
+
+    def listed(self, found: Sequence[KeyValue]) -> None:
+        self.known = self._decoded(found)
+
+    def changed(self, changes: Sequence[Change]) -> None:
+        """Several may be of one policy, in their order."""
+        known = dict(self.known)
+        for change in changes:
+            known.pop(self._name(change.key), None)
+            if change.current is not None:
+                known |= self._decoded([change.current])
+        self.known = known
+
+    def _decoded(self, found: Sequence[KeyValue]) -> dict[str, Policy]:
+        return {self._name(item.key): decode_policy(item.value) for item in found}
+
+    def _name(self, key: str) -> str:
+        return "/".join(str(part) for part in self._keyspace.parse(key)[1])
+
+    async def change(self, namespace: str, change: Callable[[Policy], Policy]) -> None:
+        """Durable on return. Raises what `change` raises, Refused, MetadataUnavailable."""
+        key = self._keyspace.policy(namespace)
+        for _ in range(CAS_ATTEMPTS):
+            found = await self._store.get(key)
+            before = Policy() if found is None else decode_policy(found.value)
+            after = change(before)
+            if after == before:
+                return
+            write: Operation = Delete(key) if after == Policy() else Put(key, encode_policy(after))
+            still = unchanged(key, 0 if found is None else found.mod_revision)
+            if (await self._store.txn([still], [write])).succeeded:
+                return
+        raise too_many_changes("policy", namespace or "cluster")

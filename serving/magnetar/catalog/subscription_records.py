@@ -1,0 +1,223 @@
+"""Records of a topic's subscriptions in the metadata store, changed by compare-and-set."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from magnetar.catalog.errors import already_exists, order_refused, subscription_not_found, too_many_changes
+from magnetar.catalog.topic_cache import CAS_ATTEMPTS, TopicCache
+from magnetar.metadata import listing
+from magnetar.metadata.cluster.ids import IdBlocks
+from magnetar.metadata.cluster.linearizable import compare_with_present
+from magnetar.metadata.model.codec import decode_subscription, encode_subscription
+from magnetar.metadata.model.keyspace import COUNTER_SUBSCRIPTION, Keyspace
+from magnetar.metadata.model.records import StartPosition, SubscriptionRecord, SubscriptionType, TopicPurpose
+from magnetar.metadata.store import Compare, Delete, MetadataStore, MetadataUnavailable, Put, absent, exists, unchanged
+from magnetar.metadata.txns.subscriptions import seek_txn, sought
+from magnetar.node.rpc import Refused
+from magnetar.v1 import common_pb2
+
+FIRST_EPOCH = 1
+"""The epoch of a topic that was never cut. Records of its subscriptions leave it out, as older versions do."""
+
+
+class SubscriptionRecords:
+    def __init__(
+        self, store: MetadataStore, keyspace: Keyspace, ids: IdBlocks, topics: TopicCache, now_us: Callable[[], int]
+    ) -> None:
+        self._store = store
+        self._keyspace = keyspace
+        self._ids = ids
+        self._topics = topics
+        self._now_us = now_us
+
+    async def get(self, topic: str, name: str) -> SubscriptionRecord | None:
+        found = await self._store.get(self._keyspace.subscription(topic, name))
+        return None if found is None else decode_subscription(found.value)
+
+    async def current(
+        self, topic: str, name: str, reported: SubscriptionRecord | None = None
+    ) -> SubscriptionRecord | None:
+        """As `get`, but never stale: a change is reported once, and a shard that missed it would skip messages.
+
+        A transaction that writes confirms the read, unless it shows the record that a watch has `reported`.
+        Raises MetadataUnavailable, and Refused if reads stay stale.
+        """
+        key = self._keyspace.subscription(topic, name)
+        for _ in range(CAS_ATTEMPTS):
+            found = await self._store.get(key)
+            record = None if found is None else decode_subscription(found.value)
+            if record is not None and record == reported:
+                return record
+            is_present = absent(key) if found is None else unchanged(key, found.mod_revision)
+            if await self._holds(is_present):
+                return record
+        raise too_many_changes("subscription", name)
+
+    async def revision(self) -> int:
+        """The present revision of the store, for `all`. Raises MetadataUnavailable."""
+        return (await compare_with_present(self._store, self._keyspace)).revision
+
+    async def _holds(self, *compares: Compare) -> bool:
+        return (await compare_with_present(self._store, self._keyspace, *compares)).succeeded
+
+    async def created_at(self, topic: str, name: str) -> int:
+        """The revision at which the subscription's record was created; 0 if there is none."""
+        found = await self._store.get(self._keyspace.subscription(topic, name))
+        return 0 if found is None else found.create_revision
+
+    async def is_deleted(self, topic: str, name: str, subscription_id: int) -> bool:
+        """Whether the subscription of this id has no record, while its topic has one. Ask this before anything is
+        deleted for it: if the topic is gone, too, the metadata may be restored from a backup.
+
+        Raises MetadataUnavailable, and Refused if reads stay stale.
+        """
+        key = self._keyspace.subscription(topic, name)
+        for _ in range(CAS_ATTEMPTS):
+            found = await self._store.get(key)
+            if found is not None and decode_subscription(found.value).subscription_id == subscription_id:
+                return False
+            is_present = absent(key) if found is None else unchanged(key, found.mod_revision)
+            topic_key = self._keyspace.topic(topic)
+            if await self._holds(is_present, exists(topic_key)):
+                return True
+            if await self._holds(absent(topic_key)):
+                return False
+        raise too_many_changes("subscription", name)
+
+    async def all(self, topic: str, at_least: int = 0) -> list[SubscriptionRecord]:
+        """Those of the topic, by name, as of the revision `at_least` or later. Raises MetadataUnavailable."""
+        found = listing.items(self._store, self._keyspace.subscriptions_prefix(topic), at_least=at_least)
+        return [decode_subscription(item.value) async for item in found]
+
+    async def check_free(self, topic: str) -> None:
+        """Raises Refused for a schedule, which has one subscription, of its own."""
+        stored = await self._topics.get(topic)
+        if stored is not None and stored.record.purpose is TopicPurpose.SCHEDULE:
+            raise order_refused(
+                f"messages wait here until they enter {stored.record.source}, and only that takes them: use a "
+                f"subscription there topic=`{topic}`"
+            )
+
+    async def create(
+        self, topic: str, name: str, kind: SubscriptionType, start: StartPosition, mark: bytes = b""
+    ) -> SubscriptionRecord:
+        """Durable on return. Finds the subscription if it was created with this mark before; empty = none.
+
+        Raises Refused(ALREADY_EXISTS or TOPIC_NOT_FOUND), and as `check_free`.
+        """
+        await self.check_free(topic)
+        key = self._keyspace.subscription(topic, name)
+        number = await self._ids.next_id(COUNTER_SUBSCRIPTION)
+        marks = (mark,) if mark else ()
+        record = SubscriptionRecord(topic, name, number, kind, start, self._now_us(), seek_marks=marks)
+        for _ in range(CAS_ATTEMPTS):
+            stored = await self._topics.read_usable(topic)
+            if stored.record.layout_epoch > FIRST_EPOCH:
+                record = replace(record, layout_epoch=stored.record.layout_epoch)
+            try:
+                compares = [self._topics.is_unchanged(stored), absent(key)]
+                if (await self._store.txn(compares, [Put(key, encode_subscription(record))])).succeeded:
+                    return record
+            except MetadataUnavailable:
+                pass  # The id is used once: a record with it is ours.
+            found = await self.get(topic, name)
+            if found is not None and (found.subscription_id == number or mark in found.seek_marks):
+                return found
+            if found is not None:
+                raise already_exists("subscription", name)
+        raise too_many_changes("subscription", name)
+
+    async def open(
+        self, topic: str, name: str, kind: SubscriptionType, start: StartPosition | None
+    ) -> SubscriptionRecord:
+        """The record for a consumer that opens the subscription with this type; created if a start is given.
+
+        A subscription without a type gets this one; UNDECIDED accepts any type. Raises Refused(CONSUMER_BUSY) for
+        another type, and as `check_free`.
+        """
+        await self.check_free(topic)
+        key = self._keyspace.subscription(topic, name)
+        for _ in range(CAS_ATTEMPTS):
+            found = await self._store.get(key)
+            if found is None:
+                if start is None:
+                    raise subscription_not_found(topic, name)
+                try:
+                    return await self.create(topic, name, kind, start)
+                except Refused as refused:
+                    if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
+                        raise
+                    continue
+            record = decode_subscription(found.value)
+            if kind in (record.type, SubscriptionType.UNDECIDED):
+                return record
+            if record.type is not SubscriptionType.UNDECIDED:
+                raise _other_type(record)
+            record = replace(record, type=kind)
+            is_unchanged = unchanged(key, found.mod_revision)
+            if (await self._store.txn([is_unchanged], [Put(key, encode_subscription(record))])).succeeded:
+                return record
+        raise too_many_changes("subscription", name)
+
+    async def seek(self, topic: str, name: str, start: StartPosition, mark: bytes) -> SubscriptionRecord:
+        """Moves the subscription to this position, in all shards: each applies the record that is returned.
+
+        Durable on return. A seek with this mark that was made before is not repeated: newer ones count.
+        Raises Refused(SUBSCRIPTION_NOT_FOUND or TOPIC_NOT_FOUND), as `check_free`, MetadataUnavailable.
+        """
+        await self.check_free(topic)
+        key = self._keyspace.subscription(topic, name)
+        for _ in range(CAS_ATTEMPTS):
+            stored = await self._topics.read_usable(topic)
+            found = await self._store.get(key)
+            if found is None:
+                raise subscription_not_found(topic, name)
+            record = decode_subscription(found.value)
+            if mark in record.seek_marks:
+                return record
+            record = sought(record, stored.record, start, mark, self._now_us())
+            txn = seek_txn(self._keyspace, found.mod_revision, stored.mod_revision, record)
+            if (await self._store.txn(*txn)).succeeded:
+                return record
+        raise too_many_changes("subscription", name)
+
+    async def replace(self, record: SubscriptionRecord, after: SubscriptionRecord | None) -> bool:
+        """Changes the record; None deletes the subscription. Does nothing and returns False if it has another one."""
+        key = self._keyspace.subscription(record.topic, record.name)
+        found = await self._store.get(key)
+        if found is None or decode_subscription(found.value) != record:
+            return False
+        change = Delete(key) if after is None else Put(key, encode_subscription(after))
+        return (await self._store.txn([unchanged(key, found.mod_revision)], [change])).succeeded
+
+    async def delete(self, topic: str, name: str) -> SubscriptionRecord:
+        """Deletes the record; the brokers of the topic's shards then drop its cursors. Returns the deleted record.
+
+        Raises Refused(SUBSCRIPTION_NOT_FOUND), and as `check_free`.
+        """
+        await self.check_free(topic)
+        key = self._keyspace.subscription(topic, name)
+        for _ in range(CAS_ATTEMPTS):
+            found = await self._store.get(key)
+            if found is None:
+                raise subscription_not_found(topic, name)
+            record = decode_subscription(found.value)
+            try:
+                if (await self._store.txn([unchanged(key, found.mod_revision)], [Delete(key)])).succeeded:
+                    return record
+            except MetadataUnavailable:
+                left = await self.get(topic, name)
+                if left is not None and left.subscription_id == record.subscription_id:
+                    raise
+                return record  # The caller would try again, and find no such subscription.
+        raise too_many_changes("subscription", name)
+
+
+def _other_type(record: SubscriptionRecord) -> Refused:
+    return Refused(
+        common_pb2.ERROR_REASON_CONSUMER_BUSY,
+        f"the subscription has another type: use that type or another name topic=`{record.topic}` "
+        f"subscription=`{record.name}` type=`{record.type.name.lower()}`",
+    )

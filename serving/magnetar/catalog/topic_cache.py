@@ -1,0 +1,119 @@
+"""Records of topics, cached while a watch keeps them current. That a topic does not exist is never cached."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import dataclass
+
+from magnetar.catalog.errors import topic_being_deleted, topic_not_found
+from magnetar.metadata.cluster.linearizable import compare_with_present
+from magnetar.metadata.model.codec import decode_topic
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import TopicRecord
+from magnetar.metadata.store import Compare, MetadataStore, unchanged
+
+CACHED_TOPICS_MAX = 100_000
+
+CAS_ATTEMPTS = 16
+"""How often a compare-and-set is tried again after another broker has changed the record."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredTopic:
+    record: TopicRecord
+    mod_revision: int
+
+
+class _Read:
+    """A read of a record in progress; `outdated` if the watch has seen a change of the record since it began."""
+
+    outdated = False
+
+
+class TopicCache:
+    """The watch's events go to `changed` and `missed_changes`."""
+
+    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
+        self._store = store
+        self._keyspace = keyspace
+        self._topics: OrderedDict[str, StoredTopic] = OrderedDict()
+        self._reads: dict[str, set[_Read]] = {}
+
+    async def get(self, topic: str) -> StoredTopic | None:
+        """The record, as old as the watch at most; None if the topic does not exist."""
+        stored = self._topics.get(topic)
+        if stored is None:
+            return await self.read(topic)
+        self._topics.move_to_end(topic)
+        return stored
+
+    def known(self, topic: str) -> StoredTopic | None:
+        """The cached record."""
+        return self._topics.get(topic)
+
+    async def read(self, topic: str) -> StoredTopic | None:
+        """The record in the store. It is cached unless the watch has seen a change meanwhile: the read may be older."""
+        read = _Read()
+        reads = self._reads.setdefault(topic, set())
+        reads.add(read)
+        try:
+            found = await self._store.get(self._keyspace.topic(topic))
+        finally:
+            reads.discard(read)
+            if not reads:
+                self._reads.pop(topic, None)
+        if found is None:
+            self.forget(topic)
+            return None
+        stored, known = StoredTopic(decode_topic(found.value), found.mod_revision), self._topics.get(topic)
+        if known is not None and known.mod_revision > stored.mod_revision:
+            return known  # The read shows the past.
+        if not read.outdated:
+            self._topics[topic] = stored
+            self._topics.move_to_end(topic)
+            if len(self._topics) > CACHED_TOPICS_MAX:
+                self._topics.popitem(last=False)
+        return stored
+
+    async def read_usable(self, topic: str) -> StoredTopic:
+        """As `read`. Raises Refused(TOPIC_NOT_FOUND), also for a topic that is being deleted."""
+        return usable(topic, await self.read(topic))
+
+    def is_unchanged(self, stored: StoredTopic) -> Compare:
+        """For a transaction that is valid only while the topic has this record."""
+        return unchanged(self._keyspace.topic(stored.record.topic), stored.mod_revision)
+
+    async def is_current(self, stored: StoredTopic) -> bool:
+        """Whether the topic still has this record. Unlike a read, the answer is never stale."""
+        return (await compare_with_present(self._store, self._keyspace, self.is_unchanged(stored))).succeeded
+
+    def forget(self, topic: str) -> None:
+        self._topics.pop(topic, None)
+
+    def changed(self, topic: str, record: TopicRecord | None, revision: int) -> None:
+        """The watch has seen this change (None = deleted). A record that is not cached is not added."""
+        for read in self._reads.get(topic, ()):
+            read.outdated = True
+        cached = self._topics.get(topic)
+        if cached is None or cached.mod_revision >= revision:
+            return
+        if record is None:
+            self.forget(topic)
+        else:
+            self._topics[topic] = StoredTopic(record, revision)
+
+    def missed_changes(self) -> None:
+        """The watch may have missed changes: nothing that was read before can be trusted."""
+        self._topics.clear()
+        for reads in self._reads.values():
+            for read in reads:
+                read.outdated = True
+
+
+def usable(topic: str, stored: StoredTopic | None) -> StoredTopic:
+    """Raises Refused(TOPIC_NOT_FOUND) if the topic does not exist or is being deleted."""
+    if stored is None:
+        raise topic_not_found(topic)
+    if stored.record.deleting:
+        raise topic_being_deleted(topic)
+    return stored

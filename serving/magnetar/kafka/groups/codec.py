@@ -1,0 +1,93 @@
+"""Consumer groups as keys and values of a table (`shard/state_table.py`).
+
+    g | group id                        StoredConsumerGroup
+    o | shard id, 8 bytes | group id    StoredGroupOffset
+    t                                   how long the table has been served, microseconds as 8 bytes
+
+An offset belongs to a shard: a topic that was deleted and created again has others, and its groups start over.
+"""
+
+from __future__ import annotations
+
+from magnetar.kafka.groups.events import GroupOffset, GroupRecord, MemberRecord
+from magnetar.v1 import kafka_pb2 as pb
+
+SERVED_TIME_KEY = b"t"
+_GROUP = b"g"
+_OFFSET = b"o"
+_SHARD_BYTES = 8
+
+
+def group_key(group: str) -> bytes:
+    return _GROUP + group.encode()
+
+
+def offset_key(group: str, shard_id: int) -> bytes:
+    return _OFFSET + shard_id.to_bytes(_SHARD_BYTES, "big") + group.encode()
+
+
+def parse_key(key: bytes) -> tuple[str, int | None]:
+    """The group, and the shard whose offset it is; None: the key is that of the group's record."""
+    if key[:1] == _GROUP:
+        return key[1:].decode(), None
+    return key[1 + _SHARD_BYTES :].decode(), int.from_bytes(key[1 : 1 + _SHARD_BYTES], "big")
+
+
+def encode_group(record: GroupRecord, time_us: int) -> bytes:
+    return pb.StoredConsumerGroup(
+        generation=record.generation,
+        protocol_type=record.protocol_type,
+        protocol=record.protocol,
+        leader=record.leader,
+        members=[
+            pb.StoredGroupMember(
+                member_id=member.member_id,
+                instance_id=member.instance_id,
+                client_id=member.client_id,
+                client_host=member.client_host,
+                session_ms=round(member.session_s * 1000),
+                rebalance_ms=round(member.rebalance_s * 1000),
+                metadata=member.metadata,
+                assignment=member.assignment,
+            )
+            for member in record.members
+        ],
+        time_us=time_us,
+    ).SerializeToString(deterministic=True)
+
+
+def decode_group(data: bytes) -> tuple[GroupRecord, int]:
+    """The record, and its `time_us`."""
+    message = pb.StoredConsumerGroup.FromString(data)
+    members = tuple(
+        MemberRecord(
+            member.member_id,
+            member.instance_id if member.HasField("instance_id") else None,
+            member.client_id,
+            member.client_host,
+            member.session_ms / 1000,
+            member.rebalance_ms / 1000,
+            member.metadata,
+            member.assignment,
+        )
+        for member in message.members
+    )
+    record = GroupRecord(message.generation, message.protocol_type, message.protocol, message.leader, members)
+    return record, message.time_us
+
+
+def encode_served_time(time_us: int) -> bytes:
+    return time_us.to_bytes(8, "big")
+
+
+def decode_served_time(data: bytes) -> int:
+    return int.from_bytes(data, "big")
+
+
+def encode_offset(offset: GroupOffset) -> bytes:
+    return pb.StoredGroupOffset(**offset._asdict()).SerializeToString(deterministic=True)
+
+
+def decode_offset(data: bytes) -> GroupOffset:
+    message = pb.StoredGroupOffset.FromString(data)
+    return GroupOffset(message.topic, message.partition, message.offset, message.metadata, message.time_us)

@@ -1,0 +1,31 @@
+"""Which shards exist no more: where a consumer group is in them says nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
+
+from magnetar.catalog.internal_topics import KAFKA_GROUPS
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.model.records import TopicRecord
+
+
+async def deleted_shards(topics: TopicCatalog, named: Mapping[str, AbstractSet[int]]) -> set[int]:
+    """The deleted ones among these shards, which are named by topic and did exist. Raises MetadataUnavailable.
+
+    A cached record may be older than a shard, so it proves only that one exists. None counts as deleted if the topic of
+    the groups is missing, too: then metadata was deleted by mistake, and can be restored.
+    """
+    deleted: set[int] = set()
+    for topic, shard_ids in named.items():
+        known = topics.known_layout(topic)
+        if known is None or not shard_ids <= _shard_ids(known):
+            stored = await topics.find(topic)
+            deleted |= shard_ids if stored is None else shard_ids - _shard_ids(stored.record)
+    if deleted and await topics.find(KAFKA_GROUPS) is None:
+        return set()
+    return deleted
+
+
+def _shard_ids(record: TopicRecord) -> set[int]:
+    return {shard.shard_id for shard in record.shards}

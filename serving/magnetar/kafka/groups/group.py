@@ -1,0 +1,545 @@
+"""A consumer group of Kafka clients: who its members are, and which generation of them has which assignment. Pure.
+
+Clients choose the assignment; the group only brings them together. The rules:
+
+1. A change of the members begins a rebalance: everyone has to join again. It is complete when all have joined, or at
+   its deadline, which leaves out those that have not.
+2. Each complete one has a new generation. All members learn who the leader is, and the leader also who the others are.
+   It sends the assignment; the others wait for theirs.
+3. An assignment is answered after it was stored. So a new coordinator goes on with the same generation.
+4. A member that is not seen for its session timeout is removed. One that waits for an answer is there.
+5. A static member, which has an `instance_id`, may come back under a new id within its session, without a rebalance.
+6. The members share room for what they offer. One that takes an equal part or less always fits: if there is no room for
+   it, the member that takes the most has to leave, and is refused when it comes back.
+
+Events are methods. Some answers are not due at once: `take` returns those that are, and what has to be stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from magnetar.kafka.groups.consumer_protocol import wants_the_same
+from magnetar.kafka.groups.events import (
+    GroupEffect,
+    GroupRecord,
+    GroupState,
+    JoinAnswer,
+    JoinRequest,
+    MemberRecord,
+    StoreGroup,
+    SyncAnswer,
+)
+from magnetar.kafka.groups.eviction import crowded_out
+from magnetar.kafka.groups.member import MEMBER_BYTES, GroupMember, common_protocols, new_member, offered_bytes
+from magnetar.kafka.groups.member_budget import MemberRoom
+from magnetar.kafka.protocol.errors import ErrorCode
+
+FIRST_JOIN_S = 0.5
+"""How long an empty group waits for more members: programs start several at once, and each would begin a rebalance."""
+
+INVITED_S = 10.0
+"""How long a rebalance waits for a client that was asked to join again with its new id."""
+
+LOST_S = 3.0
+"""How long a member may be away whose connection was lost while it waited for an answer. It has no assignment yet, and
+the others wait, too."""
+
+MEMBERS_MAX = 1_000
+METADATA_BYTES_MAX = 2 << 20
+"""Metadata and names of all members together; as much again for their assignments. Both are stored in one message."""
+
+PROTOCOLS_MAX = 100
+"""That a member may offer: those of all members are compared at each join."""
+
+SESSION_MIN_S = 1.0
+SESSION_MAX_S = 1_800.0
+
+
+class ConsumerGroup:
+    """See the module.
+
+    record   as a former coordinator stored it; every member gets its whole session timeout
+    room     of all groups; give back what this one has with `close`
+    """
+
+    def __init__(self, record: GroupRecord = GroupRecord(), now_s: float = 0.0, room: MemberRoom | None = None) -> None:
+        self._room = room or MemberRoom()
+        self.state = GroupState.STABLE if record.members else GroupState.EMPTY
+        self.generation = record.generation
+        self.protocol_type = record.protocol_type
+        self.protocol = record.protocol
+        self.leader = record.leader
+        self.members: dict[str, GroupMember] = {}
+        self._instances: dict[str, str] = {}
+        self._fenced: dict[str, None] = {}
+        """Ids of static members that another client has replaced: theirs end for good. One that is only unknown may be
+        from a former coordinator, which could not store it: its client joins again."""
+        self._invited: dict[str, float] = {}
+        """Ids that were given out and not used yet, and until when they are valid."""
+        self._now_s = now_s
+        """The time of the event that is being handled."""
+        self._has_lost_members = False
+        self._deadline = 0.0
+        """Until when members have to join or sync."""
+        self._first_join_until = 0.0
+        self._numbers = 0
+        self._assigned_by = 0
+        """The number of the record with this generation's assignment; 0 = the leader has not sent it."""
+        self._replaced: list[tuple[int, JoinAnswer]] = []
+        """Answers to static members that came back; each is due when this record was stored."""
+        self._effects: list[GroupEffect] = []
+        for stored in record.members:
+            self._restore(stored)
+
+    def _restore(self, stored: MemberRecord) -> None:
+        member = GroupMember(
+            stored.member_id,
+            stored.instance_id,
+            stored.client_id,
+            stored.client_host,
+            stored.session_s,
+            stored.rebalance_s,
+            ((self.protocol, stored.metadata),),
+            self._now_s + stored.session_s,
+            stored.assignment,
+        )
+        self._add(member)
+
+    def close(self) -> None:
+        """Another object or broker has the group from now on."""
+        for member in self.members.values():
+            self._uncount(member)
+
+    def take(self) -> list[GroupEffect]:
+        """What follows from the events since the last call."""
+        effects, self._effects = self._effects, []
+        return effects
+
+    # --- joining ---
+
+    def join(self, request: JoinRequest, now_s: float) -> None:
+        self._now_s = now_s
+        error = self._problem_of_join(request)
+        member = self.members.get(request.member_id)
+        if error is not ErrorCode.NONE:
+            self._effects.append(JoinAnswer(request.caller, error, request.member_id))
+        elif not request.member_id and request.instance_id is None and request.confirms_id:
+            self._invite(request)
+        else:
+            self._admit(member, request)
+
+    def _invite(self, request: JoinRequest) -> None:
+        """One that does not come back soon leaves its place to others."""
+        if len(self.members) + len(self._invited) >= MEMBERS_MAX:
+            del self._invited[next(iter(self._invited))]
+        self._invited[request.new_id] = self._now_s + INVITED_S
+        self._effects.append(JoinAnswer(request.caller, ErrorCode.MEMBER_ID_REQUIRED, request.new_id))
+
+    def _admit(self, member: GroupMember | None, request: JoinRequest) -> None:
+        leaving = self._crowded_out(request) or ()
+        for one in leaving:
+            self._remove(self.members[one])
+        if member is not None:
+            self._join_again(member, request)
+        elif request.member_id:
+            del self._invited[request.member_id]
+            self._join_first(request.member_id, request)
+        elif request.instance_id in self._instances:
+            self._replace(self.members[self._instances[request.instance_id]], request)
+        else:
+            self._join_first(request.new_id, request)
+        if leaving:
+            self._members_removed()
+
+    def _problem_of_join(self, request: JoinRequest) -> ErrorCode:
+        if not SESSION_MIN_S <= request.session_s <= SESSION_MAX_S:
+            return ErrorCode.INVALID_SESSION_TIMEOUT
+        if request.member_id and (request.member_id not in self._invited or request.instance_id is not None):
+            error = self._problem_of(request.member_id, request.instance_id)
+            if error is not ErrorCode.NONE:
+                return error
+        elif len(self.members) >= MEMBERS_MAX and request.instance_id not in self._instances:
+            return ErrorCode.GROUP_MAX_SIZE_REACHED
+        if len(request.protocols) > PROTOCOLS_MAX:
+            return ErrorCode.INCONSISTENT_GROUP_PROTOCOL
+        if self._crowded_out(request) is None or not self._has_room(request):
+            return ErrorCode.GROUP_MAX_SIZE_REACHED
+        others = self._others(request)
+        offers = [request.protocols, *(other.protocols for other in others)]
+        common = common_protocols(offers)
+        if not request.protocol_type or not common or (others and request.protocol_type != self.protocol_type):
+            return ErrorCode.INCONSISTENT_GROUP_PROTOCOL
+        return ErrorCode.NONE
+
+    def _others(self, request: JoinRequest) -> list[GroupMember]:
+        """Without the member that joins again, or that the client replaces."""
+        replaced = self._instances.get(request.instance_id or "", request.member_id)
+        return [member for name, member in self.members.items() if name != replaced]
+
+    def _crowded_out(self, request: JoinRequest) -> list[str] | None:
+        """The members that have to leave so that this one fits; None if it is the one that takes too much."""
+        others = {member.member_id: member.offered_bytes for member in self._others(request)}
+        return crowded_out(offered_bytes(request), others, METADATA_BYTES_MAX)
+
+    def _has_room(self, request: JoinRequest) -> bool:
+        before = self.members.get(self._instances.get(request.instance_id or "", request.member_id))
+        counted_bytes = 0 if before is None else before.counted[1]
+        return self._room.allows(request.client_host, offered_bytes(request) + MEMBER_BYTES - counted_bytes)
+
+    def _count(self, member: GroupMember) -> None:
+        """After each change of what the member takes."""
+        self._uncount(member)
+        member.counted = member.client_host, member.offered_bytes + len(member.assignment) + MEMBER_BYTES
+        self._room.change(*member.counted)
+
+    def _uncount(self, member: GroupMember) -> None:
+        host, size_bytes = member.counted
+        self._room.change(host, -size_bytes)
+        member.counted = "", 0
+
+    def _join_first(self, member_id: str, request: JoinRequest) -> None:
+        member = new_member(member_id, request, self._now_s)
+        if self.state is GroupState.EMPTY:
+            self._first_join_until = self._now_s + FIRST_JOIN_S
+        self._add(member)
+        self.protocol_type = request.protocol_type
+        self._rebalance()
+
+    def _join_again(self, member: GroupMember, request: JoinRequest) -> None:
+        """The client asks again: for the answer that it missed, or for a rebalance."""
+        has_changed = request.protocols != member.protocols
+        if self.state is GroupState.STABLE:
+            # After a move of the coordinator only the metadata of one protocol is known.
+            has_changed = dict(request.protocols).get(self.protocol) != member.metadata(self.protocol)
+        self._update(member, request)
+        is_leader = member.member_id == self.leader
+        if has_changed or self.state is GroupState.JOINING or (self.state is GroupState.STABLE and is_leader):
+            # The leader of a stable group joins because the topics have changed.
+            self._rebalance()
+        else:
+            self._answer_join(member)
+
+    def _update(self, member: GroupMember, request: JoinRequest) -> None:
+        if member.joins is not None:
+            self._effects.append(JoinAnswer(member.joins, ErrorCode.REBALANCE_IN_PROGRESS, member.member_id))
+        member.join_again(request, self._now_s)
+        self._count(member)
+
+    def _replace(self, old: GroupMember, request: JoinRequest) -> None:
+        """A static member has restarted. If it wants the same as before, it gets its old assignment.
+
+        The answer names the former leader: a new one that learns that it leads would assign again, while the others of
+        a stable group do not ask for it.
+        """
+        self._end_waiting(old, ErrorCode.FENCED_INSTANCE_ID)
+        self._fenced[old.member_id] = None
+        if len(self._fenced) > MEMBERS_MAX:
+            del self._fenced[next(iter(self._fenced))]
+        leader = self.leader
+        member = new_member(request.new_id, request, self._now_s)
+        member.assignment = old.assignment
+        self.members = {
+            name if one is not old else member.member_id: one if one is not old else member
+            for name, one in self.members.items()
+        }
+        self._instances[request.instance_id or ""] = member.member_id
+        self._uncount(old)
+        self._count(member)
+        if self.leader == old.member_id:
+            self.leader = member.member_id
+        if self.state is not GroupState.STABLE or not wants_the_same(
+            member.metadata(self.protocol), old.metadata(self.protocol)
+        ):
+            self._rebalance()
+            return
+        member.joins = None
+        answer = JoinAnswer(
+            request.caller,
+            ErrorCode.NONE,
+            member.member_id,
+            self.generation,
+            self.protocol_type,
+            self.protocol,
+            leader,
+        )
+        self._replaced.append((self._store(), answer))
+
+    # --- a rebalance ---
+
+    def _rebalance(self) -> None:
+        """Everyone has to join again."""
+        if self.state is not GroupState.JOINING:
+            self.state = GroupState.JOINING
+            self._deadline = self._now_s + max((one.rebalance_s for one in self.members.values()), default=0.0)
+            for member in self.members.values():
+                member.must_sync = False
+                self._end_sync(member, ErrorCode.REBALANCE_IN_PROGRESS)
+        self._complete_if_all_joined()
+
+    def _complete_if_all_joined(self) -> None:
+        if not self.members or (self._have_all_joined and self._now_s >= self._first_join_until):
+            self._complete()
+
+    @property
+    def _have_all_joined(self) -> bool:
+        return not self._invited and all(member.joins is not None for member in self.members.values())
+
+    def _complete(self) -> None:
+        """Begins the next generation with those that have joined, and static members that may still come back."""
+        self.generation += 1
+        self._assigned_by = 0
+        self._has_lost_members = False
+        if not self.members:
+            self.state = GroupState.EMPTY
+            self.protocol = self.leader = ""
+            self._store()
+            return
+        joined = [member for member in self.members.values() if member.joins is not None]
+        self.state = GroupState.SYNCING
+        self.protocol = self._chosen_protocol()
+        if self.leader not in {member.member_id for member in joined}:
+            self.leader = joined[0].member_id
+        self._deadline = self._now_s + max(member.rebalance_s for member in joined)
+        for member in joined:
+            member.must_sync = True
+            member.assignment = b""
+            self._count(member)
+            member.seen(self._now_s)
+            self._answer_join(member)
+
+    def _chosen_protocol(self) -> str:
+        """That most members prefer among those that all support."""
+        offers = [member.protocols for member in self.members.values()]
+        common = common_protocols(offers)
+        votes = [next(name for name, _ in offer if name in common) for offer in offers]
+        return max(common, key=votes.count)
+
+    def _answer_join(self, member: GroupMember) -> None:
+        assert member.joins is not None
+        members: tuple[tuple[str, str | None, bytes], ...] = ()
+        if member.member_id == self.leader:
+            members = tuple(
+                (one.member_id, one.instance_id, one.metadata(self.protocol)) for one in self.members.values()
+            )
+        answer = JoinAnswer(
+            member.joins,
+            ErrorCode.NONE,
+            member.member_id,
+            self.generation,
+            self.protocol_type,
+            self.protocol,
+            self.leader,
+            members,
+        )
+        member.joins = None
+        self._effects.append(answer)
+
+    def sync(
+        self,
+        caller: int,
+        member_id: str,
+        instance_id: str | None,
+        generation: int,
+        assignments: Mapping[str, bytes],
+        now_s: float,
+    ) -> None:
+        """A member asks for its assignment. The leader sends those of all."""
+        self._now_s = now_s
+        error = self._problem_of_generation(member_id, instance_id, generation)
+        if error is ErrorCode.NONE and self.state is GroupState.JOINING:
+            error = ErrorCode.REBALANCE_IN_PROGRESS
+        if error is ErrorCode.NONE:
+            error = self._problem_of_size(self.members[member_id], sum(map(len, assignments.values())))
+        if error is not ErrorCode.NONE:
+            self._effects.append(SyncAnswer(caller, error))
+            return
+        member = self.members[member_id]
+        self._end_sync(member, ErrorCode.REBALANCE_IN_PROGRESS)
+        member.seen(self._now_s)
+        member.must_sync = False
+        member.syncs = caller
+        if self.state is GroupState.STABLE:
+            self._answer_sync(member)
+        elif member_id == self.leader and not self._assigned_by:
+            for one in self.members.values():
+                one.assignment = assignments.get(one.member_id, b"")
+                self._count(one)
+            self._assigned_by = self._store()
+
+    def _problem_of_size(self, member: GroupMember, assigned_bytes: int) -> ErrorCode:
+        """The error if the assignments that a member sends are too large."""
+        has_room = self.state is not GroupState.SYNCING or self._room.allows(member.client_host, assigned_bytes)
+        return ErrorCode.NONE if has_room and assigned_bytes <= METADATA_BYTES_MAX else ErrorCode.GROUP_MAX_SIZE_REACHED
+
+    def stored(self, number: int, now_s: float) -> None:
+        """The record with this number, and so all earlier ones, will be there for the next coordinator."""
+        self._now_s = now_s
+        self._effects += [answer for due, answer in self._replaced if due <= number]
+        self._replaced = [(due, answer) for due, answer in self._replaced if due > number]
+        if self.state is GroupState.SYNCING and 0 < self._assigned_by <= number:
+            self.state = GroupState.STABLE
+            for member in self.members.values():
+                if member.syncs is not None:
+                    self._answer_sync(member)
+
+    def _answer_sync(self, member: GroupMember) -> None:
+        assert member.syncs is not None
+        answer = SyncAnswer(member.syncs, ErrorCode.NONE, self.protocol_type, self.protocol, member.assignment)
+        member.syncs = None
+        member.seen(self._now_s)
+        self._effects.append(answer)
+
+    def _store(self) -> int:
+        self._numbers += 1
+        self._effects.append(StoreGroup(self._numbers, self.record()))
+        return self._numbers
+
+    def record(self) -> GroupRecord:
+        members = tuple(
+            MemberRecord(
+                one.member_id,
+                one.instance_id,
+                one.client_id,
+                one.client_host,
+                one.session_s,
+                one.rebalance_s,
+                one.metadata(self.protocol),
+                one.assignment,
+            )
+            for one in self.members.values()
+        )
+        return GroupRecord(self.generation, self.protocol_type, self.protocol, self.leader, members)
+
+    # --- other requests of members ---
+
+    def heartbeat(self, member_id: str, instance_id: str | None, generation: int, now_s: float) -> ErrorCode:
+        self._now_s = now_s
+        error = self._problem_of_generation(member_id, instance_id, generation)
+        if error is not ErrorCode.NONE:
+            return error
+        self.members[member_id].seen(self._now_s)
+        return ErrorCode.REBALANCE_IN_PROGRESS if self.state is GroupState.JOINING else ErrorCode.NONE
+
+    def commit(self, member_id: str, instance_id: str | None, generation: int, now_s: float) -> ErrorCode:
+        """Whether these offsets may be committed. A program that chooses its partitions itself names no generation.
+
+        While others join, a member may still commit what it has processed; a newer generation has begun when it syncs.
+        """
+        self._now_s = now_s
+        if generation < 0 and not member_id and not self.members:
+            return ErrorCode.NONE
+        error = self._problem_of_generation(member_id, instance_id, generation)
+        if error is not ErrorCode.NONE:
+            return error
+        self.members[member_id].seen(self._now_s)
+        return ErrorCode.REBALANCE_IN_PROGRESS if self.state is GroupState.SYNCING else ErrorCode.NONE
+
+    def leave(self, leaving: Iterable[tuple[str, str | None]], now_s: float) -> list[ErrorCode]:
+        """Member and instance id of each. An administrator names static members by their instance id alone."""
+        self._now_s = now_s
+        errors = []
+        for member_id, instance_id in leaving:
+            if self._invited.pop(member_id, None) is not None:
+                errors.append(ErrorCode.NONE)
+                continue
+            member_id = member_id or self._instances.get(instance_id or "", "")
+            errors.append(self._problem_of(member_id, instance_id))
+            if errors[-1] is ErrorCode.NONE:
+                self._remove(self.members[member_id])
+        self._members_removed()
+        return errors
+
+    def _problem_of(self, member_id: str, instance_id: str | None) -> ErrorCode:
+        if instance_id is not None and member_id in self._fenced:
+            return ErrorCode.FENCED_INSTANCE_ID
+        member = self.members.get(member_id)
+        is_known = member is not None and (instance_id is None or member.instance_id == instance_id)
+        return ErrorCode.NONE if is_known else ErrorCode.UNKNOWN_MEMBER_ID
+
+    def _problem_of_generation(self, member_id: str, instance_id: str | None, generation: int) -> ErrorCode:
+        error = self._problem_of(member_id, instance_id)
+        if error is ErrorCode.NONE and generation != self.generation:
+            return ErrorCode.ILLEGAL_GENERATION
+        return error
+
+    # --- members that vanish ---
+
+    def gone(self, caller: int, now_s: float) -> None:
+        """The connection that waited for an answer is lost. A static member may come back within its session."""
+        self._now_s = now_s
+        for member in self.members.values():
+            if caller in (member.joins, member.syncs):
+                member.joins = member.syncs = None
+                away_s = member.session_s if member.instance_id is not None else min(LOST_S, member.session_s)
+                member.expires_at = self._now_s + away_s
+
+    def due_at(self) -> float | None:
+        """When `tick` has something to do."""
+        due = [member.expires_at for member in self.members.values() if not member.is_waiting]
+        due += self._invited.values()
+        if self.state is GroupState.JOINING:
+            due += [self._deadline]
+            due += [self._first_join_until] if self._have_all_joined else []
+        elif any(member.must_sync for member in self.members.values()):
+            due.append(self._deadline)
+        return min(due, default=None)
+
+    def tick(self, now_s: float) -> None:
+        """Removes members whose time is over, and ends a rebalance that has waited long enough."""
+        self._now_s = now_s
+        self._invited = {name: until for name, until in self._invited.items() if until > self._now_s}
+        for member in list(self.members.values()):
+            if not member.is_waiting and member.expires_at <= self._now_s:
+                self._remove(member)
+        if self._now_s >= self._deadline:
+            self._deadline_reached()
+        self._members_removed()
+
+    def _deadline_reached(self) -> None:
+        if self.state is not GroupState.JOINING:
+            for member in [member for member in self.members.values() if member.must_sync]:
+                self._remove(member)
+            return
+        self._invited.clear()
+        for member in [one for one in self.members.values() if one.joins is None and one.instance_id is None]:
+            self._remove(member)
+        if any(member.joins is not None for member in self.members.values()):
+            self._complete()
+        else:
+            # Only static members are left, and none has come. The end of their sessions ends this.
+            self._deadline = self._now_s + max((one.rebalance_s for one in self.members.values()), default=0.0)
+
+    def _add(self, member: GroupMember) -> None:
+        self.members[member.member_id] = member
+        self._count(member)
+        if member.instance_id is not None:
+            self._instances[member.instance_id] = member.member_id
+
+    def _remove(self, member: GroupMember) -> None:
+        """`_members_removed` follows when all that leave are removed."""
+        del self.members[member.member_id]
+        self._uncount(member)
+        if member.instance_id is not None:
+            del self._instances[member.instance_id]
+        self._end_waiting(member, ErrorCode.UNKNOWN_MEMBER_ID)
+        self._has_lost_members = True
+
+    def _members_removed(self) -> None:
+        if self._has_lost_members and self.state is not GroupState.JOINING:
+            self._rebalance()
+        elif self.state is GroupState.JOINING:
+            self._complete_if_all_joined()
+        self._has_lost_members = False
+
+    def _end_waiting(self, member: GroupMember, error: ErrorCode) -> None:
+        if member.joins is not None:
+            self._effects.append(JoinAnswer(member.joins, error, member.member_id))
+            member.joins = None
+        self._end_sync(member, error)
+
+    def _end_sync(self, member: GroupMember, error: ErrorCode) -> None:
+        if member.syncs is not None:
+            self._effects.append(SyncAnswer(member.syncs, error))
+            member.syncs = None
+            member.seen(self._now_s)

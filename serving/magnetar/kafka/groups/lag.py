@@ -1,0 +1,146 @@
+"""What operators see of the consumer groups that this broker coordinates: members, offsets and lag.
+
+A group holds nothing back, so no shard knows of it. For the metrics, its coordinator asks the owners of the shards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import structlog
+
+from magnetar.broker.stats.lag import SubscriptionKey, SubscriptionLag
+from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.partitions import partition_shards
+from magnetar.kafka.groups.consumer_protocol import assigned_partitions
+from magnetar.kafka.groups.coordinator import Coordinator
+from magnetar.kafka.groups.events import MemberRecord
+from magnetar.kafka.groups.group_shard import ServedGroup
+from magnetar.kafka.protocol.slices import in_slices
+from magnetar.node.rpc import Refused
+from magnetar.v1 import admin_pb2 as pb
+from magnetar.v1 import common_pb2, metadata_pb2
+
+if TYPE_CHECKING:
+    from magnetar.broker.broker import Broker
+
+MEASURE_S = 30.0
+"""Between two measurements."""
+LEFT_US = 6 * 3600 * 1_000_000
+"""How long a group is measured after its last member has left: its consumers may have died, or may never come back."""
+
+log = structlog.get_logger("magnetar.kafka")
+
+
+class GroupLag:
+    """See the module."""
+
+    def __init__(self, broker: Broker, coordinator: Coordinator) -> None:
+        self._broker = broker
+        self._coordinator = coordinator
+        self._task: asyncio.Task[None] | None = None
+        broker.group_reports.own = self.report
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._run(), name="measure the lag of consumer groups")
+
+    def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def report(self, topic: str, name: str) -> Sequence[pb.SubscriptionDescription]:
+        """The groups that use the topic, or the one of this name, as far as this broker coordinates them.
+
+        Raises Refused.
+        """
+        try:
+            shards = [await self._coordinator.groups(name)] if name else await self._coordinator.all_here()
+        except Refused as refused:
+            if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER:
+                raise
+            return ()  # Every broker is asked, and so the group's coordinator.
+        layout = partition_shards(await self._broker.topics.get(topic))
+        found = [
+            described(SeenGroup(group, served), topic, layout)
+            for shard in shards
+            async for group, served in in_slices(list(shard.groups.items()))
+            if name in ("", group)
+        ]
+        return [one for one in found if one.shards or one.consumers]
+
+    async def _run(self) -> None:
+        while True:
+            await asyncio.sleep(MEASURE_S)
+            try:
+                await self.measure()
+            except Exception as error:
+                if (refused := refusal_of(error)) is None:
+                    raise
+                log.warning("the lag of consumer groups is not known", problem=refused.message)
+
+    async def measure(self) -> None:
+        """Measures the groups that have members, or had some a short time ago."""
+        by_topic: dict[str, list[SeenGroup]] = defaultdict(list)
+        for shard in self._coordinator.loaded():
+            async for name, group in in_slices(list(shard.groups.items())):
+                if group.core.members or (group.offsets and shard.unused_us(group) < LEFT_US):
+                    seen = SeenGroup(name, group)
+                    for topic in {offset.topic for offset in seen.offsets.values()}:
+                        by_topic[topic].append(seen)
+        lags: dict[SubscriptionKey, SubscriptionLag] = {}
+        for topic, groups in by_topic.items():
+            try:
+                layout = partition_shards(await self._broker.topics.get(topic))
+            except Refused:
+                continue  # The topic was deleted.
+            reports = [described(group, topic, layout) for group in groups]
+            await self._broker.group_reports.measure(topic, reports)
+            lags |= {(topic, report.subscription): self._lag(report) for report in reports if report.backlog_messages}
+        self._broker.lag_task.groups = lags
+
+    def _lag(self, report: pb.SubscriptionDescription) -> SubscriptionLag:
+        oldest_us = self._coordinator.now_us() - round(report.oldest_age_s * 1e6)
+        return SubscriptionLag(report.backlog_messages, report.backlog_bytes, oldest_us, consumers=1)
+
+
+class SeenGroup:
+    """A group as it is now. What its members sent each other is parsed once, for all of its topics."""
+
+    def __init__(self, name: str, group: ServedGroup) -> None:
+        self.name = name
+        self.offsets = dict(group.offsets)
+        self.consumers: dict[str, list[tuple[int, MemberRecord]]] = defaultdict(list)
+        """The partitions of a topic, each with its member."""
+        record = group.core.record()
+        for member in record.members:
+            for topic, partitions in assigned_partitions(record, member.assignment).items():
+                self.consumers[topic] += [(partition, member) for partition in partitions]
+
+
+def described(group: SeenGroup, topic: str, layout: Sequence[int]) -> pb.SubscriptionDescription:
+    """The group in this topic. `layout`: the shards of its partitions."""
+    consumers = [
+        pb.ConsumerDescription(
+            consumer=member.instance_id or member.member_id,
+            shard_id=layout[partition],
+            active=True,
+            client=f"{member.client_id} {member.client_host.removeprefix('/')}",
+        )
+        for partition, member in group.consumers.get(topic.rpartition("/")[2], ())
+        if 0 <= partition < len(layout)
+    ]
+    uncommitted = sorted({consumer.shard_id for consumer in consumers} - group.offsets.keys())
+    return pb.SubscriptionDescription(
+        subscription=group.name,
+        type=metadata_pb2.SUBSCRIPTION_TYPE_KAFKA,
+        shards=[
+            pb.CursorDescription(shard_id=shard_id, floor=group.offsets[shard_id].offset)
+            for shard_id in layout
+            if shard_id in group.offsets
+        ],
+        consumers=consumers,
+        waiting_for=[f"shard {one}: no offset is committed, so its messages are not counted" for one in uncommitted],
+    )

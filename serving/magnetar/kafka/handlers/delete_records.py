@@ -1,0 +1,78 @@
+"""Kafka clients delete the oldest messages of a partition: Kafka Streams does that with what it has processed.
+
+From the answer on, the partition begins at the given offset for every client. Native subscriptions that exist already
+still get what they have not acknowledged. The space becomes free in segments, as for all old messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from magnetar.kafka.partitions.configs import is_compacted
+from magnetar.kafka.partitions.lookup import ReadablePartitions
+from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaRequest, Message
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.kafka.protocol.slices import answers_for, in_slices
+from magnetar.managed_log.errors import LogReleased
+from magnetar.shard.shard import ServedShard
+
+if TYPE_CHECKING:
+    from magnetar.broker.broker import Broker
+
+TO_THE_END = -1
+NO_OFFSET = -1
+DELETE_S = 30.0
+"""At most; less if the client says so."""
+
+
+class RecordDeletions:
+    """See the module."""
+
+    def __init__(self, broker: Broker, partitions: ReadablePartitions) -> None:
+        self._topics = broker.topics
+        self._partitions = partitions
+
+    def handlers(self) -> Handlers:
+        return {ApiKey.DELETE_RECORDS: self._delete_records}
+
+    async def _delete_records(self, request: KafkaRequest) -> Answer:
+        due_s, topics = request.due_s(DELETE_S), []
+        async for topic in in_slices(request.body["topics"]):
+            asked = {one["partition_index"]: one["offset"] for one in topic["partitions"]}
+            shards = await self._partitions.open(request, topic["name"], asked, uses=True)
+            partitions = await self._delete_in(shards, asked, due_s)
+            topics.append({"name": topic["name"], "partitions": partitions})
+            if any(one["error_code"] == ErrorCode.NONE for one in partitions):
+                request.changed(topic)
+        return {"topics": topics}
+
+    async def _delete_in(
+        self, shards: Mapping[int, ServedShard | ErrorCode], asked: Mapping[int, int], due_s: float
+    ) -> list[Message]:
+        async def delete(number: int) -> Message:
+            return await self._delete(number, shards[number], asked[number], due_s)
+
+        return await answers_for(list(asked), delete)
+
+    async def _delete(self, number: int, shard: ServedShard | ErrorCode, offset: int, due_s: float) -> Message:
+        """The answer for one partition."""
+        error = shard if isinstance(shard, ErrorCode) else await self._delete_below(shard, offset, due_s)
+        begin = NO_OFFSET if error or isinstance(shard, ErrorCode) else shard.log.kept_from
+        return {"partition_index": number, "low_watermark": begin, "error_code": error}
+
+    async def _delete_below(self, shard: ServedShard, offset: int, due_s: float) -> ErrorCode:
+        end = shard.log.end_offset
+        if not TO_THE_END <= offset <= end:
+            return ErrorCode.OFFSET_OUT_OF_RANGE
+        try:
+            async with asyncio.timeout_at(due_s):
+                if is_compacted(dict((await self._topics.get(shard.topic)).kafka_settings)):
+                    return ErrorCode.POLICY_VIOLATION
+                await shard.log.delete_below(end if offset == TO_THE_END else offset)
+        except LogReleased:
+            return ErrorCode.NOT_LEADER_OR_FOLLOWER
+        except TimeoutError:
+            return ErrorCode.REQUEST_TIMED_OUT
+        return ErrorCode.NONE

@@ -1,0 +1,118 @@
+"""Groups as administrators see them: listed, described and deleted."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from magnetar.kafka.groups.authorization import own_offsets
+from magnetar.kafka.groups.coordinator import Coordinator
+from magnetar.kafka.groups.events import GroupState
+from magnetar.kafka.handlers.groups import code_of, is_hidden, problem_of_group
+from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaRequest, Message
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.kafka.protocol.slices import in_slices
+
+UNKNOWN_STATE = "Dead"
+"""The state of a group that does not exist."""
+
+
+class GroupList:
+    """See the module."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+
+    def handlers(self) -> Handlers:
+        return {
+            ApiKey.LIST_GROUPS: self._list,
+            ApiKey.DESCRIBE_GROUPS: self._describe,
+            ApiKey.DELETE_GROUPS: self._delete,
+        }
+
+    async def _list(self, request: KafkaRequest) -> Answer:
+        """Lists the groups that this broker coordinates: clients ask all brokers."""
+        states = {state.lower() for state in request.body.get("states_filter", ())}
+        groups = []
+        try:
+            shards = await self._coordinator.all_here()
+        except Exception as problem:
+            return {"error_code": code_of(problem), "groups": []}
+        for shard in shards:
+            async for name, group in in_slices(list(shard.groups.items())):
+                state = group.core.state.value
+                if (
+                    (not states or state.lower() in states)
+                    and request.connection.shows_group(name)
+                    and not is_hidden(request, name, shard, self._coordinator.namespace)
+                ):
+                    groups.append({"group_id": name, "protocol_type": group.core.protocol_type, "group_state": state})
+        return {"groups": groups}
+
+    async def _describe(self, request: KafkaRequest) -> Answer:
+        groups = dict.fromkeys(request.body["groups"])
+        return {"groups": [await self._description(request, group) async for group in in_slices(groups)]}
+
+    async def _description(self, request: KafkaRequest, group: str) -> Message:
+        answer = {
+            "group_id": group,
+            "group_state": UNKNOWN_STATE,
+            "protocol_type": "",
+            "protocol_data": "",
+            "members": [],
+        }
+        error = problem_of_group(request, group)
+        if error is not ErrorCode.NONE:
+            return answer | {"error_code": error}
+        try:
+            groups = await self._coordinator.groups(group)
+            if is_hidden(request, group, groups, self._coordinator.namespace):
+                return answer | {"error_code": ErrorCode.GROUP_AUTHORIZATION_FAILED}
+            known = groups.groups.get(group)
+        except Exception as problem:
+            return answer | {"error_code": code_of(problem)}
+        if known is None:
+            return answer
+        record, is_stable = known.core.record(), known.core.state is GroupState.STABLE
+        members = [
+            {
+                "member_id": member.member_id,
+                "group_instance_id": member.instance_id,
+                "client_id": member.client_id,
+                "client_host": member.client_host,
+                "member_metadata": member.metadata if is_stable else b"",
+                "member_assignment": member.assignment if is_stable else b"",
+            }
+            for member in record.members
+        ]
+        return {
+            "group_id": group,
+            "group_state": known.core.state.value,
+            "protocol_type": record.protocol_type,
+            "protocol_data": record.protocol if is_stable else "",
+            "members": members,
+        }
+
+    async def _delete(self, request: KafkaRequest) -> Answer:
+        results = [
+            {"group_id": group, "error_code": await self._deleted(request, group)}
+            async for group in in_slices(request.body["groups_names"])
+        ]
+        return {"results": results}
+
+    async def _deleted(self, request: KafkaRequest, group: str) -> ErrorCode:
+        error = problem_of_group(request, group)
+        if error is not ErrorCode.NONE:
+            return error
+        try:
+            groups = await self._coordinator.groups(group)
+            known = groups.groups.get(group)
+            if known is None:
+                return ErrorCode.GROUP_ID_NOT_FOUND
+            if len(own_offsets(known.offsets, partial(request.connection.shows_group, group))) < len(known.offsets):
+                return ErrorCode.GROUP_AUTHORIZATION_FAILED
+            if known.core.state is not GroupState.EMPTY:
+                return ErrorCode.NON_EMPTY_GROUP
+            await groups.delete(group)
+        except Exception as problem:
+            return code_of(problem)
+        return ErrorCode.NONE

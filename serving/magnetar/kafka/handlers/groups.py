@@ -1,0 +1,215 @@
+"""What members of consumer groups ask: who coordinates their group, and to join, stay in and leave it."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+from uuid import uuid4
+
+import structlog
+
+from magnetar.catalog.errors import refusal_of
+from magnetar.kafka.groups.authorization import is_foreign
+from magnetar.kafka.groups.coordinator import Coordinator, GroupsLoading
+from magnetar.kafka.groups.events import JoinRequest
+from magnetar.kafka.groups.group_shard import GroupShard
+from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaRequest, Message
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.rpc.address import split_address
+from magnetar.v1 import common_pb2
+
+if TYPE_CHECKING:
+    from magnetar.kafka.handlers.metadata import ClusterAnswers
+
+CONFIRMS_ID_FROM = 4
+"""The version of JoinGroup from which on a client joins again with the id that it is given."""
+
+LIBRDKAFKA_FINDS_BY = 2
+"""Its version of FindCoordinator, and of older clients. Java's has a higher one."""
+
+GROUP_LENGTH_MAX = 1_000
+"""Each offset is stored with the group's id."""
+
+log = structlog.get_logger("magnetar.kafka")
+
+NO_NODE = {"node_id": -1, "host": "", "port": -1}
+
+
+class GroupAnswers:
+    """See the module."""
+
+    def __init__(self, coordinator: Coordinator, cluster: ClusterAnswers) -> None:
+        self._coordinator = coordinator
+        self._cluster = cluster
+        self._has_warned = False
+
+    def handlers(self) -> Handlers:
+        return {
+            ApiKey.FIND_COORDINATOR: self._find_coordinator,
+            ApiKey.JOIN_GROUP: self._join,
+            ApiKey.SYNC_GROUP: self._sync,
+            ApiKey.HEARTBEAT: self._heartbeat,
+            ApiKey.LEAVE_GROUP: self._leave,
+        }
+
+    async def _find_coordinator(self, request: KafkaRequest) -> Answer:
+        if request.body.get("key_type", 0) != 0:
+            problem = "transactions are not supported: use a producer without a transactional id"
+            return {"error_code": _no_transactions(request.version), "error_message": problem, **NO_NODE}
+        try:
+            shard_id = await self._coordinator.shard_id(request.body["key"])
+        except Exception as error:
+            refused = refusal_of(error)
+            if refused is None:
+                raise
+            if refused.reason == common_pb2.ERROR_REASON_REFUSED and not self._has_warned:
+                self._has_warned = True  # Clients do not show the reason, and repeat their request.
+                log.warning("Kafka clients cannot consume in groups", reason=refused.message)
+            return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE, "error_message": refused.message, **NO_NODE}
+        nodes = self._cluster.nodes(request.connection.local)
+        leader = self._cluster.leader(shard_id, nodes)
+        for node in nodes.values():
+            if node.number == leader:
+                return {"node_id": node.number, "host": node.host, "port": node.port}
+        problem = "Kafka clients cannot reach the group's coordinator now: it is starting, or has no kafka_listen"
+        return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE, "error_message": problem, **NO_NODE}
+
+    async def _join(self, request: KafkaRequest) -> Answer:
+        body, group = request.body, request.body["group_id"]
+        error = problem_of_group(request, group)
+        answer = {"error_code": error, "leader": "", "member_id": body["member_id"], "members": []}
+        if error is not ErrorCode.NONE:
+            return answer
+        try:
+            groups = await self._coordinator.groups(group)
+            if is_hidden(request, group, groups, self._coordinator.namespace):
+                return answer | {"error_code": ErrorCode.GROUP_AUTHORIZATION_FAILED}
+            joined = await groups.join(group, _join_request(request, groups.new_caller()))
+        except Exception as problem:
+            return answer | {"error_code": code_of(problem)}
+        members = [
+            {"member_id": member_id, "group_instance_id": instance_id, "metadata": metadata}
+            for member_id, instance_id, metadata in joined.members
+        ]
+        return {
+            "error_code": joined.error,
+            "generation_id": joined.generation,
+            "protocol_type": joined.protocol_type,
+            "protocol_name": joined.protocol,
+            "leader": joined.leader,
+            "member_id": joined.member_id,
+            "members": members,
+        }
+
+    async def _sync(self, request: KafkaRequest) -> Answer:
+        """While groups are being read, the rebalance is lost: the member joins again. Some clients stop at any other
+        error that Kafka has for that."""
+        body, group = request.body, request.body["group_id"]
+        error = problem_of_group(request, group)
+        if error is not ErrorCode.NONE:
+            return {"error_code": error, "assignment": b""}
+        assignments = {one["member_id"]: one["assignment"] for one in body["assignments"]}
+        try:
+            groups = await self._coordinator.groups(group)
+            synced = await groups.sync(
+                group, body["member_id"], body.get("group_instance_id"), body["generation_id"], assignments
+            )
+        except GroupsLoading:
+            return {"error_code": ErrorCode.REBALANCE_IN_PROGRESS, "assignment": b""}
+        except Exception as problem:
+            return {"error_code": code_of(problem), "assignment": b""}
+        return {
+            "error_code": synced.error,
+            "protocol_type": synced.protocol_type,
+            "protocol_name": synced.protocol,
+            "assignment": synced.assignment,
+        }
+
+    async def _heartbeat(self, request: KafkaRequest) -> Answer:
+        """While groups are being read, each is taken for a member. Its session begins afterwards."""
+        body, group = request.body, request.body["group_id"]
+        error = problem_of_group(request, group)
+        if error is ErrorCode.NONE:
+            try:
+                groups = await self._coordinator.groups(group)
+                error = groups.heartbeat(group, body["member_id"], body.get("group_instance_id"), body["generation_id"])
+            except GroupsLoading:
+                pass  # Some clients stop at an error that is not about their membership.
+            except Exception as problem:
+                error = code_of(problem)
+        return {"error_code": error}
+
+    async def _leave(self, request: KafkaRequest) -> Answer:
+        """Old clients leave alone, and expect one error."""
+        body, group = request.body, request.body["group_id"]
+        is_alone = "members" not in body
+        members: list[Message] = [{"member_id": body["member_id"]}] if is_alone else body["members"]
+        error, errors = problem_of_group(request, group), [ErrorCode.NONE] * len(members)
+        if error is ErrorCode.NONE:
+            try:
+                groups = await self._coordinator.groups(group)
+                if is_hidden(request, group, groups, self._coordinator.namespace):
+                    error = ErrorCode.GROUP_AUTHORIZATION_FAILED
+                else:
+                    errors = groups.leave(group, [(one["member_id"], one.get("group_instance_id")) for one in members])
+            except Exception as problem:
+                error = code_of(problem)
+        if is_alone:
+            return {"error_code": error or errors[0]}
+        left = [member | {"error_code": code} for member, code in zip(members, errors, strict=True)]
+        return {"error_code": error, "members": left if error is ErrorCode.NONE else []}
+
+
+def problem_of_group(request: KafkaRequest, group: str) -> ErrorCode:
+    if not 0 < len(group) <= GROUP_LENGTH_MAX:
+        return ErrorCode.INVALID_GROUP_ID
+    return ErrorCode.NONE if request.allows(subscription=group) else ErrorCode.GROUP_AUTHORIZATION_FAILED
+
+
+def is_hidden(request: KafkaRequest, group: str, groups: GroupShard, namespace: str) -> bool:
+    """Whether the group is one of clients with other topics. See `groups/authorization.py`."""
+    known = groups.groups.get(group)
+    return known is not None and is_foreign(known.core, namespace, partial(request.connection.shows_group, group))
+
+
+def code_of(error: Exception) -> ErrorCode:
+    """The code for a group that cannot be asked here. Clients look for its coordinator, or wait for it, and ask again.
+
+    Never COORDINATOR_NOT_AVAILABLE, at which some consumers stop for good. A defect is raised.
+    """
+    if isinstance(error, GroupsLoading):
+        return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
+    refused = refusal_of(error)
+    if refused is None:
+        raise error
+    if refused.reason == common_pb2.ERROR_REASON_MESSAGE_TOO_LARGE:
+        return ErrorCode.INVALID_REQUEST
+    return ErrorCode.NOT_COORDINATOR
+
+
+def _no_transactions(version: int) -> ErrorCode:
+    """librdkafka asks again after all errors but this one, and never shows their message. Java's client shows the
+    message of all errors but this one."""
+    is_librdkafka = version <= LIBRDKAFKA_FINDS_BY
+    return ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED if is_librdkafka else ErrorCode.INVALID_REQUEST
+
+
+def _join_request(request: KafkaRequest, caller: int) -> JoinRequest:
+    body = request.body
+    instance_id = body.get("group_instance_id")
+    session_ms = body["session_timeout_ms"]
+    rebalance_ms = body.get("rebalance_timeout_ms", -1)
+    host = split_address(request.connection.peer)[0] if request.connection.peer else ""
+    return JoinRequest(
+        caller=caller,
+        member_id=body["member_id"],
+        new_id=f"{instance_id or request.client_id}-{uuid4()}",
+        instance_id=instance_id,
+        client_id=request.client_id,
+        client_host=f"/{host}",
+        session_s=session_ms / 1000,
+        rebalance_s=(session_ms if rebalance_ms < 0 else rebalance_ms) / 1000,
+        protocol_type=body["protocol_type"],
+        protocols=tuple((one["name"], bytes(one["metadata"])) for one in body["protocols"]),
+        confirms_id=request.version >= CONFIRMS_ID_FROM,
+    )

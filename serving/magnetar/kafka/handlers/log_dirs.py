@@ -1,0 +1,61 @@
+"""How many bytes each partition has: user interfaces ask every broker, and show nothing without an answer.
+
+A broker answers for the partitions that it serves. Their bytes are those of one copy, and are on the bookies.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from magnetar.broker.server.limits import for_each_shard
+from magnetar.catalog.partitions import partition_shards
+from magnetar.kafka.handlers.metadata import ClusterAnswers
+from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaRequest, Message
+from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
+
+if TYPE_CHECKING:
+    from magnetar.broker.broker import Broker
+
+LOG_DIR = "bookies"
+
+
+class LogDirs:
+    """`node`: by which Kafka clients know this broker."""
+
+    def __init__(self, broker: Broker, cluster: ClusterAnswers, records: ClusterRecords, node: int) -> None:
+        self._broker = broker
+        self._cluster = cluster
+        self._records = records
+        self._node = node
+
+    def handlers(self) -> Handlers:
+        return {ApiKey.DESCRIBE_LOG_DIRS: self._describe}
+
+    async def _describe(self, request: KafkaRequest) -> Answer:
+        asked = request.body["topics"]
+        wanted = None if asked is None else {topic["topic"]: frozenset(topic["partitions"]) for topic in asked}
+        nodes = self._cluster.nodes(request.connection.local)
+        topics = []
+        async for record in self._cluster.visible(request):
+            name = record.topic.rpartition("/")[2]
+            here = {
+                number: shard_id
+                for number, shard_id in enumerate(partition_shards(record))
+                if (wanted is None or number in wanted.get(name, ()))
+                and self._cluster.leader(shard_id, nodes) == self._node
+            }
+            if here:
+                sizes = await for_each_shard(map(self._bytes, here.values()))
+                topics.append({"name": name, "partitions": list(map(_partition, here, sizes))})
+        return {"results": [{"log_dir": LOG_DIR, "topics": topics}]}
+
+    async def _bytes(self, shard_id: int) -> int:
+        shard = self._broker.served.get(shard_id)
+        if shard is not None:
+            return shard.log.backlog_bytes(shard.log.kept_from)
+        closed = await self._records.shard(shard_id)
+        return 0 if closed is None else sum(segment.bytes for segment in await segments(closed))
+
+
+def _partition(number: int, size_bytes: int) -> Message:
+    return {"partition_index": number, "partition_size": size_bytes, "offset_lag": 0, "is_future_key": False}

@@ -1,0 +1,269 @@
+"""What Kafka clients ask first: which APIs there are, which brokers, and which of them serves each partition.
+
+A broker is named only if Kafka clients can reach it. A partition whose owner they cannot reach has no leader for now,
+and clients ask again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncIterator, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.partitions import Partitions, partition_shards
+from magnetar.kafka.protocol.apis import Answer, ApiKey, Handler, Handlers, KafkaRequest, Message
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.kafka.protocol.slices import in_slices
+from magnetar.metadata.cluster.instance import cluster_instance
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import TopicPurpose, TopicRecord
+from magnetar.metadata.store import MetadataStore, MetadataUnavailable
+from magnetar.node.authorization import Rule
+from magnetar.node.rpc import Refused
+from magnetar.node.settings import is_every_interface
+from magnetar.rpc.address import split_address
+from magnetar.v1 import common_pb2
+from magnetar.wire.kafka.tables import MESSAGES
+from magnetar.wire.names import InvalidName, TopicName, check_name
+
+if TYPE_CHECKING:
+    from magnetar.broker.broker import Broker
+
+TOPICS_MAX = 10_000
+"""In one answer, if a client asks for all."""
+NO_LEADER = -1
+BROKERS = 1
+"""One of the two kinds of servers in a cluster of Kafka."""
+NOT_COMPUTED = -(1 << 31)
+"""For rights that a client did not ask for."""
+
+
+_NOT_FOUND = {
+    common_pb2.ERROR_REASON_TOPIC_NOT_FOUND: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+    common_pb2.ERROR_REASON_REFUSED: ErrorCode.INVALID_TOPIC_EXCEPTION,
+}
+"""Why a topic cannot be described. All else ends soon, and clients ask again."""
+
+
+@dataclass(frozen=True, slots=True)
+class KafkaNode:
+    """A broker as Kafka clients see it."""
+
+    number: int
+    host: str
+    port: int
+
+
+class ClusterAnswers:
+    """`handlers`: all that the door has; ApiVersions offers these."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        node: int,
+        handlers: Mapping[int, Handler],
+    ) -> None:
+        self._broker = broker
+        self._store = store
+        self._keyspace = keyspace
+        self._node = node
+        self._all = handlers
+        self._namespace = broker.settings.kafka_namespace
+        self._instance = ""
+        self._listed: list[TopicRecord] = []
+        """All topics of the namespace as they were found last; none if they are too many to keep."""
+
+    def handlers(self) -> Handlers:
+        return {
+            ApiKey.API_VERSIONS: self._api_versions,
+            ApiKey.METADATA: self._metadata,
+            ApiKey.DESCRIBE_CLUSTER: self._describe_cluster,
+            ApiKey.DESCRIBE_ACLS: self._describe_acls,
+            ApiKey.LIST_PARTITION_REASSIGNMENTS: self._list_reassignments,
+        }
+
+    async def _api_versions(self, _request: KafkaRequest) -> Answer:
+        offered = [
+            {"api_key": key, "min_version": MESSAGES[key].lowest, "max_version": MESSAGES[key].highest}
+            for key in sorted(self._all)
+        ]
+        return {"api_keys": offered}
+
+    async def _describe_cluster(self, request: KafkaRequest) -> Answer:
+        nodes = self.nodes(request.connection.local)
+        if request.body.get("endpoint_type", BROKERS) != BROKERS:
+            problem = "this is a broker: name it in bootstrap.servers, not in bootstrap.controllers"
+            code = ErrorCode.MISMATCHED_ENDPOINT_TYPE
+            return {"error_code": code, "error_message": problem, "cluster_id": "", "brokers": []}
+        return {
+            "error_message": None,
+            "cluster_id": await self._cluster_id(),
+            "controller_id": min(node.number for node in nodes.values()),
+            "brokers": _brokers(nodes, "broker_id"),
+            "cluster_authorized_operations": NOT_COMPUTED,
+        }
+
+    async def _describe_acls(self, _request: KafkaRequest) -> Answer:
+        """As a Kafka without an authorizer: some user interfaces understand no other error."""
+        problem = "there are no ACLs of Kafka: `magnetar access list` shows who may do what"
+        return {"error_code": ErrorCode.SECURITY_DISABLED, "error_message": problem, "resources": []}
+
+    async def _list_reassignments(self, _request: KafkaRequest) -> Answer:
+        """A partition moves at once, so there are never any."""
+        return {"topics": []}
+
+    async def _metadata(self, request: KafkaRequest) -> Answer:
+        cluster_id, nodes = await self._cluster_id(), self.nodes(request.connection.local)
+        asked = request.body["topics"]
+        if asked is None or (not asked and request.version == 0):
+            topics = [self._topic(record, nodes) async for record in self.visible(request)]
+        else:
+            names = dict.fromkeys(topic["name"] for topic in asked)
+            topics = [await self._asked(request, name, nodes) async for name in in_slices(names)]
+        return {
+            "brokers": _brokers(nodes, "node_id"),
+            "cluster_id": cluster_id,
+            "controller_id": min(node.number for node in nodes.values()),
+            "topics": topics,
+        }
+
+    async def _cluster_id(self) -> str:
+        if not self._instance:
+            self._instance = await cluster_instance(self._store, self._keyspace)
+        return self._instance
+
+    # --- brokers ---
+
+    def nodes(self, local: str = "") -> dict[str, KafkaNode]:
+        """By broker id. `local`: the address by which the client came, for a broker that has no better one."""
+        found = {
+            broker.owner.broker_id: _node(broker.kafka_node, broker.kafka_address, local)
+            for broker in self._broker.view.brokers()
+            if broker.kafka_address
+        }
+        if self._broker.settings.id not in found:  # Its session is lost, and clients still reach it.
+            found[self._broker.settings.id] = _node(self._node, local, local)
+        return found
+
+    def leader(self, shard_id: int, nodes: Mapping[str, KafkaNode]) -> int:
+        """The node that serves a shard, or will open it at the first request; NO_LEADER if clients cannot reach it."""
+        owner = self._broker.view.owner(shard_id)
+        me = self._broker.ownership.me
+        if owner is None and me is not None:
+            owner = self._broker.view.preferred(shard_id, me)
+        node = None if owner is None else nodes.get(owner.owner.broker_id)
+        return NO_LEADER if node is None else node.number
+
+    # --- topics ---
+
+    async def visible(self, request: KafkaRequest) -> AsyncIterator[TopicRecord]:
+        """The topics of which the client may know."""
+        count = 0
+        async for record in in_slices(await self._records()):
+            if record.deleting or record.purpose is TopicPurpose.SCHEDULE:
+                continue
+            if request.connection.shows(record.topic):
+                yield record
+                count += 1
+            if count == TOPICS_MAX:
+                return
+
+    async def _records(self) -> list[TopicRecord]:
+        """While the metadata store does not answer, consumers of a pattern keep the topics that they know."""
+        try:
+            prefix = f"{self._namespace}/"
+            found = [record async for record, _revision in self._broker.topics.beginning_with(prefix)]
+        except MetadataUnavailable:
+            if not self._listed:
+                raise
+            return self._listed
+        self._listed = found if len(found) <= TOPICS_MAX else []
+        return found
+
+    async def _asked(self, request: KafkaRequest, name: str, nodes: Mapping[str, KafkaNode]) -> Message:
+        """A topic by its name. It is created if it does not exist and the client may do that."""
+        try:
+            topic = str(TopicName.parse(f"{self._namespace}/{check_name('topic', name)}"))
+        except InvalidName:
+            return _absent(name, ErrorCode.INVALID_TOPIC_EXCEPTION)
+        if not request.allows(topic):
+            return _absent(name, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+        try:
+            record = await self._find(request, topic)
+        except Exception as error:
+            refused = refusal_of(error)
+            if refused is None:
+                raise
+            return _absent(name, _NOT_FOUND.get(refused.reason, ErrorCode.LEADER_NOT_AVAILABLE))
+        if record.purpose is TopicPurpose.SCHEDULE:
+            return _absent(name, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+        return self._topic(record, nodes)
+
+    async def _find(self, request: KafkaRequest, topic: str) -> TopicRecord:
+        """Raises Refused."""
+        try:
+            return await self._broker.topics.get(topic)
+        except Refused as refused:
+            if refused.reason != common_pb2.ERROR_REASON_TOPIC_NOT_FOUND or not self._may_create(request, topic):
+                raise
+        try:
+            return await self._broker.topics.create(topic, self._broker.settings.kafka_partitions, Partitions())
+        except Refused as refused:
+            if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
+                raise
+        # Another client was faster, or it is still being deleted.
+        return await self._broker.topics.get(topic)
+
+    def _may_create(self, request: KafkaRequest, topic: str) -> bool:
+        wanted = self._broker.settings.kafka_auto_create and request.body.get("allow_auto_topic_creation", True)
+        return wanted and request.connection.allows(Rule.PRODUCE, topic)
+
+    def _topic(self, record: TopicRecord, nodes: Mapping[str, KafkaNode]) -> Message:
+        leaders = [self.leader(shard_id, nodes) for shard_id in partition_shards(record)]
+        return {
+            "name": record.topic.rpartition("/")[2],
+            "topic_id": _topic_id(self._instance, record),
+            "partitions": [_partition(number, leader) for number, leader in enumerate(leaders)],
+            "topic_authorized_operations": NOT_COMPUTED,
+        }
+
+    async def topic_id(self, record: TopicRecord) -> bytes:
+        await self._cluster_id()
+        return _topic_id(self._instance, record)
+
+
+def _node(number: int, address: str, local: str) -> KafkaNode:
+    host, port = split_address(address)
+    if is_every_interface(host) and local:
+        host = split_address(local)[0]
+    return KafkaNode(number, host.strip("[]"), port)
+
+
+def _topic_id(instance: str, record: TopicRecord) -> bytes:
+    """Unique, since the number of a shard is never reused."""
+    cluster = hashlib.sha256(instance.encode()).digest()[:8]
+    return cluster + min(shard.shard_id for shard in record.shards).to_bytes(8, "big")
+
+
+def _brokers(nodes: Mapping[str, KafkaNode], number: str) -> list[Message]:
+    return [{number: node.number, "host": node.host, "port": node.port} for node in nodes.values()]
+
+
+def _partition(number: int, leader: int) -> Message:
+    """Only the owner of a shard is shown: where its messages are stored is not a concern of clients."""
+    replicas = [leader] if leader != NO_LEADER else []
+    return {
+        "error_code": ErrorCode.NONE if replicas else ErrorCode.LEADER_NOT_AVAILABLE,
+        "partition_index": number,
+        "leader_id": leader,
+        "replica_nodes": replicas,
+        "isr_nodes": replicas,
+    }
+
+
+def _absent(name: str, error: ErrorCode) -> Message:
+    return {"error_code": error, "name": name, "partitions": []}

@@ -1,0 +1,240 @@
+"""The offsets that consumer groups commit, fetch and delete.
+
+A group's offset belongs to a shard. Clients name it by topic and partition, which are looked up each time: a topic that
+was deleted and created again has no offsets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from functools import partial
+from typing import TYPE_CHECKING
+
+from magnetar.catalog.errors import topic_name
+from magnetar.catalog.partitions import partition_shards
+from magnetar.kafka.groups.authorization import own_offsets
+from magnetar.kafka.groups.consumer_protocol import consumed_topics
+from magnetar.kafka.groups.coordinator import Coordinator
+from magnetar.kafka.groups.events import GroupOffset
+from magnetar.kafka.handlers.groups import code_of, problem_of_group
+from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaRequest, Message
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.kafka.protocol.slices import in_slices
+from magnetar.node.rpc import Refused
+from magnetar.v1 import common_pb2
+
+if TYPE_CHECKING:
+    from magnetar.broker.broker import Broker
+
+METADATA_LENGTH_MAX = 4096
+NO_OFFSET = -1
+ASK_AGAIN = {
+    "partition_index": -1,
+    "committed_offset": NO_OFFSET,
+    "metadata": "",
+    "error_code": ErrorCode.UNSTABLE_OFFSET_COMMIT,
+}
+"""Behind the partitions of an answer that another broker coordinates the group. Without one of this error librdkafka
+looks for that broker, but does not ask it, and never reads the partitions. Other clients stop at the first error."""
+
+
+class OffsetAnswers:
+    """See the module."""
+
+    def __init__(self, broker: Broker, coordinator: Coordinator) -> None:
+        self._broker = broker
+        self._coordinator = coordinator
+        self._namespace = broker.settings.kafka_namespace
+
+    def handlers(self) -> Handlers:
+        return {
+            ApiKey.OFFSET_COMMIT: self._commit,
+            ApiKey.OFFSET_FETCH: self._fetch,
+            ApiKey.OFFSET_DELETE: self._delete,
+        }
+
+    # --- committing ---
+
+    async def _commit(self, request: KafkaRequest) -> Answer:
+        """What can be committed is, whatever else the request names."""
+        body, group = request.body, request.body["group_id"]
+        error = problem_of_group(request, group)
+        topics = [(topic, [ErrorCode.NONE] * len(topic["partitions"])) for topic in body["topics"]]
+        if error is ErrorCode.NONE:
+            try:
+                offsets: dict[int, GroupOffset] = {}
+                async for topic, errors in in_slices(topics):
+                    errors[:] = await self._take(request, topic, offsets)
+                groups = await self._coordinator.groups(group)
+                error = await groups.commit(
+                    group,
+                    body["member_id"],
+                    body.get("group_instance_id"),
+                    body["generation_id_or_member_epoch"],
+                    offsets,
+                )
+            except Exception as problem:
+                error = code_of(problem)
+        return {
+            "topics": [
+                {
+                    "name": topic["name"],
+                    "partitions": [
+                        {"partition_index": partition["partition_index"], "error_code": error or code}
+                        for partition, code in zip(topic["partitions"], errors, strict=True)
+                    ],
+                }
+                for topic, errors in topics
+            ]
+        }
+
+    async def _take(self, request: KafkaRequest, topic: Message, offsets: dict[int, GroupOffset]) -> list[ErrorCode]:
+        """Adds the offsets of a topic by shard. Returns an error for each partition."""
+        partitions = topic["partitions"]
+        try:
+            full_name = topic_name(f"{self._namespace}/{topic['name']}")
+            if not request.allows(full_name, request.body["group_id"]):
+                return [ErrorCode.TOPIC_AUTHORIZATION_FAILED] * len(partitions)
+            shards = partition_shards(await self._broker.topics.with_partitions(full_name))
+        except Refused as refused:
+            if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
+                raise
+            is_absent = refused.reason == common_pb2.ERROR_REASON_TOPIC_NOT_FOUND
+            code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if is_absent else ErrorCode.INVALID_TOPIC_EXCEPTION
+            return [code] * len(partitions)
+        errors = []
+        for partition in partitions:
+            index, metadata = partition["partition_index"], partition["committed_metadata"] or ""
+            if not 0 <= index < len(shards):
+                errors.append(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+            elif len(metadata) > METADATA_LENGTH_MAX:
+                errors.append(ErrorCode.OFFSET_METADATA_TOO_LARGE)
+            else:
+                offsets[shards[index]] = GroupOffset(full_name, index, partition["committed_offset"], metadata)
+                errors.append(ErrorCode.NONE)
+        return errors
+
+    # --- fetching ---
+
+    async def _fetch(self, request: KafkaRequest) -> Answer:
+        """A partition without an offset has none and no error, also one that does not exist: some consumers would stop
+        for good. Of a topic that the client may not consume, it gets an error: without one it would begin at the end
+        when it has the right, and pass messages."""
+        group = request.body["group_id"]
+        error = problem_of_group(request, group)
+        asked = request.body["topics"]
+        found: list[Message] = []
+        if error is ErrorCode.NONE:
+            try:
+                groups = await self._coordinator.groups(group)
+                await groups.check_newest()
+                known = groups.groups.get(group)
+                offsets = {} if known is None else dict(known.offsets)
+                if asked is None:  # Those of topics that were deleted are left out.
+                    offsets = own_offsets(offsets, partial(request.connection.shows_group, group))
+                    every = in_slices(_all_partitions(offsets))
+                    found = [_with_offsets(await self._fetched(topic, offsets)) async for topic in every]
+                else:
+                    found = [await self._asked(request, topic, offsets) async for topic in in_slices(asked)]
+            except Exception as problem:
+                error = code_of(problem)
+        if error is not ErrorCode.NONE:
+            found = [_without_offsets(topic, error) for topic in asked or ()]
+        if error is ErrorCode.NOT_COORDINATOR and found:
+            found[-1]["partitions"].append(ASK_AGAIN)
+        return {"topics": found, "error_code": error}
+
+    async def _asked(self, request: KafkaRequest, topic: Message, offsets: Mapping[int, GroupOffset]) -> Message:
+        if not request.allows(f"{self._namespace}/{topic['name']}", request.body["group_id"]):
+            return _without_offsets(topic, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+        return await self._fetched(topic, offsets)
+
+    async def _fetched(self, topic: Message, offsets: Mapping[int, GroupOffset]) -> Message:
+        """Raises Refused unless it is certain which shards the topic has."""
+        name = topic["name"]
+        try:
+            shards = partition_shards(await self._broker.topics.get(topic_name(f"{self._namespace}/{name}")))
+        except Refused as refused:
+            if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
+                raise
+            shards = ()
+        partitions = []
+        for index in topic["partition_indexes"]:
+            offset = offsets.get(shards[index]) if 0 <= index < len(shards) else None
+            partitions.append(
+                {
+                    "partition_index": index,
+                    "committed_offset": NO_OFFSET if offset is None else offset.offset,
+                    "metadata": "" if offset is None else offset.metadata,
+                }
+            )
+        return {"name": name, "partitions": partitions}
+
+    # --- deleting ---
+
+    async def _delete(self, request: KafkaRequest) -> Answer:
+        """Offsets of topics that no member consumes."""
+        group = request.body["group_id"]
+        error = problem_of_group(request, group)
+        try:
+            if error is ErrorCode.NONE:
+                return await self._deleted(request, group, request.body["topics"])
+        except Exception as problem:
+            error = code_of(problem)
+        return {"error_code": error, "topics": []}
+
+    async def _deleted(self, request: KafkaRequest, group: str, topics: list[Message]) -> Message:
+        own = {
+            topic["name"]
+            async for topic in in_slices(topics)
+            if request.allows(f"{self._namespace}/{topic['name']}", group)
+        }
+        groups = await self._coordinator.groups(group)
+        known = groups.groups.get(group)
+        if known is None:
+            return {"error_code": ErrorCode.GROUP_ID_NOT_FOUND, "topics": []}
+        consumed = consumed_topics(known.core.record())
+        if consumed is None:
+            return {"error_code": ErrorCode.NON_EMPTY_GROUP, "topics": []}
+        errors = {topic["name"]: _problem_of_deletion(topic["name"], own, consumed) for topic in topics}
+        named = {
+            (f"{self._namespace}/{topic['name']}", partition["partition_index"])
+            for topic in topics
+            if errors[topic["name"]] is ErrorCode.NONE
+            for partition in topic["partitions"]
+        }
+        shards = [shard_id for shard_id, one in known.offsets.items() if (one.topic, one.partition) in named]
+        await groups.delete_offsets(group, shards)
+        return {"topics": [_answer_to_deletion(topic, errors[topic["name"]]) for topic in topics]}
+
+
+def _problem_of_deletion(topic: str, own: Collection[str], consumed: Collection[str]) -> ErrorCode:
+    if topic not in own:
+        return ErrorCode.TOPIC_AUTHORIZATION_FAILED
+    return ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC if topic in consumed else ErrorCode.NONE
+
+
+def _all_partitions(offsets: Mapping[int, GroupOffset]) -> list[Message]:
+    """As if the client had named them all. A topic that was created again has offsets of its former shards, too."""
+    named: dict[str, set[int]] = {}
+    for offset in offsets.values():
+        named.setdefault(offset.topic.rpartition("/")[2], set()).add(offset.partition)
+    return [{"name": name, "partition_indexes": sorted(indexes)} for name, indexes in sorted(named.items())]
+
+
+def _with_offsets(topic: Message) -> Message:
+    partitions = [one for one in topic["partitions"] if one["committed_offset"] != NO_OFFSET]
+    return {"name": topic["name"], "partitions": partitions}
+
+
+def _without_offsets(topic: Message, error: ErrorCode) -> Message:
+    partitions = [
+        {"partition_index": index, "committed_offset": NO_OFFSET, "metadata": "", "error_code": error}
+        for index in topic["partition_indexes"]
+    ]
+    return {"name": topic["name"], "partitions": partitions}
+
+
+def _answer_to_deletion(topic: Message, error: ErrorCode) -> Message:
+    partitions = [{"partition_index": one["partition_index"], "error_code": error} for one in topic["partitions"]]
+    return {"name": topic["name"], "partitions": partitions}

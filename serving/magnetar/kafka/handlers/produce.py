@@ -1,0 +1,329 @@
+"""What Kafka clients publish.
+
+1. The batches of a connection are given to the logs in the order in which they came. The next request is read while
+   those before it are being stored.
+2. Stored means on the disks of a quorum, whatever `acks` says; with `acks=0` the client gets no answer at all.
+3. A shard that stores nothing, or cannot be opened, must not hold up the others, whose answers wait for its own. So
+   after `ANSWER_S` its batches are answered "perhaps stored", and new ones at once until it stores again. A shard whose
+   opening takes long and fails, again and again, holds up each connection once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
+
+import structlog
+
+from magnetar.catalog.errors import refusal_of, topic_name, topic_not_found
+from magnetar.catalog.partitions import partition_shards
+from magnetar.kafka.partitions.configs import RECORDS_OVERHEAD_BYTES
+from magnetar.kafka.partitions.connection_producers import PRODUCERS_MAX, ConnectionProducers, UnnamedProducers
+from magnetar.kafka.partitions.producer import PartitionProducer, ProducedBatch
+from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaConnection, KafkaRequest, Message
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.metadata.model.keyspace import COUNTER_KAFKA_PRODUCER
+from magnetar.node.authorization import Rule
+from magnetar.shard.producers.dedup import Verdict
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import common_pb2
+from magnetar.wire.kafka_records import (
+    NO_PRODUCER,
+    DamagedRecords,
+    MalformedRecords,
+    RecordsHeader,
+    parse_records_header,
+)
+
+if TYPE_CHECKING:
+    from magnetar.broker.broker import Broker
+
+ANSWER_S = 10.0
+"""How long a batch may take to be stored; half of the client's own limit if that is shorter."""
+ANSWER_LEAST_S = 0.5
+UNANSWERED_S = 60.0
+"""The same with `acks=0`. The client sends each batch once, and waits for nothing but room in its connection."""
+OPEN_LATE_S = 1.0
+"""An opening that fails after so long holds up no more requests: they wait for the next ones OPEN_AGAIN_S each."""
+OPEN_AGAIN_S = 0.1
+CROWDED_S = 1.0
+"""How long a connection waits for a shard that has as much to store as it may."""
+
+_ERRORS = {
+    common_pb2.ERROR_REASON_TOPIC_NOT_FOUND: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+    common_pb2.ERROR_REASON_INVALID_ARGUMENT: ErrorCode.INVALID_TOPIC_EXCEPTION,
+    common_pb2.ERROR_REASON_REFUSED: ErrorCode.INVALID_TOPIC_EXCEPTION,
+    common_pb2.ERROR_REASON_QUOTA_EXCEEDED: ErrorCode.NOT_ENOUGH_REPLICAS,
+    common_pb2.ERROR_REASON_PRODUCER_FENCED: ErrorCode.INVALID_PRODUCER_EPOCH,
+}
+"""The codes for a shard that cannot be opened here. For all others clients look for its owner and try again."""
+
+Problem = tuple[ErrorCode, str | None]
+
+
+log = structlog.get_logger("magnetar.kafka")
+
+
+class ProduceAnswer:
+    """The answer to one request: complete when each of its batches is stored or refused."""
+
+    def __init__(self) -> None:
+        self.message: Message = {"responses": []}
+        self.batches: list[tuple[PartitionProducer, ProducedBatch]] = []
+        self._unanswered = 0
+        self._complete: asyncio.Future[Answer] | None = None
+
+    def add(self, producer: PartitionProducer, batch: ProducedBatch) -> None:
+        self._unanswered += 1
+        self.batches.append((producer, batch))
+
+    def batch_answered(self) -> None:
+        self._unanswered -= 1
+        if self._unanswered == 0 and self._complete is not None:
+            self._complete.set_result(self.message)
+
+    @property
+    def is_complete(self) -> bool:
+        return self._unanswered == 0
+
+    @property
+    def has_errors(self) -> bool:
+        """Whether a batch was refused, as far as is known."""
+        return any(
+            partition["error_code"] not in (ErrorCode.NONE, ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND)
+            for topic in self.message["responses"]
+            for partition in topic["partition_responses"]
+        )
+
+    def later(self) -> asyncio.Future[Answer]:
+        self._complete = asyncio.get_running_loop().create_future()
+        return self._complete
+
+
+class ProduceRequests:
+    """See the module's rules."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._namespace = broker.settings.kafka_namespace
+        self._newest: dict[int, KafkaConnection] = {}
+        self._unnamed = UnnamedProducers()
+        self._connections: dict[KafkaConnection, ConnectionProducers] = {}
+        self._stalled: WeakKeyDictionary[ServedShard, int] = WeakKeyDictionary()
+        """How many batches a shard had stored when one took too long."""
+
+    def handlers(self) -> Handlers:
+        return {ApiKey.PRODUCE: self._produce, ApiKey.INIT_PRODUCER_ID: self._init_producer_id}
+
+    async def _init_producer_id(self, request: KafkaRequest) -> Answer:
+        """An id that no producer has had. A client that lost track of its sequences asks for another one, too."""
+        if request.body["transactional_id"] is not None:
+            return {"error_code": ErrorCode.INVALID_REQUEST, "producer_epoch": NO_PRODUCER}
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                producer_id = await self._broker.ids.next_id(COUNTER_KAFKA_PRODUCER)
+        except TimeoutError:
+            return {"error_code": ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, "producer_epoch": NO_PRODUCER}
+        return {"producer_id": producer_id, "producer_epoch": 0}
+
+    async def _produce(self, request: KafkaRequest) -> Answer | asyncio.Future[Answer]:
+        connection, loop = request.connection, asyncio.get_running_loop()
+        answer = ProduceAnswer()
+        if not self._read(request, answer):
+            connection.cut("a newer connection uses its producer, or it uses too many")
+            return None
+        is_answered = request.body["acks"] != 0
+        limit_s = min(ANSWER_S, max(request.body["timeout_ms"] / 2_000, ANSWER_LEAST_S))
+        due_s = loop.time() + (limit_s if is_answered else UNANSWERED_S)
+        problems = await self._open_producers(connection, answer, due_s)
+        await self._wait_for_room(answer, due_s)
+        for producer, batch in answer.batches:
+            if problem := problems.get(producer):
+                producer.refuse(batch, *problem)
+            elif not batch.is_answered and not self._take(producer, batch):
+                connection.cut("a newer connection uses its producer")
+                return None
+        if not is_answered:
+            if problems or answer.has_errors:
+                connection.cut("a batch was refused, and the client expects no answer that could say so")
+            return None
+        if answer.is_complete:
+            return answer.message
+        later = answer.later()
+        timer = loop.call_at(due_s, self._give_up, answer)
+        later.add_done_callback(lambda _: timer.cancel())
+        return later
+
+    # --- reading ---
+
+    def _read(self, request: KafkaRequest, answer: ProduceAnswer) -> bool:
+        """Adds the batches, and errors in place of those that are none. False: the connection has to end."""
+        if sum(1 + len(topic["partition_data"]) for topic in request.body["topic_data"]) > 2 * PRODUCERS_MAX:
+            return False
+        producers = self._producers_of(request.connection)
+        for topic in request.body["topic_data"]:
+            partitions: list[Message] = []
+            answer.message["responses"].append({"name": topic["name"], "partition_responses": partitions})
+            for data in topic["partition_data"]:
+                index, records = data["index"], data["records"] or b""
+                try:
+                    header = _header(records)
+                except MalformedRecords as error:
+                    code = ErrorCode.CORRUPT_MESSAGE if isinstance(error, DamagedRecords) else ErrorCode.INVALID_RECORD
+                    partitions.append(
+                        {"index": index, "error_code": code, "base_offset": -1, "error_message": str(error)}
+                    )
+                    continue
+                producer = producers.get(topic["name"], index, header.producer_id)
+                if producer is None:
+                    return False
+                batch = ProducedBatch(index, records, header, answer.batch_answered)
+                partitions.append(batch.answer)
+                answer.add(producer, batch)
+        return True
+
+    def _producers_of(self, connection: KafkaConnection) -> ConnectionProducers:
+        producers = self._connections.get(connection)
+        if producers is None:
+            producers = self._connections[connection] = ConnectionProducers(connection, self._newest, self._unnamed)
+            connection.on_rights_changed = producers.check_rights
+            connection.on_end(lambda: self._connections.pop(connection).close())
+        return producers
+
+    # --- opening producers at their shards ---
+
+    async def _open_producers(
+        self, connection: KafkaConnection, answer: ProduceAnswer, due_s: float
+    ) -> dict[PartitionProducer, Problem]:
+        """Returns why some are not open. An opening that takes too long goes on, and later requests do not wait."""
+        closed = {
+            producer: batch.header.producer_epoch
+            for producer, batch in answer.batches
+            if not batch.is_answered and not producer.is_open(batch.header.producer_epoch)
+        }
+        if not closed:
+            return {}
+        problems = {producer: _still_opening(producer) for producer in closed if producer.is_being_opened}
+        openings = {
+            producer: producer.begin_opening(self._open(connection, producer, epoch))
+            for producer, epoch in closed.items()
+            if producer not in problems
+        }
+        return problems | (await self._wait_for(openings, due_s) if openings else {})
+
+    async def _wait_for(
+        self, openings: dict[PartitionProducer, asyncio.Task[Problem | None]], due_s: float
+    ) -> dict[PartitionProducer, Problem]:
+        """Returns why some are not open. Those that were late before are waited for shortly, or as long as others."""
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        prompt = [opening for producer, opening in openings.items() if not producer.opens_late]
+        await asyncio.wait(prompt or openings.values(), timeout=due_s - began_s if prompt else OPEN_AGAIN_S)
+        is_late = loop.time() - began_s >= OPEN_LATE_S
+        problems = {}
+        for producer, opening in openings.items():
+            problem = opening.result() if opening.done() else _still_opening(producer)
+            producer.opens_late = problem is not None and (producer.opens_late or is_late or not opening.done())
+            if problem is not None:
+                problems[producer] = problem
+        return problems
+
+    async def _open(self, connection: KafkaConnection, producer: PartitionProducer, epoch: int) -> Problem | None:
+        try:
+            topic = topic_name(f"{self._namespace}/{producer.topic}")
+            if problem := connection.why_refused(Rule.PRODUCE, topic):
+                return ErrorCode.TOPIC_AUTHORIZATION_FAILED, problem
+            shard = await self._shard(topic, producer)
+            await producer.open(shard, epoch, self._broker.next_opening())
+            if problem := connection.why_refused(Rule.PRODUCE, topic):  # It may have changed meanwhile.
+                producer.close_opening()
+                return ErrorCode.TOPIC_AUTHORIZATION_FAILED, problem
+        except Exception as error:
+            refused = refusal_of(error)
+            if refused is None:
+                raise
+            if refused.reason == common_pb2.ERROR_REASON_REFUSED:
+                log.warning("a Kafka client cannot publish", client=connection.peer, reason=refused.message)
+            if refused.reason not in _ERRORS:
+                producer.unavailable = refused.message
+            return _ERRORS.get(refused.reason, ErrorCode.NOT_LEADER_OR_FOLLOWER), refused.message
+        return None
+
+    async def _shard(self, topic: str, producer: PartitionProducer) -> ServedShard:
+        """Raises Refused, also if the topic has no such partition."""
+        record = await self._broker.topics.with_partitions(topic)
+        producer.follow(record.kafka_settings)
+        shards = partition_shards(record)
+        if not 0 <= producer.partition < len(shards):
+            raise topic_not_found(topic)
+        return await self._broker.shard(topic, shards[producer.partition])
+
+    # --- storing ---
+
+    async def _wait_for_room(self, answer: ProduceAnswer, due_s: float) -> None:
+        """What finds no room is refused by `_take`."""
+        budget = self._broker.budget
+        with suppress(TimeoutError):
+            if budget.exhausted:
+                async with asyncio.timeout_at(due_s):
+                    await budget.room()
+            openings = [producer.opening for producer, _ in answer.batches if producer.opening is not None]
+            crowded = [
+                opening.shard.pending
+                for opening in openings
+                if opening.shard.pending.exhausted and not self._is_stalled(opening.shard)
+            ]
+            if crowded:
+                async with asyncio.timeout(CROWDED_S):
+                    for pending in crowded:
+                        await pending.room()
+
+    def _take(self, producer: PartitionProducer, batch: ProducedBatch) -> bool:
+        """False: a newer connection has opened the producer."""
+        opening = producer.opening
+        if opening is None or not producer.is_open(batch.header.producer_epoch):
+            producer.refuse(batch, ErrorCode.NOT_LEADER_OR_FOLLOWER, "the shard is moving to another broker")
+            return True
+        shard = opening.shard
+        topic = self._broker.topics.known_layout(shard.topic)
+        if topic is not None:
+            producer.follow(topic.kafka_settings)
+        append_time_ms = time.time_ns() // 1_000_000 if producer.rules.has_append_time else None
+        has_room = not (shard.pending.exhausted or self._broker.budget.exhausted or self._is_stalled(shard))
+        size_bytes_max = min(producer.rules.size_bytes_max, self._broker.max_message_bytes + RECORDS_OVERHEAD_BYTES)
+        verdict = producer.take(batch, has_room=has_room, append_time_ms=append_time_ms, size_bytes_max=size_bytes_max)
+        if verdict is Verdict.DUPLICATE or verdict is Verdict.PENDING:
+            self._broker.metrics.duplicate_batches.inc()
+        return verdict is not Verdict.SUPERSEDED
+
+    def _is_stalled(self, shard: ServedShard) -> bool:
+        return self._stalled.get(shard) == shard.published_batches
+
+    def _give_up(self, answer: ProduceAnswer) -> None:
+        """What is not stored by now may still be: it stays in its log's queue."""
+        for producer, batch in answer.batches:
+            if not batch.is_answered:
+                if producer.opening is not None:
+                    shard = producer.opening.shard
+                    self._stalled[shard] = shard.published_batches
+                batch.fail(ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "the batch is not stored yet")
+
+
+def _still_opening(producer: PartitionProducer) -> Problem:
+    """If the last opening failed, another broker may serve the shard by now: the client looks for it."""
+    if producer.unavailable:
+        return ErrorCode.NOT_LEADER_OR_FOLLOWER, producer.unavailable
+    return ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "the shard is still being opened: try again"
+
+
+def _header(records: memoryview | bytes) -> RecordsHeader:
+    """Raises DamagedRecords, MalformedRecords."""
+    header = parse_records_header(records)
+    if header.producer_id == NO_PRODUCER:
+        return header._replace(producer_epoch=0, first_sequence=0)
+    if min(header.producer_id, header.producer_epoch, header.first_sequence) < 0:
+        raise MalformedRecords("the record batch has a producer without epoch or sequence")
+    return header

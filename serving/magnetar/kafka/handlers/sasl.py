@@ -1,0 +1,99 @@
+"""Authenticates Kafka clients with the tokens of the cluster.
+
+A client names a mechanism and sends one message or two; from then on its requests have the rights of its token. It may
+do that again on the same connection, before its token ends. One that stays a stranger is cut off
+(`network/connection.py`).
+"""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import replace
+from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
+
+from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaConnection, KafkaRequest
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.kafka.protocol.sasl import Mechanism, SaslRefused, ScramServer, offered, token_in
+from magnetar.metadata.model.access_records import TokenRecord
+from magnetar.node.authorization import Caller, PortKind, Rule
+from magnetar.node.rpc import Refused
+from magnetar.node.settings import is_loopback
+from magnetar.rpc.address import split_address
+from magnetar.v1 import common_pb2
+
+if TYPE_CHECKING:
+    from magnetar.auth.authorizer import AccessView
+
+NONCE_BYTES = 18
+
+
+class SaslAnswers:
+    """`exchanges`: the mechanism that a client has named, or the SCRAM that it has begun."""
+
+    def __init__(self, access: AccessView) -> None:
+        self._access = access
+        self._exchanges: WeakKeyDictionary[KafkaConnection, Mechanism | tuple[ScramServer, TokenRecord]] = (
+            WeakKeyDictionary()
+        )
+
+    def handlers(self) -> Handlers:
+        return {ApiKey.SASL_HANDSHAKE: self._handshake, ApiKey.SASL_AUTHENTICATE: self._authenticate}
+
+    async def _handshake(self, request: KafkaRequest) -> Answer:
+        mechanisms = offered(_is_private(request.connection))
+        mechanism = mechanisms.get(request.body["mechanism"])
+        if mechanism is None:
+            return {"error_code": ErrorCode.UNSUPPORTED_SASL_MECHANISM, "mechanisms": list(mechanisms)}
+        self._exchanges[request.connection] = mechanism
+        return {"mechanisms": list(mechanisms)}
+
+    async def _authenticate(self, request: KafkaRequest) -> Answer:
+        connection = request.connection
+        exchange = self._exchanges.pop(connection, None)
+        if exchange is None:
+            return _refused(ErrorCode.ILLEGAL_SASL_STATE, "name a mechanism first")
+        message = request.body["auth_bytes"]
+        try:
+            if isinstance(exchange, tuple):
+                scram, token = exchange
+                answer = scram.last(message)
+                return self._admitted(connection, self._access.proven(token, connection.caller), answer)
+            if exchange.sends_token:
+                # What comes from this host cannot be read by others, so it counts as encrypted.
+                caller = replace(connection.caller, port=PortKind.CLIENTS)
+                caller = await self._access.authenticate(token_in(exchange, message), caller)
+                return self._admitted(connection, caller, b"")
+            return await self._begin_scram(connection, ScramServer(exchange, message, secrets.token_hex(NONCE_BYTES)))
+        except SaslRefused as refused:
+            self._access.gate.decided(connection.caller, Rule.ANYONE, None, str(refused))  # For the audit log.
+            return _refused(ErrorCode.SASL_AUTHENTICATION_FAILED, str(refused))
+        except Refused as refused:
+            if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
+                # Clients give up when a token is called wrong. After a lost connection they try again.
+                connection.cut(refused.message)
+                return None
+            return _refused(ErrorCode.SASL_AUTHENTICATION_FAILED, refused.message)
+
+    async def _begin_scram(self, connection: KafkaConnection, scram: ScramServer) -> Answer:
+        """Raises SaslRefused, Refused."""
+        token = await self._access.token(scram.token_id)
+        if token is None:
+            raise SaslRefused("the user name is not the id of a token: it is the part mgt_... before the second _")
+        self._exchanges[connection] = (scram, token)
+        keys = token.scram_sha_256 if scram.mechanism is Mechanism.SCRAM_SHA_256 else token.scram_sha_512
+        return {"error_message": None, "auth_bytes": scram.first(keys)}
+
+    def _admitted(self, connection: KafkaConnection, caller: Caller, answer: bytes) -> Answer:
+        connection.caller = caller
+        connection.on_rights_changed()
+        # The client authenticates again before that.
+        return {"error_message": None, "auth_bytes": answer, "session_lifetime_ms": self._access.left_ms(caller)}
+
+
+def _is_private(connection: KafkaConnection) -> bool:
+    return connection.caller.port is PortKind.CLIENTS or is_loopback(split_address(connection.peer)[0])
+
+
+def _refused(error: ErrorCode, message: str) -> Answer:
+    return {"error_code": error, "error_message": message, "auth_bytes": b""}

@@ -1,0 +1,313 @@
+"""Kafka clients create and delete topics, and read and change their settings.
+
+Any broker carries out these requests. Replicas that a client asks for change nothing: bookies keep the copies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from magnetar.catalog.errors import refusal_of, topic_not_found
+from magnetar.catalog.layout import SHARDS_MAX
+from magnetar.catalog.partitions import Partitions, partition_shards, with_partitions
+from magnetar.catalog.policy import policy_of
+from magnetar.kafka.handlers.metadata import ClusterAnswers
+from magnetar.kafka.partitions.configs import (
+    InvalidSetting,
+    SettingChange,
+    ShownSetting,
+    altered,
+    check_batch_size,
+    checked,
+    keeping_after,
+    keeping_of,
+    shown_broker,
+    shown_topic,
+)
+from magnetar.kafka.protocol.apis import RULES, Answer, ApiKey, Handlers, KafkaRequest, Message
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.kafka.protocol.slices import in_slices
+from magnetar.metadata.model.records import TopicPurpose, TopicRecord
+from magnetar.node.authorization import Rule
+from magnetar.v1 import common_pb2
+from magnetar.wire.names import InvalidName, check_name
+
+if TYPE_CHECKING:
+    from magnetar.broker.broker import Broker
+
+TOPIC_RESOURCE = 2
+BROKER_RESOURCE = 4
+GROUP_RESOURCE = 32
+
+DEFAULT = -1
+"""What clients send in place of a number of partitions or replicas."""
+NO_ID = bytes(16)
+
+ANSWER_S = 30.0
+"""At most; less if the client says so."""
+
+_ERRORS = {
+    common_pb2.ERROR_REASON_TOPIC_NOT_FOUND: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+    common_pb2.ERROR_REASON_ALREADY_EXISTS: ErrorCode.TOPIC_ALREADY_EXISTS,
+    common_pb2.ERROR_REASON_INVALID_ARGUMENT: ErrorCode.INVALID_REQUEST,
+    common_pb2.ERROR_REASON_REFUSED: ErrorCode.POLICY_VIOLATION,
+}
+"""After all others clients try again."""
+
+
+class TopicProblem(Exception):
+    """What a client gets for one topic of its request."""
+
+    def __init__(self, code: ErrorCode, message: str | None = None) -> None:
+        super().__init__(message)
+        self.code = code
+        self.message = message
+
+
+class TopicRequests:
+    """`node`: by which Kafka clients know this broker."""
+
+    def __init__(self, broker: Broker, cluster: ClusterAnswers, node: int) -> None:
+        self._broker = broker
+        self._topics = broker.topics
+        self._settings = broker.settings
+        self._cluster = cluster
+        self._node = node
+
+    def handlers(self) -> Handlers:
+        return {
+            ApiKey.CREATE_TOPICS: self._create_topics,
+            ApiKey.DELETE_TOPICS: self._delete_topics,
+            ApiKey.CREATE_PARTITIONS: self._create_partitions,
+            ApiKey.DESCRIBE_CONFIGS: self._describe_configs,
+            ApiKey.ALTER_CONFIGS: self._alter_configs,
+            ApiKey.INCREMENTAL_ALTER_CONFIGS: self._alter_configs,
+        }
+
+    # --- creating ---
+
+    async def _create_topics(self, request: KafkaRequest) -> Answer:
+        names = Counter(topic["name"] for topic in request.body["topics"])
+
+        async def create(asked: Message) -> Message:
+            if names[asked["name"]] > 1:
+                raise TopicProblem(
+                    ErrorCode.INVALID_REQUEST, "the request names the topic more than once: name it once"
+                )
+            return await self._create(request, asked)
+
+        return {"topics": await _each(request, request.body["topics"], create, ("name",))}
+
+    async def _create(self, request: KafkaRequest, asked: Message) -> Message:
+        topic = self._named(request, asked["name"])
+        count = _partition_count(asked, self._settings.kafka_partitions)
+        settings = checked((one["name"], one["value"]) for one in asked["configs"])
+        check_batch_size(settings, self._broker.max_message_bytes)
+        partitions = Partitions(keeping_of(settings), tuple(sorted(settings.items())))
+        if request.body["validate_only"]:
+            await self._topics.check_creatable(topic, count, partitions)
+            record, topic_id = with_partitions(TopicRecord(topic, 0, ()), partitions), NO_ID
+        else:
+            record = await self._topics.create(topic, count, partitions)
+            topic_id = await self._cluster.topic_id(record)
+        shown = [_setting(one) for one in self._shown_topic(record)]
+        return {"topic_id": topic_id, "num_partitions": count, "replication_factor": 1, "configs": shown}
+
+    async def _create_partitions(self, request: KafkaRequest) -> Answer:
+        async def refuse(asked: Message) -> Message:
+            record, count = await self._visible(self._named(request, asked["name"])), asked["count"]
+            now = len(partition_shards(record))
+            if count <= now:
+                problem = f"the topic has {now} partitions already: ask for more, or for none"
+            else:
+                problem = (
+                    "a topic keeps its number of partitions, because keys and positions belong to them: create another "
+                    f"topic with {count} partitions, and publish there partitions=`{now}`"
+                )
+            raise TopicProblem(ErrorCode.INVALID_PARTITIONS, problem)
+
+        return {"results": await _each(request, request.body["topics"], refuse, ("name",))}
+
+    # --- deleting ---
+
+    async def _delete_topics(self, request: KafkaRequest) -> Answer:
+        async def delete(asked: Message) -> Message:
+            name = await self._name_of(asked["topic_id"]) if asked["name"] is None else asked["name"]
+            await self._broker.delete_topic((await self._visible(self._named(request, name))).topic)
+            return {"name": name}
+
+        if request.version < 6:
+            asked = [{"name": name, "topic_id": NO_ID} for name in request.body["topic_names"]]
+        else:
+            asked = request.body["topics"]
+        return {"responses": await _each(request, asked, delete, ("name", "topic_id"))}
+
+    async def _name_of(self, topic_id: bytes) -> str:
+        async for record, _revision in self._topics.beginning_with(f"{self._settings.kafka_namespace}/"):
+            if record.shards and await self._cluster.topic_id(record) == topic_id:
+                return record.topic.rpartition("/")[2]
+        raise TopicProblem(ErrorCode.UNKNOWN_TOPIC_ID, "no topic has this id: list the topics again")
+
+    # --- settings ---
+
+    async def _describe_configs(self, request: KafkaRequest) -> Answer:
+        async def describe(asked: Message) -> Message:
+            shown, names = await self._shown(request, asked), asked["configuration_keys"]
+            return {"configs": [_setting(one, request.body) for one in shown if not names or one.name in names]}
+
+        asked = {(one["resource_type"], one["resource_name"]): one for one in request.body["resources"]}
+        found = await _each(request, list(asked.values()), describe, ("resource_type", "resource_name"))
+        return {"results": [{"configs": []} | one for one in found]}
+
+    async def _shown(self, request: KafkaRequest, asked: Message) -> list[ShownSetting]:
+        kind, name = asked["resource_type"], asked["resource_name"]
+        if kind == TOPIC_RESOURCE:
+            return self._shown_topic(await self._visible(self._named(request, name)))
+        if kind == GROUP_RESOURCE:
+            return []  # Its members bring theirs along.
+        if kind != BROKER_RESOURCE:
+            raise TopicProblem(ErrorCode.INVALID_REQUEST, "only topics and brokers have settings: ask for theirs")
+        if not name:
+            return []  # What clients may set for all brokers: nothing.
+        if name != str(self._node):
+            problem = f"a broker knows only its own settings: ask that one node=`{self._node}`"
+            raise TopicProblem(ErrorCode.INVALID_REQUEST, problem)
+        settings, broker = self._settings, self._broker
+        return shown_broker(
+            self._node,
+            settings.kafka_partitions,
+            settings.kafka_auto_create,
+            broker.max_message_bytes,
+            request.connection.local,
+        )
+
+    def _shown_topic(self, record: TopicRecord) -> list[ShownSetting]:
+        applied = policy_of(record, self._topics.policies.known).keeping
+        return shown_topic(dict(record.kafka_settings), applied, self._broker.max_message_bytes)
+
+    async def _alter_configs(self, request: KafkaRequest) -> Answer:
+        async def alter(asked: Message) -> Message:
+            if asked["resource_type"] != TOPIC_RESOURCE:
+                problem = "only settings of topics can be changed here: a broker has its own in broker.toml"
+                raise TopicProblem(ErrorCode.INVALID_REQUEST, problem)
+            record = await self._visible(self._named(request, asked["resource_name"]))
+            change = with_changes if request.key == ApiKey.INCREMENTAL_ALTER_CONFIGS else with_settings
+            after, named = change(record, asked["configs"]), {one["name"] for one in asked["configs"]}
+            changed = {name: value for name, value in after.kafka_settings if name in named}
+            check_batch_size(changed, self._broker.max_message_bytes)
+            await self._topics.check_kafka_allowed(record.topic)
+            if not request.body["validate_only"]:
+                await self._topics.change(record.topic, lambda found: change(found, asked["configs"]))
+            return {}
+
+        found = await _each(request, request.body["resources"], alter, ("resource_type", "resource_name"))
+        return {"responses": found}
+
+    # --- finding a topic ---
+
+    def _named(self, request: KafkaRequest, name: str) -> str:
+        """The topic's full name, if it can have that name and the client has the right."""
+        try:
+            topic = f"{self._settings.kafka_namespace}/{check_name('topic', name)}"
+        except InvalidName as error:
+            raise TopicProblem(ErrorCode.INVALID_TOPIC_EXCEPTION, str(error)) from None
+        if problem := request.why_refused(topic):
+            raise TopicProblem(ErrorCode.TOPIC_AUTHORIZATION_FAILED, problem)
+        return topic
+
+    async def _visible(self, topic: str) -> TopicRecord:
+        record = await self._topics.get(topic)
+        if record.purpose is TopicPurpose.SCHEDULE:
+            raise topic_not_found(topic)
+        return record
+
+
+async def _each(
+    request: KafkaRequest, asked: list[Message], answer: Callable[[Message], Awaitable[Message]], named: tuple[str, ...]
+) -> list[Message]:
+    """The answer for each topic of the request. An error is that of one topic alone. `named`: fields that come back."""
+    due_s, found = request.due_s(ANSWER_S), []
+    async for one in in_slices(asked):
+        try:
+            async with asyncio.timeout_at(due_s):
+                outcome = await answer(one)
+            if RULES[request.key] is Rule.ADMIN and not request.body.get("validate_only"):
+                request.changed(one)
+        except Exception as error:
+            problem = _problem_of(error)
+            if problem is None:
+                raise
+            outcome = {"error_code": problem.code, "error_message": problem.message}
+        found.append({name: one[name] for name in named} | outcome)
+    return found
+
+
+def _problem_of(error: Exception) -> TopicProblem | None:
+    """None for a defect of the program."""
+    if isinstance(error, TopicProblem):
+        return error
+    if isinstance(error, InvalidSetting):
+        return TopicProblem(ErrorCode.INVALID_CONFIG, str(error))
+    if isinstance(error, TimeoutError):
+        return TopicProblem(ErrorCode.REQUEST_TIMED_OUT, "it took too long, and may have been done: look, or try again")
+    refused = refusal_of(error)
+    if refused is None:
+        return None
+    return TopicProblem(_ERRORS.get(refused.reason, ErrorCode.REQUEST_TIMED_OUT), refused.message)
+
+
+def _partition_count(asked: Message, default: int) -> int:
+    """The partitions of a new topic. Clients may also name the brokers of each partition, which are not followed."""
+    count, replicas, assigned = asked["num_partitions"], asked["replication_factor"], asked["assignments"]
+    if assigned:
+        if sorted(one["partition_index"] for one in assigned) != list(range(len(assigned))):
+            raise TopicProblem(ErrorCode.INVALID_REPLICA_ASSIGNMENT, "number the partitions from 0, without gaps")
+        count = len(assigned)
+    elif replicas != DEFAULT and replicas < 1:
+        raise TopicProblem(ErrorCode.INVALID_REPLICATION_FACTOR, "name 1 replica or more, or -1 for the default")
+    if count == DEFAULT:
+        return default
+    if not 1 <= count <= SHARDS_MAX:
+        problem = f"a topic cannot have {count} partitions: choose 1 to {SHARDS_MAX}"
+        raise TopicProblem(ErrorCode.INVALID_PARTITIONS, problem)
+    return int(count)
+
+
+def with_changes(record: TopicRecord, asked: Sequence[Message]) -> TopicRecord:
+    """The topic after a client has changed some of its settings. Raises InvalidSetting."""
+    return _altered(record, [(one["name"], one["config_operation"], one["value"]) for one in asked])
+
+
+def with_settings(record: TopicRecord, asked: Sequence[Message]) -> TopicRecord:
+    """The topic with these settings, and the defaults of all others. Raises InvalidSetting."""
+    named = {one["name"] for one in asked}
+    others = [(name, int(SettingChange.DELETE), None) for name, _ in record.kafka_settings if name not in named]
+    return _altered(record, [*others, *((one["name"], int(SettingChange.SET), one["value"]) for one in asked)])
+
+
+def _altered(record: TopicRecord, changes: Sequence[tuple[str, int, str | None]]) -> TopicRecord:
+    before, names = dict(record.kafka_settings), [name for name, _, _ in changes]
+    settings = altered(before, changes)
+    after = replace(record, kafka_settings=tuple(sorted(settings.items())))
+    keeping = keeping_after(record.policy.keeping, before, settings, names)
+    if keeping == record.policy.keeping:
+        return after
+    return replace(after, policy=replace(record.policy, keeping=keeping), exact_retention=True)
+
+
+def _setting(shown: ShownSetting, asked: Message | None = None) -> Message:
+    """`asked`: the request, if it may want more than the value."""
+    synonyms = [{"name": shown.name, "value": shown.value, "source": shown.source}]
+    return {
+        "name": shown.name,
+        "value": shown.value,
+        "read_only": shown.is_read_only,
+        "config_source": shown.source,
+        "is_sensitive": False,
+        "synonyms": synonyms if asked and asked["include_synonyms"] else [],
+        "config_type": shown.type,
+    }

@@ -1,0 +1,1 @@
+"""The Kafka listener, its connections and their memory limits. Start with `listener.py`."""

@@ -1,0 +1,145 @@
+"""The port for Kafka clients. TLS and plain text share it, so that clients can be moved to TLS one by one.
+
+The first byte tells them apart: 22 begins a TLS connection, and the length of a request begins with 0 to 2.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+
+import structlog
+
+from magnetar.kafka.network.connection import KafkaLink
+from magnetar.node.authorization import PortKind
+from magnetar.node.rpc import ListenError
+from magnetar.rpc.address import split_address
+
+BACKLOG = 1024
+FIRST_BYTE_S = 30.0
+"""For a new connection to say something."""
+HANDSHAKE_S = 10.0
+CONNECTIONS_MAX = 10_000
+"""At most, and at most half of the files that the process may open: the storage always has some."""
+RETRY_S = 0.1
+SOCKET_OPTIONS = (
+    (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
+    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 60),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
+)
+"""A client whose host has vanished is noticed within 90 s."""
+TLS_RECORD = b"\x16"
+
+log = structlog.get_logger("magnetar.kafka")
+
+
+class KafkaPort:
+    """`number`: of the port.
+
+    links     the open connections
+    context   the certificate for a connection that begins; without it there is no TLS
+    """
+
+    def __init__(
+        self,
+        listen: str,
+        links: set[KafkaLink],
+        new_link: Callable[[PortKind], KafkaLink],
+        context: Callable[[], ssl.SSLContext] | None,
+    ) -> None:
+        """Takes the port, which refuses connections until `serve`. Raises ListenError."""
+        self._links = links
+        self._new_link = new_link
+        self._context = context
+        self._connecting: set[asyncio.Task[None]] = set()
+        self._accepting: asyncio.Task[None] | None = None
+        host, port = split_address(listen)
+        try:
+            family, kind, protocol, _name, address = socket.getaddrinfo(
+                host.strip("[]"), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+            )[0]
+            self._socket = socket.socket(family, kind, protocol)
+            self._socket.setblocking(False)
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            self._socket.bind(address)
+        except OSError as error:
+            raise ListenError(
+                f"cannot listen for Kafka clients: choose another port kafka_listen=`{listen}` "
+                f"cause=`{(error.strerror or str(error)).lower()}`"
+            ) from None
+        self.number: int = self._socket.getsockname()[1]
+
+    def serve(self) -> None:
+        self._socket.listen(BACKLOG)
+        self._accepting = asyncio.create_task(self._accept(), name="accept Kafka clients")
+
+    async def stop(self) -> None:
+        tasks = [*self._connecting, *([self._accepting] if self._accepting else [])]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self._socket.close()
+
+    async def _accept(self) -> None:
+        loop = asyncio.get_running_loop()
+        files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        connections_max = min(CONNECTIONS_MAX, files_max // 2)
+        while True:
+            try:
+                client, _address = await loop.sock_accept(self._socket)
+            except OSError as error:  # The client left, or the process has no more files.
+                log.warning("a Kafka client could not connect", problem=str(error))
+                await asyncio.sleep(RETRY_S)
+                continue
+            if len(self._links) + len(self._connecting) >= connections_max:
+                log.warning("too many Kafka clients: another one is refused", connections=connections_max)
+                client.close()
+                continue
+            task = asyncio.create_task(self._connect(client), name="greet a Kafka client")
+            self._connecting.add(task)
+            task.add_done_callback(self._connecting.discard)
+
+    async def _connect(self, client: socket.socket) -> None:
+        try:
+            for level, option, value in SOCKET_OPTIONS:
+                client.setsockopt(level, option, value)
+            async with asyncio.timeout(FIRST_BYTE_S):
+                first = await _first_byte(client)
+            if first != TLS_RECORD:
+                await self._link(client, PortKind.PLAIN, None)
+            elif self._context is not None:
+                await self._link(client, PortKind.CLIENTS, self._context())
+            else:
+                log.warning("a Kafka client tries TLS, and this broker has no certificate: set tls_dir")
+                client.close()
+        except (OSError, TimeoutError) as error:
+            log.info("a Kafka client did not connect", problem=str(error) or "it sent nothing")
+            client.close()
+        except asyncio.CancelledError:
+            client.close()
+            raise
+
+    async def _link(self, client: socket.socket, kind: PortKind, context: ssl.SSLContext | None) -> None:
+        await asyncio.get_running_loop().connect_accepted_socket(
+            lambda: self._new_link(kind), client, ssl=context, ssl_handshake_timeout=HANDSHAKE_S if context else None
+        )
+
+
+async def _first_byte(client: socket.socket) -> bytes:
+    """It stays in the socket. Empty if the client has left."""
+    loop, arrived = asyncio.get_running_loop(), asyncio.Event()
+    while True:
+        with suppress(BlockingIOError):
+            return client.recv(1, socket.MSG_PEEK)
+        arrived.clear()
+        loop.add_reader(client.fileno(), arrived.set)
+        try:
+            await arrived.wait()
+        finally:
+            loop.remove_reader(client.fileno())

@@ -1,0 +1,25 @@
+"""Metrics of the port for Kafka clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from prometheus_client import CollectorRegistry, Counter, Gauge
+
+from magnetar.kafka.protocol.apis import ApiKey
+
+
+class KafkaMetrics:
+    """`connections`: how many are open."""
+
+    def __init__(self, registry: CollectorRegistry, connections: Callable[[], int]) -> None:
+        Gauge("magnetar_kafka_connections", "Open connections of Kafka clients", registry=registry).set_function(
+            connections
+        )
+        requests = Counter("magnetar_kafka_requests", "Requests of Kafka clients, by API", ("api",), registry=registry)
+        self.requests = {int(key): requests.labels(key.name.lower()) for key in ApiKey}
+        self.cut = Counter(
+            "magnetar_kafka_cut_connections",
+            "Connections that the broker has closed, and not the client",
+            registry=registry,
+        )

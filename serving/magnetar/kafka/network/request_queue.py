@@ -1,0 +1,182 @@
+"""What a connection has received and not yet begun to handle, in bounded memory.
+
+1. While several requests wait, it reads no more.
+2. A large request takes memory that all connections share, as soon as its length is known. Without room the connection
+   waits, and its client with it. `request_memory.py` has the rules for clients that send slowly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+from magnetar.kafka.network.request_memory import PROMPT_S, Cut, RequestMemory
+from magnetar.kafka.protocol.requests import Frame, Frames
+
+WAITING_MAX = 16
+SMALL_BYTES = 64 << 10
+"""Requests up to this size take no shared memory."""
+
+
+class RequestInbox:
+    """`arrived` is set when a request waits. `cut` closes the connection.
+
+    host      the client's
+    is_slow   whether the client keeps its requests from being handled
+    """
+
+    def __init__(
+        self, transport: asyncio.Transport, memory: RequestMemory, cut: Cut, host: str, is_slow: Callable[[], bool]
+    ) -> None:
+        self.frames = Frames()
+        self.waiting: deque[Frame] = deque()
+        self.arrived = asyncio.Event()
+        self._transport = transport
+        self._memory = memory
+        self._cut = cut
+        self._host = host
+        self._is_slow = is_slow
+        self._loop = asyncio.get_running_loop()
+        self._taken_bytes = 0
+        """For the request that is arriving, while it is not slow."""
+        self._slow_from: asyncio.TimerHandle | None = None
+        """While a large request is arriving."""
+        self._kept_bytes = 0
+        """Bytes of large requests that wait or are handled."""
+        self._keeps_slowly = False
+        self._handled_s = 0.0
+        """The loop's time when a request was handled."""
+        self._looks: asyncio.TimerHandle | None = None
+        """While there are such requests: whether one was handled."""
+        self._room: asyncio.Task[None] | None = None
+        self._paused = self._stopped = self._closed = False
+
+    def received(self, data: bytes) -> None:
+        """Raises MalformedMessage."""
+        if self._closed:
+            return
+        found = self.frames.feed(data)
+        if found:
+            self._arriving_is_whole()
+            self.waiting.extend(found)
+            self.arrived.set()
+            if size_bytes := sum(map(_from_budget, found)):
+                self._keep(size_bytes)
+        missing = self.frames.missing
+        if self._slow_from is not None:
+            if not self._taken_bytes:
+                self._count_slow()
+        elif missing > SMALL_BYTES and self._room is None and not self._closed:
+            if self._memory.prompt.exhausted:
+                self._room = asyncio.create_task(self._wait_for_room(missing), name="wait for memory")
+            else:
+                self._take(missing)
+        self._read_or_pause()
+
+    def next(self) -> Frame:
+        """Give it back with `handled`."""
+        frame = self.waiting.popleft()
+        if not self.waiting:
+            self.arrived.clear()
+        return frame
+
+    def handled(self, frame: Frame) -> None:
+        if self._kept_bytes:
+            self._handled_s = self._loop.time()
+            self._return(_from_budget(frame))
+        self._read_or_pause()
+
+    def stop_reading(self) -> None:
+        """For good, and forgets what waits."""
+        self.close()
+        self._stopped = True
+        self._read_or_pause()
+
+    def close(self) -> None:
+        """Forgets what waits."""
+        self._closed = True
+        self._arriving_is_whole()
+        if self._room is not None:
+            self._room.cancel()
+        if self._looks is not None:
+            self._looks.cancel()
+        self._return(self._kept_bytes)
+        self.waiting.clear()
+        self.arrived.clear()
+
+    # --- large requests that are whole ---
+
+    def _keep(self, size_bytes: int) -> None:
+        self._kept_bytes += size_bytes
+        if self._keeps_slowly:
+            self._count_slow()
+            return
+        self._memory.prompt.take(size_bytes)
+        if self._looks is None:
+            self._handled_s = self._loop.time()
+            self._looks = self._loop.call_later(PROMPT_S, self._look)
+
+    def _look(self) -> None:
+        self._looks = None
+        if not self._kept_bytes or self._keeps_slowly:
+            return
+        if self._is_slow() and self._loop.time() - self._handled_s >= PROMPT_S:
+            self._memory.prompt.release(self._kept_bytes)
+            self._keeps_slowly = True
+            self._count_slow()
+        else:
+            self._looks = self._loop.call_later(PROMPT_S, self._look)
+
+    def _return(self, size_bytes: int) -> None:
+        self._kept_bytes -= size_bytes
+        if self._keeps_slowly:
+            self._keeps_slowly = self._kept_bytes > 0
+            self._count_slow()
+        else:
+            self._memory.prompt.release(size_bytes)
+
+    def _count_slow(self) -> None:
+        size_bytes = self._kept_bytes if self._keeps_slowly else 0
+        if self._slow_from is not None and not self._taken_bytes:
+            size_bytes += self.frames.arrived_bytes
+        self._memory.keep_slowly(self._cut, self._host, 0 if self._closed else size_bytes)
+
+    # --- one that is arriving ---
+
+    def _take(self, size_bytes: int) -> None:
+        self._taken_bytes = size_bytes
+        self._memory.prompt.take(size_bytes)
+        self._slow_from = self._loop.call_later(PROMPT_S, self._arrives_slowly)
+
+    def _arrives_slowly(self) -> None:
+        self._release_taken()
+        self._count_slow()
+
+    def _release_taken(self) -> None:
+        self._memory.prompt.release(self._taken_bytes)
+        self._taken_bytes = 0
+
+    def _arriving_is_whole(self) -> None:
+        if self._slow_from is not None:
+            self._slow_from.cancel()
+            self._slow_from = None
+            self._release_taken()
+            self._count_slow()
+
+    async def _wait_for_room(self, size_bytes: int) -> None:
+        while self._memory.prompt.exhausted:  # Others that waited may have taken it.
+            await self._memory.prompt.room()
+        self._room = None
+        self._take(size_bytes)
+        self._read_or_pause()
+
+    def _read_or_pause(self) -> None:
+        pause = self._stopped or self._room is not None or len(self.waiting) > WAITING_MAX
+        if pause != self._paused and not self._transport.is_closing():
+            self._paused = pause
+            (self._transport.pause_reading if pause else self._transport.resume_reading)()
+
+
+def _from_budget(frame: Frame) -> int:
+    return frame.size_bytes if frame.size_bytes > SMALL_BYTES else 0

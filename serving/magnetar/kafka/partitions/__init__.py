@@ -1,0 +1,1 @@
+"""Presents shards as Kafka partitions. Start with `producer.py` and `reader.py`."""

@@ -1,0 +1,312 @@
+"""Settings of topics and brokers, as Kafka clients see them. Pure.
+
+1. Clients get every setting that a topic of Kafka 2.8 has: some programs fail on one that is missing.
+2. What a client sets is checked, stored and returned letter for letter.
+3. `retention.ms`, `retention.bytes` and `cleanup.policy` become the topic's policy, which may also be changed without
+   Kafka: then clients get the policy's values. `max.message.bytes` and `message.timestamp.type` have their effect when
+   messages are published. All other settings have none.
+4. A topic with `cleanup.policy=compact` keeps all of its messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import IntEnum
+from typing import NamedTuple
+
+from magnetar.catalog.policy import KAFKA_RETENTION_US, TIME_MAX_US
+from magnetar.metadata.model.records import KeepingPolicy
+
+CLEANUP = "cleanup.policy"
+MESSAGE_BYTES = "max.message.bytes"
+TIMESTAMP_TYPE = "message.timestamp.type"
+RETENTION_MS = "retention.ms"
+RETENTION_BYTES = "retention.bytes"
+
+VALUE_LENGTH_MAX = 4096
+INT_MAX = (1 << 31) - 1
+LONG_MAX = (1 << 63) - 1
+UNLIMITED = "-1"
+
+RECORDS_OVERHEAD_BYTES = 64 << 10
+"""Bytes of a batch beyond its largest message: its header, keys and headers of records."""
+
+
+class InvalidSetting(ValueError):
+    """The message has the reason and the next step."""
+
+
+class ValueType(IntEnum):
+    """As DescribeConfigs reports it."""
+
+    BOOLEAN = 1
+    STRING = 2
+    INT = 3
+    LONG = 5
+    DOUBLE = 6
+    LIST = 7
+
+
+class SettingSource(IntEnum):
+    """Where the value of a setting comes from, as DescribeConfigs reports it."""
+
+    TOPIC = 1
+    BROKER = 4
+    DEFAULT = 5
+
+
+class SettingChange(IntEnum):
+    """What IncrementalAlterConfigs does to a setting. The last two change lists."""
+
+    SET = 0
+    DELETE = 1
+    APPEND = 2
+    SUBTRACT = 3
+
+
+@dataclass(frozen=True, slots=True)
+class TopicSetting:
+    """allowed   the least and the greatest number, or the words; empty: anything"""
+
+    default: str
+    type: ValueType
+    allowed: tuple[int, int] | tuple[str, ...] = ()
+
+
+_CODECS = ("uncompressed", "zstd", "lz4", "snappy", "gzip", "producer")
+_BOOLEAN = ValueType.BOOLEAN, ("true", "false")
+_INT, _LONG = ValueType.INT, ValueType.LONG
+
+TOPIC_SETTINGS: Mapping[str, TopicSetting] = {
+    CLEANUP: TopicSetting("delete", ValueType.LIST, ("compact", "delete")),
+    "compression.type": TopicSetting("producer", ValueType.STRING, _CODECS),
+    "delete.retention.ms": TopicSetting("86400000", _LONG, (0, LONG_MAX)),
+    "file.delete.delay.ms": TopicSetting("60000", _LONG, (0, LONG_MAX)),
+    "flush.messages": TopicSetting(str(LONG_MAX), _LONG, (0, LONG_MAX)),
+    "flush.ms": TopicSetting(str(LONG_MAX), _LONG, (0, LONG_MAX)),
+    "follower.replication.throttled.replicas": TopicSetting("", ValueType.LIST),
+    "index.interval.bytes": TopicSetting("4096", _INT, (0, INT_MAX)),
+    "leader.replication.throttled.replicas": TopicSetting("", ValueType.LIST),
+    "max.compaction.lag.ms": TopicSetting(str(LONG_MAX), _LONG, (1, LONG_MAX)),
+    MESSAGE_BYTES: TopicSetting("1048588", _INT, (0, INT_MAX)),
+    "message.downconversion.enable": TopicSetting("true", *_BOOLEAN),
+    "message.format.version": TopicSetting("2.8-IV1", ValueType.STRING),
+    "message.timestamp.difference.max.ms": TopicSetting(str(LONG_MAX), _LONG, (0, LONG_MAX)),
+    TIMESTAMP_TYPE: TopicSetting("CreateTime", ValueType.STRING, ("CreateTime", "LogAppendTime")),
+    "min.cleanable.dirty.ratio": TopicSetting("0.5", ValueType.DOUBLE, (0, 1)),
+    "min.compaction.lag.ms": TopicSetting("0", _LONG, (0, LONG_MAX)),
+    "min.insync.replicas": TopicSetting("1", _INT, (1, INT_MAX)),
+    "preallocate": TopicSetting("false", *_BOOLEAN),
+    RETENTION_BYTES: TopicSetting(UNLIMITED, _LONG, (-1, LONG_MAX)),
+    RETENTION_MS: TopicSetting("604800000", _LONG, (-1, LONG_MAX)),
+    "segment.bytes": TopicSetting("1073741824", _INT, (14, INT_MAX)),
+    "segment.index.bytes": TopicSetting("10485760", _INT, (0, INT_MAX)),
+    "segment.jitter.ms": TopicSetting("0", _LONG, (0, LONG_MAX)),
+    "segment.ms": TopicSetting("604800000", _LONG, (1, LONG_MAX)),
+    "unclean.leader.election.enable": TopicSetting("false", *_BOOLEAN),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ShownSetting:
+    name: str
+    value: str
+    type: ValueType
+    source: SettingSource
+    is_read_only: bool = False
+
+
+# --- what clients set ---
+
+
+def checked(settings: Iterable[tuple[str, str | None]]) -> dict[str, str]:
+    """Raises InvalidSetting."""
+    return {name: _checked(name, value) for name, value in settings}
+
+
+def altered(settings: Mapping[str, str], changes: Iterable[tuple[str, int, str | None]]) -> dict[str, str]:
+    """The settings after these changes: name, SettingChange and value of each. Raises InvalidSetting."""
+    after = dict(settings)
+    for name, kind, value in changes:
+        known = _known(name)
+        if kind == SettingChange.DELETE:
+            after.pop(name, None)
+        elif kind == SettingChange.SET:
+            after[name] = _checked(name, value)
+        elif kind in (SettingChange.APPEND, SettingChange.SUBTRACT) and known.type is ValueType.LIST:
+            given = _words(_checked(name, value))
+            words = _words(after.get(name, known.default))
+            kept = [word for word in words if word not in given]
+            after[name] = _checked(name, ",".join([*kept, *given] if kind == SettingChange.APPEND else kept))
+        else:
+            raise InvalidSetting(f"{name} is not a list, or the change {kind} does not exist: set the whole value")
+    return after
+
+
+def keeping_of(settings: Mapping[str, str]) -> KeepingPolicy:
+    """What the settings mean for old messages. None: the client has set nothing."""
+    if is_compacted(settings):
+        return KeepingPolicy(TIME_MAX_US, 0)
+    kept_ms, kept_bytes = settings.get(RETENTION_MS), settings.get(RETENTION_BYTES)
+    return KeepingPolicy(
+        None if kept_ms is None else _kept_us(int(kept_ms)),
+        None if kept_bytes is None else max(int(kept_bytes), 1) if int(kept_bytes) >= 0 else 0,
+    )
+
+
+def keeping_after(
+    keeping: KeepingPolicy, before: Mapping[str, str], after: Mapping[str, str], changed: Collection[str]
+) -> KeepingPolicy:
+    """The topic's policy after a client has changed these settings. All else stays as operators have set it."""
+    was, wanted = keeping_of(before), keeping_of(after)
+    if RETENTION_MS in changed or was.retention_us != wanted.retention_us:
+        keeping = replace(keeping, retention_us=wanted.retention_us)
+    if RETENTION_BYTES in changed or was.retention_bytes != wanted.retention_bytes:
+        keeping = replace(keeping, retention_bytes=wanted.retention_bytes)
+    return keeping
+
+
+def _kept_us(kept_ms: int) -> int:
+    return TIME_MAX_US if kept_ms < 0 else min(max(kept_ms, 1) * 1_000, TIME_MAX_US)
+
+
+class BatchRules(NamedTuple):
+    """What a topic's settings mean for batches that Kafka clients publish to it.
+
+    has_append_time   records get the time of their publishing
+    size_bytes_max    of a batch as it is sent, so compressed
+    """
+
+    has_append_time: bool = False
+    size_bytes_max: int = INT_MAX
+
+
+def batch_rules(settings: Mapping[str, str]) -> BatchRules:
+    has_append_time = settings.get(TIMESTAMP_TYPE, "").strip() == "LogAppendTime"
+    return BatchRules(has_append_time, int(settings.get(MESSAGE_BYTES, INT_MAX)))
+
+
+def check_batch_size(settings: Mapping[str, str], message_bytes_max: int) -> None:
+    """A topic cannot allow larger batches than its brokers, whose largest message is given. Raises InvalidSetting."""
+    limit = message_bytes_max + RECORDS_OVERHEAD_BYTES
+    if int(settings.get(MESSAGE_BYTES, 0)) > limit:
+        raise InvalidSetting(
+            f"{MESSAGE_BYTES} cannot be {settings[MESSAGE_BYTES]}: choose at most {limit}, the largest batch "
+            "that brokers store"
+        )
+
+
+def is_compacted(settings: Mapping[str, str]) -> bool:
+    """Messages are never deleted, neither by age nor on request."""
+    return _words(settings.get(CLEANUP, "")) == ["compact"]
+
+
+def _known(name: str) -> TopicSetting:
+    known = TOPIC_SETTINGS.get(name)
+    if known is None:
+        raise InvalidSetting(f"a topic has no setting {name[:100]!r}: leave it out")
+    return known
+
+
+def _checked(name: str, value: str | None) -> str:
+    known = _known(name)
+    if value is None or len(value) > VALUE_LENGTH_MAX:
+        raise InvalidSetting(f"{name} needs a value of at most {VALUE_LENGTH_MAX} characters: set one")
+    if not _IS_VALID[known.type](value.strip(), known.allowed):
+        between = " to " if known.type in _NUMBERS else " or "
+        raise InvalidSetting(f"{name} cannot be {value[:100]!r}: choose {between.join(map(str, known.allowed))}")
+    return value
+
+
+def _words(text: str) -> list[str]:
+    return [word.strip() for word in text.split(",") if word.strip()]
+
+
+def _is_number(convert: Callable[[str], float]) -> Callable[[str, Sequence[int | str]], bool]:
+    def check(text: str, allowed: Sequence[int | str]) -> bool:
+        try:
+            return int(allowed[0]) <= convert(text) <= int(allowed[1])
+        except ValueError:
+            return False
+
+    return check
+
+
+def _is_word(text: str, allowed: Collection[int | str]) -> bool:
+    return not allowed or text in allowed
+
+
+def _is_list(text: str, allowed: Collection[int | str]) -> bool:
+    words = _words(text)
+    return not allowed or (bool(words) and all(word in allowed for word in words))
+
+
+_NUMBERS = (ValueType.INT, ValueType.LONG, ValueType.DOUBLE)
+_IS_VALID: Mapping[ValueType, Callable[[str, Sequence[int | str]], bool]] = {
+    ValueType.BOOLEAN: lambda text, allowed: text.lower() in allowed,
+    ValueType.STRING: _is_word,
+    ValueType.LIST: _is_list,
+    ValueType.INT: _is_number(int),
+    ValueType.LONG: _is_number(int),
+    ValueType.DOUBLE: _is_number(float),
+}
+
+
+# --- what clients see ---
+
+
+def shown_topic(settings: Mapping[str, str], applied: KeepingPolicy, message_bytes_max: int) -> list[ShownSetting]:
+    """All settings of a topic. `applied`: what its policy says about old messages."""
+    policy = _decided_by_policy(keeping_of(settings), applied)
+    if int(settings.get(MESSAGE_BYTES, 0)) > message_bytes_max + RECORDS_OVERHEAD_BYTES:  # Brokers allow less by now.
+        policy[MESSAGE_BYTES] = str(message_bytes_max)
+
+    def shown(name: str, known: TopicSetting) -> ShownSetting:
+        default = str(message_bytes_max) if name == MESSAGE_BYTES else known.default
+        value = policy.get(name, settings.get(name, default))
+        source = SettingSource.BROKER if name in policy else SettingSource.DEFAULT
+        return ShownSetting(name, value, known.type, SettingSource.TOPIC if name in settings else source)
+
+    return [shown(name, known) for name, known in TOPIC_SETTINGS.items()]
+
+
+def _decided_by_policy(wanted: KeepingPolicy, applied: KeepingPolicy) -> dict[str, str]:
+    """Settings whose values are not those that clients have set, nor the defaults."""
+    found = {}
+    kept_us, kept_bytes = applied.retention_us or KAFKA_RETENTION_US, applied.retention_bytes or 0
+    if kept_us != (wanted.retention_us or KAFKA_RETENTION_US):
+        found[RETENTION_MS] = UNLIMITED if kept_us >= TIME_MAX_US else str(kept_us // 1_000)
+    if kept_bytes != (wanted.retention_bytes or 0):
+        found[RETENTION_BYTES] = str(kept_bytes or UNLIMITED)
+    return found
+
+
+def shown_broker(
+    node: int, partitions: int, creates_topics: bool, message_bytes_max: int, address: str
+) -> list[ShownSetting]:
+    """What programs ask of a broker. All of it can only be read."""
+    own = {
+        "advertised.listeners": (address, ValueType.STRING),
+        "auto.create.topics.enable": (str(creates_topics).lower(), ValueType.BOOLEAN),
+        "broker.id": (str(node), ValueType.INT),
+        "message.max.bytes": (str(message_bytes_max), ValueType.INT),
+        "num.partitions": (str(partitions), ValueType.INT),
+    }
+    fixed = {
+        "compression.type": ("producer", ValueType.STRING),
+        "default.replication.factor": ("1", ValueType.INT),
+        "delete.topic.enable": ("true", ValueType.BOOLEAN),
+        "inter.broker.protocol.version": ("2.8-IV1", ValueType.STRING),
+        "log.cleanup.policy": ("delete", ValueType.LIST),
+        "log.message.timestamp.type": ("CreateTime", ValueType.STRING),
+        "log.retention.bytes": (UNLIMITED, ValueType.LONG),
+        "log.retention.ms": (TOPIC_SETTINGS[RETENTION_MS].default, ValueType.LONG),
+        "min.insync.replicas": ("1", ValueType.INT),
+        "offsets.retention.minutes": ("10080", ValueType.INT),
+    }
+    return [
+        ShownSetting(name, value, kind, source, is_read_only=True)
+        for settings, source in ((own, SettingSource.BROKER), (fixed, SettingSource.DEFAULT))
+        for name, (value, kind) in settings.items()
+    ]

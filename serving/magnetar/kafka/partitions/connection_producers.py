@@ -1,0 +1,103 @@
+"""Which producers each connection of a Kafka client uses.
+
+1. A producer belongs to the newest connection that used it. What the broker has not read of a lost connection could
+   otherwise overtake what the client sends again.
+2. A producer without batches for `IDLE_S` is closed at its shard: a silent program must not keep shards in use.
+3. Batches without a producer id belong to a producer of their connection. Its id is used again by later connections: a
+   shard remembers each producer for an hour, and some programs open a connection for each message.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from heapq import heappop, heappush
+
+from magnetar.kafka.partitions.producer import PartitionProducer
+from magnetar.kafka.partitions.sequences import table_id
+from magnetar.kafka.protocol.apis import KafkaConnection
+from magnetar.node.authorization import Rule
+from magnetar.wire.kafka_records import NO_PRODUCER
+
+IDLE_S = 60.0
+PRODUCERS_MAX = 10_000
+"""Producers of one connection, each at one partition, that were used within `IDLE_S`."""
+
+
+class UnnamedProducers:
+    """The ids of those without one from the client. As few as there are connections at a time."""
+
+    def __init__(self) -> None:
+        self._of_broker = uuid.uuid4().bytes[:12]
+        self._free: list[int] = []
+        self._taken = 0
+
+    def take(self) -> int:
+        """A number that no other connection has."""
+        self._taken += 1
+        return heappop(self._free) if self._free else self._taken - 1
+
+    def give_back(self, number: int) -> None:
+        self._taken -= 1
+        heappush(self._free, number)
+
+    def table_id(self, number: int) -> bytes:
+        return self._of_broker + number.to_bytes(4, "big")
+
+
+class ConnectionProducers:
+    """The producers of one connection. `newest`: of all connections, by Kafka's producer id."""
+
+    def __init__(
+        self, connection: KafkaConnection, newest: dict[int, KafkaConnection], unnamed: UnnamedProducers
+    ) -> None:
+        self._connection = connection
+        self._newest = newest
+        self._unnamed = unnamed
+        self._number = unnamed.take()
+        self._producers: dict[tuple[str, int, int], PartitionProducer] = {}
+        self._loop = asyncio.get_running_loop()
+        self._idle_check = self._loop.call_later(IDLE_S, self._close_idle)
+
+    def get(self, topic: str, partition: int, producer_id: int) -> PartitionProducer | None:
+        """None: the producer belongs to a newer connection, or this one uses too many."""
+        key = (topic, partition, producer_id)
+        producer = self._producers.get(key)
+        if producer_id != NO_PRODUCER and self._newest.get(producer_id) is not self._connection:
+            if self._newest.get(producer_id, self._connection).number > self._connection.number:
+                return None
+            self._newest[producer_id] = self._connection
+        if producer is None:
+            if len(self._producers) >= PRODUCERS_MAX:
+                return None
+            has_id = producer_id != NO_PRODUCER
+            in_table = table_id(producer_id) if has_id else self._unnamed.table_id(self._number)
+            producer = self._producers[key] = PartitionProducer(topic, partition, in_table, has_sequences=has_id)
+        producer.used_s = self._loop.time()
+        return producer
+
+    def close(self) -> None:
+        """What was given to the logs is still stored."""
+        self._idle_check.cancel()
+        self._drop(list(self._producers))
+        self._unnamed.give_back(self._number)
+
+    def check_rights(self) -> None:
+        """Closes those with which the client may publish no more: its next batches are refused."""
+        for producer in self._producers.values():
+            opening = producer.opening
+            if opening is not None and not self._connection.allows(Rule.PRODUCE, opening.shard.topic):
+                producer.close_opening()
+
+    def _close_idle(self) -> None:
+        unused_since_s = self._loop.time() - IDLE_S
+        self._drop([key for key, producer in self._producers.items() if producer.used_s <= unused_since_s])
+        self._idle_check = self._loop.call_later(IDLE_S, self._close_idle)
+
+    def _drop(self, keys: list[tuple[str, int, int]]) -> None:
+        for key in keys:
+            self._producers.pop(key).close()
+        used = {producer_id for _, _, producer_id in self._producers}
+        for producer_id in {key[2] for key in keys} - used:
+            if self._newest.get(producer_id) is self._connection:
+                del self._newest[producer_id]

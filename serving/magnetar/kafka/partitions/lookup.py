@@ -1,0 +1,130 @@
+"""The shards that a Kafka client reads, by the numbers of partitions; or the error that it gets instead.
+
+A consumer understands few errors in answers to its reads, and ends at any other one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from math import inf
+from typing import TYPE_CHECKING
+
+import structlog
+
+from magnetar.catalog.errors import refusal_of, topic_name
+from magnetar.catalog.partitions import partition_shards
+from magnetar.kafka.protocol.apis import KafkaRequest
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.metadata.model.records import TopicRecord
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import common_pb2
+
+if TYPE_CHECKING:
+    from magnetar.broker.broker import Broker
+
+OPEN_S = 1.0
+"""How long a request waits for a shard that is being opened here. The client asks again, and gets the others now."""
+OPEN_AGAIN_S = 0.02
+"""The same after a request has waited in vain: a shard may be closed for hours, and the others are read meanwhile."""
+
+WARNED_MAX = 1000
+KNOWN_MAX = 1000
+"""Topics."""
+LATE_MAX = 10_000
+"""Shards."""
+
+_UNKNOWN = frozenset(
+    {
+        common_pb2.ERROR_REASON_TOPIC_NOT_FOUND,
+        common_pb2.ERROR_REASON_INVALID_ARGUMENT,
+        common_pb2.ERROR_REASON_REFUSED,
+    }
+)
+
+log = structlog.get_logger("magnetar.kafka")
+
+
+class ReadablePartitions:
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._namespace = broker.settings.kafka_namespace
+        self._warned: set[str] = set()
+        self._known: dict[str, tuple[TopicRecord, tuple[int, ...]]] = {}
+        """The shards of topics that were read, in the order of their partitions."""
+        self._late: set[int] = set()
+        """Shards for which the last request has waited in vain."""
+
+    async def open(
+        self, request: KafkaRequest, topic: str, numbers: Iterable[int], *, uses: bool, due_s: float = inf
+    ) -> dict[int, ServedShard | ErrorCode]:
+        """`uses`: the client reads messages, so the topic keeps its partitions from now on.
+
+        due_s   when the request waits no longer for the metadata store and for shards that are being opened, by the
+                loop's time
+        """
+        numbers = dict.fromkeys(numbers)  # A request may name one thousands of times.
+        try:
+            full_name = topic_name(f"{self._namespace}/{topic}")
+            if not request.allows(full_name):
+                return dict.fromkeys(numbers, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+            topics = self._broker.topics
+            if asyncio.get_running_loop().time() >= due_s and topics.known_layout(full_name) is None:
+                return dict.fromkeys(numbers, ErrorCode.NOT_LEADER_OR_FOLLOWER)
+            record = await (topics.with_partitions(full_name) if uses else topics.get(full_name))
+        except Exception as error:
+            return dict.fromkeys(numbers, self._error(error, topic))
+        shards, now_s = self._shards(record), asyncio.get_running_loop().time()
+        found: dict[int, ServedShard | ErrorCode] = {}
+        closed: list[int] = []
+        for number in numbers:
+            if not 0 <= number < len(shards):
+                found[number] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+                continue
+            shard = self._broker.served.get(shards[number])
+            if shard is None:
+                closed.append(number)
+            else:
+                shard.used_at = now_s
+                found[number] = shard
+        if closed:
+            opened = await asyncio.gather(*(self._opened(full_name, shards[number], due_s) for number in closed))
+            found.update(zip(closed, opened, strict=True))
+        return found
+
+    def _shards(self, record: TopicRecord) -> tuple[int, ...]:
+        """Consumers ask twice a second, and a topic's record hardly ever changes."""
+        known = self._known.get(record.topic)
+        if known is not None and known[0] is record:
+            return known[1]
+        if len(self._known) >= KNOWN_MAX:
+            self._known.clear()
+        shards = partition_shards(record)
+        self._known[record.topic] = record, shards
+        return shards
+
+    async def _opened(self, topic: str, shard_id: int, due_s: float) -> ServedShard | ErrorCode:
+        wait_s = OPEN_AGAIN_S if shard_id in self._late else OPEN_S
+        self._late.discard(shard_id)
+        try:
+            async with asyncio.timeout_at(min(asyncio.get_running_loop().time() + wait_s, due_s)):
+                return await self._broker.shard(topic, shard_id)
+        except TimeoutError:
+            if len(self._late) >= LATE_MAX:
+                self._late.clear()
+            self._late.add(shard_id)
+            return ErrorCode.NOT_LEADER_OR_FOLLOWER
+        except Exception as error:
+            return self._error(error, topic)
+
+    def _error(self, error: Exception, topic: str) -> ErrorCode:
+        refused = refusal_of(error)
+        if refused is None:
+            raise error
+        if refused.reason == common_pb2.ERROR_REASON_REFUSED and topic not in self._warned:
+            # The client cannot show the reason, and repeats its request.
+            if len(self._warned) >= WARNED_MAX:
+                self._warned.clear()
+            self._warned.add(topic)
+            log.warning("Kafka clients cannot read a topic", topic=topic, reason=refused.message)
+        return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if refused.reason in _UNKNOWN else ErrorCode.NOT_LEADER_OR_FOLLOWER

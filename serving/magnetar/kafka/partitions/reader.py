@@ -1,0 +1,155 @@
+"""What one Fetch gets from one partition: whole record batches, as references to what is in the cache."""
+
+from __future__ import annotations
+
+import asyncio
+
+import structlog
+
+from magnetar.kafka.partitions.conversion import ConvertedBatches
+from magnetar.kafka.protocol.apis import Message
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.managed_log.errors import LogError, OffsetTrimmed
+from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.metadata.store import MetadataError
+from magnetar.node.rpc import Refused
+from magnetar.shard.shard import ServedShard
+from magnetar.wire.batch import MalformedBatch, kafka_records_of
+from magnetar.wire.kafka_records import no_records, placed
+
+NO_OFFSET = -1
+BATCHES_AT_ONCE = 50
+"""Then others run, and the pieces so far become one. Producers of single messages fill an answer with tens of thousands
+of batches."""
+
+log = structlog.get_logger("magnetar.kafka")
+
+
+class PartitionRead:
+    """`next_offset`: where the next read goes on. `error`: instead of records. `is_full`: more is there than fits."""
+
+    def __init__(self, number: int, shard: ServedShard | ErrorCode, offset: int, size_bytes_max: int) -> None:
+        self.number = number
+        self.next_offset = offset
+        self.size_bytes = 0
+        self.messages = 0
+        self.error = ErrorCode.NONE
+        self.shard: ServedShard | None = None
+        if isinstance(shard, ErrorCode):
+            self.error = shard
+        else:
+            self.shard = shard
+        self.is_full = False
+        self._size_bytes_max = size_bytes_max
+        self._limit_bytes = 0
+        self._batches = self._joined = 0
+        self._pieces: list[bytes | memoryview] = []
+
+    @property
+    def has_more(self) -> bool:
+        """There is something to read at once, or an error to find."""
+        if self.shard is None or self.is_full or self.error is not ErrorCode.NONE:
+            return False
+        return self.shard.released.is_set() or self.next_offset != self.shard.log.end_offset
+
+    async def read(self, room_bytes: int, converted: ConvertedBatches, *, needs_one: bool) -> None:
+        """Adds what is there, up to so many bytes. `needs_one`: at least one batch, whatever its size."""
+        shard = self.shard
+        assert shard is not None
+        if shard.released.is_set():
+            self.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER)
+            return
+        try:
+            if self.next_offset > shard.log.end_offset:
+                await self._check_beyond_end(shard)
+                return
+            if self.next_offset < shard.log.kept_from:
+                self.fail(ErrorCode.OFFSET_OUT_OF_RANGE)
+                return
+            room_bytes = min(room_bytes, self._size_bytes_max - self.size_bytes)
+            self._limit_bytes, self._needs_one = self.size_bytes + room_bytes, needs_one
+            for entry in await shard.log.read(self.next_offset, max_bytes=max(room_bytes, 1)):
+                if not await self._add_entry(shard, entry, converted):
+                    self.is_full = True
+                    return
+        except OffsetTrimmed:
+            self.fail(ErrorCode.OFFSET_OUT_OF_RANGE)
+        except LogError:
+            self.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER)
+        except MalformedBatch as error:
+            log.error(
+                "a batch cannot be converted for Kafka clients, which have to seek behind it",
+                topic=shard.topic, partition=self.number, offset=self.next_offset, cause=str(error),
+            )  # fmt: skip
+            self.fail(ErrorCode.UNKNOWN_SERVER_ERROR)
+
+    async def _check_beyond_end(self, shard: ServedShard) -> None:
+        """Out of range would make the consumer start over. A new owner may have given it messages that are unknown
+        here: then it has to ask there."""
+        try:
+            await shard.check_owned()
+        except (Refused, MetadataError):
+            self.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER)
+        else:
+            if self.next_offset > shard.log.end_offset:
+                self.fail(ErrorCode.OFFSET_OUT_OF_RANGE)
+
+    async def _add_entry(self, shard: ServedShard, entry: StoredEntry, converted: ConvertedBatches) -> bool:
+        """False: a batch did not fit."""
+        pieces: tuple[bytes | memoryview, ...]
+        for batch in entry.batches:
+            end_offset = batch.end_offset
+            if end_offset <= self.next_offset:
+                continue
+            records = None if batch.selection else kafka_records_of(batch.batch)
+            if records is not None:
+                pieces = placed(records, batch.first_offset)
+            else:
+                pieces = (await converted.records(shard.shard_id, batch, entry.publish_time_us),)
+            if not self._add(pieces, end_offset):
+                return False
+            self.messages += batch.count
+            self._batches += 1
+            if self._batches % BATCHES_AT_ONCE == 0:
+                self._pieces[self._joined :] = [b"".join(self._pieces[self._joined :])]
+                self._joined = len(self._pieces)
+                await asyncio.sleep(0)
+        if self.next_offset < entry.end_offset:
+            # The messages of this entry are lost. Without a batch in their place consumers would ask again and again.
+            return self._add((no_records(self.next_offset, entry.end_offset),), entry.end_offset)
+        return True
+
+    def _add(self, pieces: tuple[bytes | memoryview, ...], end_offset: int) -> bool:
+        size = sum(map(len, pieces))
+        if self.size_bytes + size > self._limit_bytes and not self._needs_one:
+            return False
+        self._needs_one = False
+        self._pieces += pieces
+        self.size_bytes += size
+        self.next_offset = end_offset
+        return True
+
+    def fail(self, error: ErrorCode) -> None:
+        """What was read before is delivered: the client meets the error at its next request."""
+        if self._pieces:
+            self.is_full = True
+        else:
+            self.error = error
+
+    def answer(self) -> Message:
+        if self.error is not ErrorCode.NONE or self.shard is None:
+            # No records at all instead of none, and some clients drop the whole answer.
+            return {
+                "partition_index": self.number,
+                "error_code": self.error,
+                "high_watermark": NO_OFFSET,
+                "records": (),
+            }
+        end_offset = self.shard.log.end_offset
+        return {
+            "partition_index": self.number,
+            "high_watermark": end_offset,
+            "last_stable_offset": end_offset,
+            "log_start_offset": self.shard.log.kept_from,
+            "records": self._pieces,
+        }

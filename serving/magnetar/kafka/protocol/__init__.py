@@ -1,0 +1,1 @@
+"""The supported Kafka APIs, their error codes and SASL. Start with `apis.py`."""

@@ -1,0 +1,120 @@
+"""How a Kafka client proves who it is, by RFC 4616 (PLAIN), 7628 (OAUTHBEARER) and 5802 (SCRAM). Pure.
+
+With SCRAM the client proves that it knows its token and does not send it. With the others it sends the token.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import hashlib
+import hmac
+from enum import Enum
+
+from magnetar.auth.static_tokens import PREFIX
+from magnetar.metadata.model.access_records import ScramKeys
+
+_NOT_BOUND = ("biws", "eSws")
+"""`n,,` and `y,,` in base64: the client uses no channel binding."""
+
+
+class Mechanism(Enum):
+    """Mechanisms by the names that clients use."""
+
+    PLAIN = "PLAIN"
+    OAUTHBEARER = "OAUTHBEARER"
+    SCRAM_SHA_256 = "SCRAM-SHA-256"
+    SCRAM_SHA_512 = "SCRAM-SHA-512"
+
+    @property
+    def sends_token(self) -> bool:
+        return self not in _HASHES
+
+
+_HASHES = {Mechanism.SCRAM_SHA_256: "sha256", Mechanism.SCRAM_SHA_512: "sha512"}
+
+
+class SaslRefused(Exception):
+    """The message is for the client."""
+
+
+def offered(is_private: bool) -> dict[str, Mechanism]:
+    """Mechanisms by name. `is_private`: what the client sends cannot be read on its way."""
+    return {mechanism.value: mechanism for mechanism in Mechanism if is_private or not mechanism.sends_token}
+
+
+def token_in(mechanism: Mechanism, message: bytes) -> str:
+    """The token that a client has sent. Raises SaslRefused."""
+    try:
+        text = message.decode()
+    except UnicodeDecodeError:
+        raise _malformed(mechanism) from None
+    if mechanism is Mechanism.PLAIN:
+        parts = text.split("\0")
+        if len(parts) != 3:
+            raise _malformed(mechanism)
+        return parts[2]
+    for part in text.split("\x01"):
+        name, _, value = part.partition("=")
+        if name == "auth" and value[:7].lower() == "bearer ":
+            return value[7:].strip()
+    raise _malformed(mechanism)
+
+
+class ScramServer:
+    """One exchange: `user` is in the client's first message; with its keys `first` and then `last` answer the client.
+
+    Raises SaslRefused for a message that is not valid.
+    """
+
+    def __init__(self, mechanism: Mechanism, message: bytes, nonce: str) -> None:
+        self.mechanism = mechanism
+        header, separator, bare = message.partition(b",,")
+        fields = _fields(mechanism, bare)
+        if not separator or header not in (b"n", b"y") or not fields.get("n") or not fields.get("r"):
+            raise _malformed(mechanism)
+        self.user = fields["n"].replace("=2C", ",").replace("=3D", "=")
+        self._nonce = fields["r"] + nonce
+        self._exchanged = bare
+        self._keys: ScramKeys | None = None
+
+    @property
+    def token_id(self) -> str:
+        """The user is the id of a token, as it begins."""
+        return self.user.removeprefix(PREFIX).partition("_")[0]
+
+    def first(self, keys: ScramKeys) -> bytes:
+        self._keys = keys
+        answer = f"r={self._nonce},s={base64.b64encode(keys.salt).decode()},i={keys.rounds}".encode()
+        self._exchanged += b"," + answer
+        return answer
+
+    def last(self, message: bytes) -> bytes:
+        """Raises SaslRefused if the client does not know the token."""
+        assert self._keys is not None
+        without_proof, _, proof = message.rpartition(b",p=")
+        fields = _fields(self.mechanism, without_proof)
+        if fields.get("r") != self._nonce or fields.get("c") not in _NOT_BOUND:
+            raise _malformed(self.mechanism)
+        algorithm, exchanged = _HASHES[self.mechanism], self._exchanged + b"," + without_proof
+        signature = hmac.digest(self._keys.stored_key, exchanged, algorithm)
+        try:
+            sent = base64.b64decode(proof, validate=True)
+        except binascii.Error:
+            raise _malformed(self.mechanism) from None
+        client_key = bytes(a ^ b for a, b in zip(sent, signature, strict=False))
+        if not hmac.compare_digest(hashlib.new(algorithm, client_key).digest(), self._keys.stored_key):
+            raise SaslRefused("the token is not valid: use another one")
+        return b"v=" + base64.b64encode(hmac.digest(self._keys.server_key, exchanged, algorithm))
+
+
+def _fields(mechanism: Mechanism, text: bytes) -> dict[str, str]:
+    """`a=1,b=2`. Raises SaslRefused."""
+    try:
+        return dict(field.split("=", 1) for field in text.decode().split(","))
+    except ValueError:
+        raise _malformed(mechanism) from None
+
+
+def _malformed(mechanism: Mechanism) -> SaslRefused:
+    return SaslRefused(f"this is not a message of {mechanism.value}: check the client's sasl.mechanism")

@@ -1,0 +1,133 @@
+"""The door for Kafka clients: its parts put together, and its port.
+
+It is open while the broker serves. Its address is registered with the broker, because every broker names all of them
+to clients.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import structlog
+from prometheus_client import CollectorRegistry
+
+from magnetar.kafka.groups.coordinator import Coordinator
+from magnetar.kafka.groups.lag import GroupLag
+from magnetar.kafka.handlers.delete_records import RecordDeletions
+from magnetar.kafka.handlers.fetch import FetchRequests
+from magnetar.kafka.handlers.group_admin import GroupList
+from magnetar.kafka.handlers.groups import GroupAnswers
+from magnetar.kafka.handlers.list_offsets import OffsetRequests
+from magnetar.kafka.handlers.log_dirs import LogDirs
+from magnetar.kafka.handlers.metadata import ClusterAnswers
+from magnetar.kafka.handlers.offsets import OffsetAnswers
+from magnetar.kafka.handlers.produce import ProduceRequests
+from magnetar.kafka.handlers.sasl import SaslAnswers
+from magnetar.kafka.handlers.topics import TopicRequests
+from magnetar.kafka.network.connection import KafkaLink
+from magnetar.kafka.network.listener import KafkaPort
+from magnetar.kafka.network.metrics import KafkaMetrics
+from magnetar.kafka.network.node_ids import node_number
+from magnetar.kafka.network.request_memory import RequestMemory
+from magnetar.kafka.partitions.conversion import ConvertedBatches
+from magnetar.kafka.partitions.lookup import ReadablePartitions
+from magnetar.kafka.protocol.apis import Handlers
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.feature_level import feature_obstacle
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import KAFKA
+from magnetar.metadata.store import MetadataStore
+from magnetar.node.authorization import PortKind
+
+if TYPE_CHECKING:
+    from magnetar.broker.broker import Broker
+
+log = structlog.get_logger("magnetar.kafka")
+
+
+class KafkaDoor:
+    """Give it to `Broker.start`."""
+
+    def __init__(
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        registry: CollectorRegistry | None = None,
+        context: Callable[[], ssl.SSLContext] | None = None,
+    ) -> None:
+        """`context`: the certificate for a connection that begins; without it there is no TLS."""
+        self._store = store
+        self._keyspace = keyspace
+        self._context = context
+        self._memory = RequestMemory()
+        self._links: set[KafkaLink] = set()
+        self._metrics = KafkaMetrics(registry or CollectorRegistry(), lambda: len(self._links))
+        self._handlers: Handlers = {}
+        self._coordinator: Coordinator | None = None
+        self._group_lag: GroupLag | None = None
+        self._port: KafkaPort | None = None
+        self.address = ""
+        """The one for clients, once it listens."""
+
+    async def listen(self, broker: Broker) -> tuple[str, int]:
+        """The port is taken, and refuses connections until `serve`. Raises ListenError, MetadataError."""
+        settings = broker.settings
+        node = await node_number(self._store, self._keyspace, settings.id)
+        if obstacle := await feature_obstacle(self._store, self._keyspace, KAFKA):
+            # Clients get an error without a reason.
+            log.warning("Kafka clients cannot use topics yet", reason=obstacle)
+        self._handlers |= self._parts(broker, node)
+
+        def new_link(kind: PortKind) -> KafkaLink:
+            return KafkaLink(self._handlers, self._links, self._memory, self._metrics, broker.gate, kind)
+
+        self._port = KafkaPort(settings.kafka_listen, self._links, new_link, self._context)
+        self.address = settings.kafka_advertised_address or f"{settings.kafka_host}:{self.port}"
+        return self.address, node
+
+    @property
+    def port(self) -> int:
+        """The one that it listens on; 0 before `listen`."""
+        return 0 if self._port is None else self._port.number
+
+    def _parts(self, broker: Broker, node: int) -> Handlers:
+        """Each part of the door has handlers for some APIs; clients are offered those that are here."""
+        handlers: Handlers = {}
+        cluster = ClusterAnswers(broker, self._store, self._keyspace, node, handlers)
+        readable = ReadablePartitions(broker)
+        coordinator = self._coordinator = Coordinator(broker)
+        for part in (
+            cluster.handlers(),
+            SaslAnswers(broker.access).handlers(),
+            ProduceRequests(broker).handlers(),
+            FetchRequests(broker, readable, ConvertedBatches(), self._memory.unread_answers).handlers(),
+            OffsetRequests(readable).handlers(),
+            GroupAnswers(coordinator, cluster).handlers(),
+            OffsetAnswers(broker, coordinator).handlers(),
+            GroupList(coordinator).handlers(),
+            TopicRequests(broker, cluster, node).handlers(),
+            LogDirs(broker, cluster, ClusterRecords(self._store, self._keyspace), node).handlers(),
+            RecordDeletions(broker, readable).handlers(),
+        ):
+            handlers |= part
+        self._group_lag = GroupLag(broker, coordinator)
+        return handlers
+
+    async def serve(self) -> None:
+        if self._port is not None:
+            self._port.serve()
+            if self._group_lag is not None:
+                self._group_lag.start()
+            log.info("Kafka clients are served", port=self.port)
+
+    async def stop(self) -> None:
+        if self._port is not None:
+            await self._port.stop()
+        await asyncio.gather(*(link.stop() for link in list(self._links)))
+        if self._coordinator is not None:
+            self._coordinator.stop()
+        if self._group_lag is not None:
+            self._group_lag.stop()

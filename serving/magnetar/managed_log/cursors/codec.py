@@ -1,0 +1,272 @@
+"""The stored form of cursors: entries of a cursor ledger, and the inline state of a cleanly closed shard."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from google.protobuf.message import DecodeError
+from pyroaring import BitMap64
+
+from magnetar.managed_log.cursors.cursor import (
+    PART_BYTES_MAX,
+    RANGE_MESSAGES_MAX,
+    CursorAcked,
+    CursorChange,
+    CursorCreated,
+    CursorDeleted,
+    CursorPiece,
+    CursorReplay,
+    CursorSeeked,
+    SnapshotPart,
+)
+from magnetar.managed_log.cursors.redeliveries import DELIVERIES_MAX, CursorReturned, Range
+from magnetar.managed_log.cursors.schedule_outbox import LIST_MESSAGES_MAX, OutgoingList
+from magnetar.metadata.model.records import SubscriptionType
+from magnetar.v1 import cursor_pb2, metadata_pb2
+
+_TYPE_TO_STORED = {
+    SubscriptionType.UNDECIDED: metadata_pb2.SUBSCRIPTION_TYPE_UNSPECIFIED,
+    SubscriptionType.STREAM: metadata_pb2.SUBSCRIPTION_TYPE_STREAM,
+    SubscriptionType.QUEUE: metadata_pb2.SUBSCRIPTION_TYPE_QUEUE,
+}
+_TYPE_FROM_STORED: dict[int, SubscriptionType] = {int(stored): kind for kind, stored in _TYPE_TO_STORED.items()}
+
+NO_CHANGES = cursor_pb2.CursorEntry(delta=cursor_pb2.CursorDelta()).SerializeToString()
+"""What replaces an entry that is lost (`losses.py`)."""
+
+
+class DamagedCursorEntry(ValueError):
+    """These bytes are not an entry of a cursor ledger; the message has the reason."""
+
+
+def encode_changes(changes: Iterable[CursorChange]) -> list[bytes]:
+    """Deltas of at most PART_BYTES_MAX each, to be stored in this order. No changes, no deltas."""
+    payloads: list[bytes] = []
+    delta = cursor_pb2.CursorDelta()
+    size = 0
+    for change in changes:
+        stored = _store_change(change)
+        change_size = stored.ByteSize() + 8  # its tag and its length
+        if size and size + change_size > PART_BYTES_MAX:
+            payloads.append(cursor_pb2.CursorEntry(delta=delta).SerializeToString())
+            delta, size = cursor_pb2.CursorDelta(), 0
+        delta.changes.append(stored)
+        size += change_size
+    if size:
+        payloads.append(cursor_pb2.CursorEntry(delta=delta).SerializeToString())
+    return payloads
+
+
+def encode_part(part: SnapshotPart) -> bytes:
+    stored = cursor_pb2.CursorSnapshotPart(
+        snapshot_id=part.snapshot_id,
+        part=part.part,
+        parts=part.parts,
+        cursors=[_store_piece(piece) for piece in part.cursors],
+        producers=part.producers,
+        producers_covered_offset=part.covered_offset,
+    )
+    return cursor_pb2.CursorEntry(snapshot=stored).SerializeToString()
+
+
+def replay_entry(payload: bytes | memoryview, replay: CursorReplay) -> None:
+    """Feeds one entry of a cursor ledger to the replay, in the order of the ledger; raises DamagedCursorEntry."""
+    try:
+        entry = cursor_pb2.CursorEntry.FromString(bytes(payload))
+        match entry.WhichOneof("kind"):
+            case "delta":
+                replay.changed([_load_change(change) for change in entry.delta.changes])
+            case "snapshot":
+                replay.snapshot_part(_load_part(entry.snapshot))
+            case kind:
+                raise DamagedCursorEntry(f"cursor entry has an unknown kind: kind=`{kind}` bytes=`{len(payload)}`")
+    except DecodeError as error:
+        raise DamagedCursorEntry(f"cursor entry does not parse: bytes=`{len(payload)}`") from error
+    except DamagedCursorEntry:
+        raise
+    except ValueError as error:
+        raise DamagedCursorEntry(f"cursor entry is impossible: {error}") from error
+
+
+def find_snapshot(payloads: Sequence[bytes | memoryview]) -> int | None:
+    """Where the last complete snapshot among these entries of a cursor ledger begins: all before it is superseded.
+
+    Negative if its first parts precede these entries by so many; None if no snapshot ends here. Raises
+    DamagedCursorEntry.
+    """
+    for index in range(len(payloads) - 1, -1, -1):
+        try:
+            entry = cursor_pb2.CursorEntry.FromString(bytes(payloads[index]))
+        except DecodeError as error:
+            raise DamagedCursorEntry(f"cursor entry does not parse: bytes=`{len(payloads[index])}`") from error
+        if entry.WhichOneof("kind") == "snapshot" and entry.snapshot.part == entry.snapshot.parts - 1:
+            return index - entry.snapshot.part
+    return None
+
+
+# --- changes ---
+
+
+def _store_change(change: CursorChange) -> cursor_pb2.CursorChange:
+    stored = cursor_pb2.CursorChange(subscription=change.subscription)
+    match change:
+        case CursorCreated():
+            stored.created.subscription_id = change.subscription_id
+            stored.created.type = _TYPE_TO_STORED[change.type]
+            stored.created.floor = change.floor
+            stored.created.seeks = change.seeks
+        case CursorDeleted():
+            stored.deleted = True
+        case CursorAcked():
+            stored.acked.floor = change.floor
+            stored.acked.ranges.extend(_delta_coded(change.ranges))
+            stored.acked.returned.extend(map(_store_returned, change.returned))
+            if change.outgoing is not None:
+                stored.acked.outgoing.CopyFrom(_store_outgoing(change.outgoing))
+        case CursorSeeked():
+            stored.seeked_to = change.floor
+            stored.seeks = change.seeks
+            stored.positions = change.positions
+    return stored
+
+
+def _load_change(stored: cursor_pb2.CursorChange) -> CursorChange:
+    name = _name(stored.subscription)
+    match stored.WhichOneof("change"):
+        case "created":
+            created = stored.created
+            kind = _load_type(created.type)
+            return CursorCreated(name, created.subscription_id, kind, created.floor, created.seeks)
+        case "deleted":
+            return CursorDeleted(name)
+        case "acked":
+            acked = stored.acked
+            ranges, outgoing = tuple(_ranges(acked.ranges)), _load_outgoing(acked)
+            return CursorAcked(name, acked.floor, ranges, _load_returned(acked), outgoing)
+        case "seeked_to":
+            return CursorSeeked(name, stored.seeked_to, stored.seeks, stored.positions)
+        case unknown:
+            raise DamagedCursorEntry(f"cursor change has an unknown kind: kind=`{unknown}` subscription=`{name}`")
+
+
+def _delta_coded(ranges: Sequence[Range]) -> Iterator[int]:
+    before = 0
+    for start, end in ranges:
+        yield start - before
+        while end - start > RANGE_MESSAGES_MAX:  # Ranges that touch were joined.
+            yield from (RANGE_MESSAGES_MAX, 0)
+            start += RANGE_MESSAGES_MAX
+        yield end - start
+        before = end
+
+
+def _ranges(deltas: Sequence[int]) -> Iterator[Range]:
+    before = 0
+    for gap, length in _pairs(deltas):
+        start = before + gap
+        before = start + length
+        if not 0 < length <= RANGE_MESSAGES_MAX or before >> 63:
+            raise DamagedCursorEntry(f"acknowledged range is impossible: start=`{start}` messages=`{length}`")
+        yield start, before
+
+
+# --- messages that were given back ---
+
+
+def _store_returned(change: CursorReturned) -> cursor_pb2.CursorReturned:
+    return cursor_pb2.CursorReturned(
+        offsets=change.offsets.serialize(),
+        count=change.count,
+        due_us=change.due_us,
+        lost=change.lost,
+        slots=change.slots,
+        time_us=change.time_us,
+    )
+
+
+def _load_returned(stored: cursor_pb2.CursorAcked | cursor_pb2.CursorState) -> tuple[CursorReturned, ...]:
+    """Also those of the form that has a pair of offset and count for each message."""
+    older = [
+        CursorReturned(BitMap64([offset]), count=1 << bit)
+        for offset, count in _pairs(stored.delivery_counts)
+        for bit in range(DELIVERIES_MAX.bit_length())
+        if min(count, DELIVERIES_MAX) >> bit & 1
+    ]
+    return (*older, *map(_load_one_returned, stored.returned))
+
+
+def _load_one_returned(stored: cursor_pb2.CursorReturned) -> CursorReturned:
+    offsets = BitMap64.deserialize(stored.offsets)
+    if stored.count & (stored.count - 1) or stored.count > DELIVERIES_MAX or stored.due_us < 0:
+        raise DamagedCursorEntry(f"a return is impossible: count=`{stored.count}` due_us=`{stored.due_us}`")
+    if stored.slots and len(stored.slots) != 2 * len(offsets):
+        raise DamagedCursorEntry(f"delayed messages and their slots differ: messages=`{len(offsets)}`")
+    return CursorReturned(offsets, stored.count, stored.due_us, stored.lost, stored.slots, stored.time_us)
+
+
+# --- what a schedule is publishing ---
+
+
+def _store_outgoing(outgoing: OutgoingList) -> cursor_pb2.OutgoingMessages:
+    return cursor_pb2.OutgoingMessages(
+        first_number=outgoing.first_number, offsets=outgoing.offsets, to_itself=outgoing.to_itself
+    )
+
+
+def _load_outgoing(within: cursor_pb2.CursorAcked | cursor_pb2.CursorState) -> OutgoingList | None:
+    if not within.HasField("outgoing"):
+        return None
+    stored = within.outgoing
+    if len(stored.offsets) > LIST_MESSAGES_MAX or stored.first_number >> 62:
+        raise DamagedCursorEntry(f"a list is impossible: messages=`{len(stored.offsets)}` `{stored.first_number}`")
+    return OutgoingList(stored.first_number, tuple(stored.offsets), stored.to_itself)
+
+
+# --- snapshots ---
+
+
+def _store_piece(piece: CursorPiece) -> cursor_pb2.CursorState:
+    return cursor_pb2.CursorState(
+        subscription=piece.subscription,
+        subscription_id=piece.subscription_id,
+        type=_TYPE_TO_STORED[piece.type],
+        floor=piece.floor,
+        acked=piece.acked,
+        seeks=piece.seeks,
+        positions=piece.positions,
+        returned=map(_store_returned, piece.returned),
+        outgoing=None if piece.outgoing is None else _store_outgoing(piece.outgoing),
+    )
+
+
+def _load_part(stored: cursor_pb2.CursorSnapshotPart) -> SnapshotPart:
+    if stored.part >= stored.parts:
+        raise DamagedCursorEntry(f"snapshot part is beyond its parts: part=`{stored.part}` parts=`{stored.parts}`")
+    pieces = tuple(_load_piece(piece) for piece in stored.cursors)
+    covered = stored.producers_covered_offset
+    return SnapshotPart(stored.snapshot_id, stored.part, stored.parts, pieces, tuple(stored.producers), covered)
+
+
+def _load_piece(stored: cursor_pb2.CursorState) -> CursorPiece:
+    name, kind, returned = _name(stored.subscription), _load_type(stored.type), _load_returned(stored)
+    own = name, stored.subscription_id, kind, stored.floor
+    return CursorPiece(*own, stored.acked, returned, stored.seeks, stored.positions, _load_outgoing(stored))
+
+
+def _pairs(numbers: Sequence[int]) -> Iterator[tuple[int, int]]:
+    if len(numbers) % 2:
+        raise DamagedCursorEntry(f"a list of pairs has an odd length: numbers=`{len(numbers)}`")
+    return zip(numbers[::2], numbers[1::2], strict=True)
+
+
+def _load_type(stored: int) -> SubscriptionType:
+    try:
+        return _TYPE_FROM_STORED[stored]
+    except KeyError:
+        raise DamagedCursorEntry(f"subscription has an unknown type: type=`{stored}`") from None
+
+
+def _name(stored: str) -> str:
+    if not stored:
+        raise DamagedCursorEntry("cursor has no subscription name")
+    return stored

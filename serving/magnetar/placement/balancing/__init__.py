@@ -1,0 +1,1 @@
+"""Spreads the load of shards over the brokers. Start with `balance.py`."""

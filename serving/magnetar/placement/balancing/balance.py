@@ -1,0 +1,145 @@
+"""Which shards should move to even out the brokers' loads: a function of measured loads. Pure.
+
+Rules:
+
+1. The load of a shard is the mean of its shares of the cluster's bytes/s and messages/s: the whole cluster has 1.0. A
+   broker's load is the sum over its shards.
+2. Nothing moves while the busiest broker is less than TRIGGER above the average. Once it is above that, moves go on
+   until it is less than TARGET above the average. The gap between the two keeps fluctuating loads from moving shards
+   back and forth.
+3. A move takes a shard from the busiest broker to the least busy one, if that brings the two closer together: the
+   largest shard that fits into half their difference. A shard that moved stays for COOL_DOWN_S.
+4. At most MOVES_PER_ROUND moves a round. A broker that accepts no shards gets none and counts in no average.
+5. A load below WORTH_BYTES_PER_S in the cluster moves nothing: a hand-off costs more than it gains.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from magnetar.placement.balancing.loads import ShardLoad
+
+TRIGGER = 0.40
+TARGET = 0.15
+MOVES_PER_ROUND = 2
+COOL_DOWN_S = 600.0
+WORTH_BYTES_PER_S = 100_000.0
+SHARDS_REMEMBERED_MAX = 10_000
+ROUNDING = 1.0 + 1e-9
+"""Sums of fractions that should be equal differ by less."""
+
+
+@dataclass(frozen=True, slots=True)
+class BrokerLoad:
+    """The shards of a broker that may get more. Drained, stopping and silent brokers are left out."""
+
+    broker_id: str
+    shards: tuple[ShardLoad, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ProposedMove:
+    shard_id: int
+    source: str
+    target: str
+    reason: str
+
+
+@dataclass(slots=True)
+class Balancer:
+    """Its memory between rounds: whether it is balancing, and when each shard moved."""
+
+    balancing: bool = False
+    moved_s: dict[int, float] = field(default_factory=dict)
+
+    def plan(self, brokers: Sequence[BrokerLoad], now_s: float) -> list[ProposedMove]:
+        """The moves of this round, in order. Each choice takes the earlier ones into account."""
+        self._forget(now_s)
+        weights = weights_of(brokers)
+        if len(brokers) < 2 or not weights:
+            self.balancing = False
+            return []
+        levels = Levels(weights, {b.broker_id: [s.shard_id for s in b.shards] for b in brokers}, fixed=self.moved_s)
+        moves: list[ProposedMove] = []
+        while len(moves) < MOVES_PER_ROUND and self._uneven(levels):
+            move = self._next(levels)
+            if move is None:
+                break
+            moves.append(move)
+        return moves
+
+    def moved(self, shard_id: int, now_s: float) -> None:
+        """The shard stays for COOL_DOWN_S, whether the move succeeded or not."""
+        self.moved_s[shard_id] = now_s
+
+    def _uneven(self, levels: Levels) -> bool:
+        excess = max(levels.loads.values()) / levels.average - 1.0
+        self.balancing = excess > (TARGET if self.balancing else TRIGGER)
+        return self.balancing
+
+    def _next(self, levels: Levels) -> ProposedMove | None:
+        source, target = levels.fullest_first()[0], levels.emptiest()
+        busy, idle = levels.loads[source] / levels.average, levels.loads[target] / levels.average
+        shard_id = levels.move_largest(source, target)
+        if shard_id is None:
+            return None
+        moved = levels.weights[shard_id] / levels.average
+        reason = f"{source} has {busy:.2f} times the average load, {target} {idle:.2f}; the shard has {moved:.2f}"
+        return ProposedMove(shard_id, source, target, reason)
+
+    def _forget(self, now_s: float) -> None:
+        recent = {shard: moved for shard, moved in self.moved_s.items() if now_s - moved < COOL_DOWN_S}
+        newest = sorted(recent, key=recent.__getitem__)[-SHARDS_REMEMBERED_MAX:]
+        self.moved_s = {shard: recent[shard] for shard in newest}
+
+
+class Levels:
+    """The loads of brokers while shards are moved from one to another, each at most once.
+
+    weights   of shards; a shard without one weighs nothing
+    fixed     shards that count and must not move
+    """
+
+    def __init__(
+        self, weights: Mapping[int, float], placed: Mapping[str, Collection[int]], fixed: Collection[int] = ()
+    ) -> None:
+        self.weights = weights
+        self.loads = {broker: sum(weights.get(shard, 0.0) for shard in shards) for broker, shards in placed.items()}
+        self.average = sum(self.loads.values()) / max(1, len(self.loads))
+        self._movable = {
+            broker: sorted((weights[s], -s) for s in shards if weights.get(s, 0.0) > 0.0 and s not in fixed)
+            for broker, shards in placed.items()
+        }
+
+    def fullest_first(self) -> list[str]:
+        return sorted(self.loads, key=lambda broker: (self.loads[broker], broker), reverse=True)
+
+    def emptiest(self, among: Collection[str] = ()) -> str:
+        """`among`: the brokers that count; by default all."""
+        return min(among or self.loads, key=lambda broker: (self.loads[broker], broker))
+
+    def move_largest(self, source: str, target: str) -> int | None:
+        """Moves the largest shard that fits into half the difference; None if none fits."""
+        room = (self.loads[source] - self.loads[target]) / 2 * ROUNDING
+        place = bisect_right(self._movable[source], (room, 0)) - 1
+        if place < 0:
+            return None
+        weight, negative_id = self._movable[source].pop(place)
+        self.loads[source] -= weight
+        self.loads[target] += weight
+        return -negative_id
+
+
+def weights_of(brokers: Iterable[BrokerLoad]) -> dict[int, float]:
+    """Each shard's share of the cluster's load; empty if the load is too small to be worth a move."""
+    shards = [shard for broker in brokers for shard in broker.shards]
+    total_bytes = sum(shard.bytes_per_s for shard in shards)
+    total_messages = sum(shard.messages_per_s for shard in shards)
+    if total_bytes < WORTH_BYTES_PER_S:
+        return {}
+    return {
+        shard.shard_id: (shard.bytes_per_s / total_bytes + shard.messages_per_s / max(total_messages, 1.0)) / 2
+        for shard in shards
+    }

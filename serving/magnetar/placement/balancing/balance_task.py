@@ -1,0 +1,203 @@
+"""The shell of the balancer: measures the load of this broker's shards, and moves shards while it is the leader.
+
+Every broker samples its loads and is a candidate. The leader asks all brokers that may have shards for theirs; if one
+does not answer, nothing moves in that round. Leadership is a hint: two leaders for a moment move shards twice as often.
+The leader also runs the rebalancing operations of operators (`moves_task.py`), and balances nothing meanwhile;
+and it splits and merges shards (`resharding/autoscale_task.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import structlog
+
+from magnetar.catalog.errors import refusal_of
+from magnetar.metadata.cluster.election import Election
+from magnetar.metadata.store import MetadataError
+from magnetar.node.rpc import Context, Refused, parse
+from magnetar.placement.balancing.balance import Balancer, BrokerLoad, ProposedMove
+from magnetar.placement.balancing.loads import Loads, ShardLoad
+from magnetar.placement.balancing.moves_task import ShardMovesTask
+from magnetar.placement.cluster_view import ClusterView, LiveBroker
+from magnetar.placement.peers import ADMIN_SERVICE, Peers
+from magnetar.placement.served_shards import ServedShards
+from magnetar.placement.transfer.hand_off_task import HandOffTask
+from magnetar.shard.metrics import BrokerMetrics
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import admin_pb2 as pb
+
+SAMPLE_S = 5.0
+
+RESIGN_S = 1.0
+"""To resign in the store; otherwise the next leader is elected when the lease ends."""
+
+ELECTION = "balancer"
+
+log = structlog.get_logger("magnetar.balancer")
+
+
+class BalanceTask:
+    """See the module."""
+
+    def __init__(
+        self,
+        election: Election,
+        view: ClusterView,
+        served: ServedShards,
+        peers: Peers,
+        metrics: BrokerMetrics,
+        hand_off_task: HandOffTask,
+        shard_moves_task: ShardMovesTask,
+        interval_s: float | None,
+    ) -> None:
+        """`interval_s`: None switches balancing off."""
+        self._election = election
+        self._view = view
+        self._served = served
+        self._peers = peers
+        self._metrics = metrics
+        self._hand_off_task = hand_off_task
+        self._shard_moves_task = shard_moves_task
+        self._interval_s = interval_s
+        self.loads = Loads()
+        self.duties: list[Callable[[], Coroutine[Any, Any, None]]] = []
+        """What else the leader does, each until it is cancelled."""
+        self._balancer = Balancer()
+
+    @property
+    def is_leader(self) -> bool:
+        return self._election.leader
+
+    def methods(self) -> Mapping[str, Callable[[bytes, Context], Awaitable[bytes]]]:
+        return {"ReportLoads": self.report_loads}
+
+    async def report_loads(self, data: bytes, _context: Context) -> bytes:
+        parse(pb.ReportLoadsRequest, data)
+        return (await self.load_report()).SerializeToString()
+
+    async def load_report(self) -> pb.ReportLoadsResponse:
+        loads = [
+            pb.ShardLoad(
+                shard_id=load.shard_id,
+                bytes_per_s=load.bytes_per_s,
+                messages_per_s=load.messages_per_s,
+                batches_per_s=load.batches_per_s,
+                delivered_bytes_per_s=load.delivered_bytes_per_s,
+                topic=load.topic,
+            )
+            for load in self.own_loads()
+        ]
+        return pb.ReportLoadsResponse(loads=loads)
+
+    def own_loads(self) -> list[ShardLoad]:
+        """The loads of this broker's shards that are not quiet."""
+        self._sample()
+        loads = self.loads.report()
+        return [replace(load, topic=s.topic) for load in loads if (s := self._served.get(load.shard_id)) is not None]
+
+    async def measure(self) -> None:
+        """Until it is cancelled."""
+        while True:
+            self._sample()
+            await asyncio.sleep(SAMPLE_S)
+
+    def _sample(self) -> None:
+        """Also at each request for loads, so that it includes the shards that arrived since the last sample."""
+        self.loads.sample(asyncio.get_running_loop().time(), map(totals_of, self._served))
+
+    async def lead(self) -> None:
+        """Until it is cancelled: waits to be elected, and does the leader's work while it is the leader."""
+        try:
+            while True:
+                await self._election.campaign()
+                log.info("this broker balances the cluster")
+                duties = [
+                    asyncio.create_task(
+                        self._shard_moves_task.run(self._election.still_leader()), name="rebalance brokers"
+                    ),
+                    asyncio.create_task(self._balance(), name="balance"),
+                    *(asyncio.create_task(duty(), name="lead") for duty in self.duties),
+                ]
+                try:
+                    await self._election.wait_lost()
+                finally:
+                    for duty in duties:
+                        duty.cancel()
+                    await asyncio.gather(*duties, return_exceptions=True)
+        finally:
+            with suppress(MetadataError, TimeoutError):
+                async with asyncio.timeout(RESIGN_S):
+                    await self._election.resign()
+
+    async def _balance(self) -> None:
+        """Until it is cancelled."""
+        self._balancer = Balancer()
+        while self._interval_s is not None:
+            await asyncio.sleep(self._interval_s)
+            if self._shard_moves_task.is_busy:
+                continue
+            try:
+                await self.round()
+            except Exception:
+                log.exception("balancing failed")
+
+    async def round(self) -> None:
+        """Measures the loads and makes the moves that they call for, one after the other."""
+        try:
+            loads = await measured_loads(self._view, self._peers)
+        except Refused as refused:
+            log.info("loads are not known, no shard moves in this round", problem=refused.message)
+            return
+        for move in self._balancer.plan(loads, asyncio.get_running_loop().time()):
+            if not self.is_leader:
+                return
+            await self._move(move)
+
+    async def _move(self, move: ProposedMove) -> None:
+        log.info("balancing", shard=move.shard_id, source=move.source, target=move.target, reason=move.reason)
+        self._balancer.moved(move.shard_id, asyncio.get_running_loop().time())
+        try:
+            await self._hand_off_task.move(move.shard_id, move.target, move.reason)
+        except Exception as error:
+            if refusal_of(error) is None:
+                raise
+            self._metrics.balancer_moves.labels("failed").inc()
+            log.warning("shard was not moved", shard=move.shard_id, target=move.target, problem=str(error))
+        else:
+            self._metrics.balancer_moves.labels("done").inc()
+
+
+def totals_of(shard: ServedShard) -> tuple[int, ...]:
+    """As `Loads.sample` takes them."""
+    published = shard.published_bytes, shard.published_messages, shard.published_batches
+    return shard.shard_id, *published, shard.delivered_bytes
+
+
+async def measured_loads(view: ClusterView, peers: Peers) -> list[BrokerLoad]:
+    """The loads of all brokers that may have shards. Raises Refused if one does not report its loads."""
+    brokers = [b for b in view.brokers() if not b.leaving and not view.drained(b.owner.broker_id)]
+    ordered = sorted(brokers, key=lambda b: b.owner.broker_id)
+    return list(await asyncio.gather(*(reported_loads(peers, broker) for broker in ordered)))
+
+
+async def reported_loads(peers: Peers, broker: LiveBroker) -> BrokerLoad:
+    """Raises Refused."""
+    method = ADMIN_SERVICE + "ReportLoads"
+    answer = await peers.call(broker.address, method, pb.ReportLoadsRequest(), pb.ReportLoadsResponse)
+    loads = (
+        ShardLoad(
+            load.shard_id,
+            load.bytes_per_s,
+            load.messages_per_s,
+            load.batches_per_s,
+            load.delivered_bytes_per_s,
+            topic=load.topic,
+        )
+        for load in answer.loads
+    )
+    return BrokerLoad(broker.owner.broker_id, tuple(loads))

@@ -1,0 +1,120 @@
+"""Moves a share of the shards to brokers that joined, while this broker is elected (`joining.py` decides when).
+
+The moves are those of a plan to rebalance brokers (`planner.py`) that have such a broker as their target. They are
+hand-offs, one after the other. An operator's rebalancing comes first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+
+import structlog
+
+from magnetar.catalog.errors import refusal_of
+from magnetar.metadata.model.records import ShardMove
+from magnetar.node.rpc import Refused
+from magnetar.placement.balancing.balance_task import measured_loads
+from magnetar.placement.balancing.joining import JoiningBrokers, newcomers
+from magnetar.placement.balancing.loads import ShardLoad
+from magnetar.placement.balancing.moves_task import PACE_S
+from magnetar.placement.balancing.planner import BrokerSnapshot, plan
+from magnetar.placement.cluster_view import ClusterView
+from magnetar.placement.peers import Peers
+from magnetar.placement.transfer.hand_off_task import HandOffTask
+from magnetar.shard.metrics import BrokerMetrics
+
+LOOK_S = 5.0
+LOOKS = 4
+"""At least so many looks at the brokers before one has its turn."""
+FAILURES_MAX = 5
+"""Hand-offs that fail before the rest waits for the next turn."""
+
+log = structlog.get_logger("magnetar.joining")
+
+
+class JoiningTask:
+    """See the module. `quiet_s`: None switches it off. `is_busy`: whether an operator's rebalancing moves shards."""
+
+    def __init__(
+        self,
+        view: ClusterView,
+        peers: Peers,
+        hand_off_task: HandOffTask,
+        metrics: BrokerMetrics,
+        is_busy: Callable[[], bool],
+        quiet_s: float | None,
+    ) -> None:
+        self._view = view
+        self._peers = peers
+        self._hand_off_task = hand_off_task
+        self._metrics = metrics
+        self._is_busy = is_busy
+        self._quiet_s = quiet_s
+
+    async def run(self) -> None:
+        """Until it is cancelled."""
+        if self._quiet_s is None:
+            return
+        joining = JoiningBrokers(self._quiet_s)
+        now_s = asyncio.get_running_loop().time
+        while True:
+            joining.seen(self._accepting(), now_s())
+            due = joining.due(now_s())
+            if due and not self._is_busy():
+                try:
+                    moved = await self._move_shards(due)
+                except Exception:
+                    log.exception("brokers that joined got no shards")
+                    moved = False
+                if moved:
+                    joining.had_their_turn(due)
+                else:
+                    joining.wait_again(due, now_s())
+            await asyncio.sleep(min(LOOK_S, self._quiet_s / LOOKS))
+
+    async def _move_shards(self, due: Collection[str]) -> bool:
+        """False if the brokers must wait for another turn."""
+        if not newcomers(due, self._snapshot().placed()):
+            return True
+        try:
+            measured = await measured_loads(self._view, self._peers)
+        except Refused as refused:
+            log.info("loads are not known, brokers that joined wait", problem=refused.message)
+            return False
+        snapshot = self._snapshot({load.shard_id: load for broker in measured for load in broker.shards})
+        targets = newcomers(due, snapshot.placed())
+        moves = (await asyncio.to_thread(plan, snapshot, None, targets)).moves if targets else ()
+        log.info("brokers that joined get their part", brokers=targets, shards=len(moves))
+        failures = 0
+        for move in moves:
+            if self._is_busy() or failures == FAILURES_MAX:
+                return False
+            failures += not await self._move(move)
+            await asyncio.sleep(PACE_S)
+        return True
+
+    async def _move(self, move: ShardMove) -> bool:
+        """False if it failed. A shard that another broker got meanwhile stays there."""
+        owner = self._view.owner(move.shard_id)
+        if owner is None or owner.owner.broker_id != move.source:
+            return True
+        try:
+            await self._hand_off_task.move(move.shard_id, move.target, "the broker has joined")
+        except Exception as error:
+            if refusal_of(error) is None:
+                raise
+            self._metrics.joining_moves.labels("failed").inc()
+            log.warning("shard was not moved", shard=move.shard_id, target=move.target, problem=str(error))
+            return False
+        self._metrics.joining_moves.labels("done").inc()
+        return True
+
+    def _accepting(self) -> dict[str, int]:
+        """The sessions of all brokers that may have shards."""
+        owners = [broker.owner for broker in self._view.brokers() if not broker.leaving]
+        return {owner.broker_id: owner.session for owner in owners if not self._view.drained(owner.broker_id)}
+
+    def _snapshot(self, loads: Mapping[int, ShardLoad] | None = None) -> BrokerSnapshot:
+        """As the watches show it: each hand-off looks at the records."""
+        return BrokerSnapshot(0, self._accepting(), dict(self._view.owned()), {}, loads=loads or {})

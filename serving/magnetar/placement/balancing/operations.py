@@ -1,0 +1,100 @@
+"""An operator's orders to rebalance brokers: make a plan, apply it, roll an operation back.
+
+All other orders are the same for brokers and bookies: `repair/rebalance/requests.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping, Sequence
+
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.model.codec import decode_broker
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.records import OperationState, Owner, ShardMove, ShardOperation
+from magnetar.metadata.store import MetadataStore
+from magnetar.placement.balancing.balance_task import measured_loads
+from magnetar.placement.balancing.loads import ShardLoad
+from magnetar.placement.balancing.planner import BrokerSnapshot, ShardPlan, objection, objections, plan
+from magnetar.placement.cluster_view import ClusterView
+from magnetar.placement.peers import Peers
+from magnetar.repair.rebalance.operation_records import OperationRecords
+from magnetar.repair.rebalance.requests import Ordered, Orders, check_fresh, check_size, possible
+
+
+class ShardOrders:
+    """Every call raises InvalidOrder if the order is impossible, MetadataUnavailable if its outcome is unknown."""
+
+    def __init__(
+        self, store: MetadataStore, keyspace: Keyspace, orders: Orders, view: ClusterView, peers: Peers
+    ) -> None:
+        self._store = store
+        self._keyspace = keyspace
+        self._orders = orders
+        self._view = view
+        self._peers = peers
+        self._records = ClusterRecords(store, keyspace)
+        self._operation_records = OperationRecords(store, keyspace)
+
+    async def plan(self, shards: Collection[int] | None = None) -> ShardPlan:
+        """A plan for the cluster as it is. Raises Refused if a broker does not report its loads."""
+        reported = await measured_loads(self._view, self._peers)
+        snapshot = await self._snapshot({load.shard_id: load for broker in reported for load in broker.shards})
+        return await asyncio.to_thread(plan, snapshot, shards)
+
+    async def apply(self, revision: int, moves: Sequence[ShardMove], mark: bytes, *, dry_run: bool = False) -> Ordered:
+        """Begins a plan. The same order again (by its `mark`) is answered as before."""
+        check_size(moves)
+
+        async def propose() -> Ordered:
+            check_fresh(objections(await self._snapshot(), moves, revision))
+            return Ordered(_new_operation(revision, moves, mark), tuple(moves))
+
+        return await self._orders.begin(mark, propose, dry_run=dry_run)
+
+    async def roll_back(self, operation_id: str, mark: bytes, *, dry_run: bool = False) -> Ordered:
+        """Begins an operation that reverses the moves of another one. Moves that cannot be reversed are left out."""
+        operation, moves = await self._orders.reversal_of(operation_id, ShardMove)
+
+        async def propose() -> Ordered:
+            snapshot = await self._snapshot()
+            kept, notes = possible(moves, lambda move: objection(snapshot, move))
+            return Ordered(_new_operation(operation.revision, kept, mark, rollback_of=operation_id), kept, notes)
+
+        return await self._orders.begin(mark, propose, dry_run=dry_run)
+
+    async def _snapshot(self, loads: Mapping[int, ShardLoad] | None = None) -> BrokerSnapshot:
+        """The records in the store. None is older than the snapshot's revision; shards with newer ones are busy."""
+        keys = self._keyspace
+        revision = (await self._store.range(keys.brokers_prefix(), limit=1)).revision
+        sessions: dict[str, int] = {}
+        leaving: set[str] = set()
+        async for item in self._records.under(keys.brokers_prefix()):
+            name = keys.parse_broker(item.key)
+            sessions[name] = item.create_revision
+            if decode_broker(item.value).leaving:
+                leaving.add(name)
+        draining = {keys.parse_broker_drain(i.key) async for i in self._records.under(keys.broker_drains_prefix())}
+        pending = await self._operation_records.pending_moves(ShardOperation, ShardMove)
+        busy = {move.shard_id: f"{name} moves it" for name, move in pending}
+        owners: dict[int, Owner] = {}
+        changed: dict[int, int] = {}
+        async for item in self._records.under(keys.owned_prefix()):
+            owner, shard_id = keys.parse_owned(item.key)
+            # A shard whose owner changes between two pages is listed in both.
+            if item.create_revision > changed.get(shard_id, 0):
+                owners[shard_id], changed[shard_id] = owner, item.create_revision
+            if item.create_revision > revision:
+                busy.setdefault(shard_id, "its owner changed just now")
+        return BrokerSnapshot(revision, sessions, owners, changed, leaving, draining, loads or {}, busy)
+
+
+def _new_operation(revision: int, moves: Sequence[ShardMove], mark: bytes, *, rollback_of: str = "") -> ShardOperation:
+    return ShardOperation(
+        operation_id="",
+        state=OperationState.RUNNING,
+        revision=revision,
+        moves=len(moves),
+        mark=mark,
+        rollback_of=rollback_of,
+    )

@@ -1,0 +1,251 @@
+"""Which shards to move so that brokers have even parts of the load and of the shards. Pure: a function of one snapshot.
+
+The balancer makes a few moves at a time, and only for a busy cluster. A plan has all moves at once, for quiet shards,
+too. It measures load as the balancer does: the mean of a shard's shares of the cluster's bytes/s and messages/s. Two
+steps:
+
+1. Shards with traffic move until the loads are even, or no shard is left that would bring two brokers closer together.
+2. Quiet shards move until the numbers of shards are even. This changes no load. In a quiet cluster it is the only step.
+
+Rules of every plan:
+
+1. Nothing moves while all brokers are within TRIGGER of the average, because measured loads fluctuate. Once one is not,
+   moves go on until all are within TARGET, or no shard is left that fits.
+2. A move takes a shard from a broker above the average to the one that has least: the largest shard that brings these
+   two closer together.
+3. A shard moves once in a plan, so no move depends on another one.
+4. Stopping and drained brokers do not count: they hand off their shards anyway, and get none.
+5. Shards without a living owner stay: they are claimed at the next request.
+
+skew   the largest |part - average| / average of any counted broker, of the loads or of the numbers, whichever is larger
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from magnetar.metadata.model.records import Owner, ShardMove
+from magnetar.node.wording import by_reason, number_of
+from magnetar.placement.balancing.balance import WORTH_BYTES_PER_S, BrokerLoad, Levels, weights_of
+from magnetar.placement.balancing.loads import ShardLoad
+from magnetar.repair.rebalance.planner import MOVES_MAX
+
+TRIGGER = 0.05
+TARGET = 0.01
+
+
+@dataclass(frozen=True, slots=True)
+class BrokerSnapshot:
+    """The brokers with their shards, as of `revision`, and the loads measured then.
+
+    sessions   of the living brokers
+    leaving    brokers that are stopping
+    draining   brokers that an operator wants to have no shards
+    owners     of every shard that has one, living or not
+    changed    the revision at which each of these became the owner
+    loads      of the shards that are not quiet
+    busy       shards that must not move, each with the reason in words
+    """
+
+    revision: int
+    sessions: Mapping[str, int]
+    owners: Mapping[int, Owner]
+    changed: Mapping[int, int]
+    leaving: Collection[str] = ()
+    draining: Collection[str] = ()
+    loads: Mapping[int, ShardLoad] = field(default_factory=dict)
+    busy: Mapping[int, str] = field(default_factory=dict)
+
+    def counted(self) -> list[str]:
+        return sorted(name for name in self.sessions if name not in self.leaving and name not in self.draining)
+
+    def placed(self) -> dict[str, set[int]]:
+        """The shards of each broker that counts."""
+        placed: dict[str, set[int]] = {name: set() for name in self.counted()}
+        for shard_id, owner in self.owners.items():
+            if owner.broker_id in placed and self.is_alive(owner):
+                placed[owner.broker_id].add(shard_id)
+        return placed
+
+    def is_alive(self, owner: Owner) -> bool:
+        return self.sessions.get(owner.broker_id) == owner.session
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedBroker:
+    """A broker before and after the plan. Loads are shares of the cluster's load; all 0.0 if it is quiet."""
+
+    broker_id: str
+    shards_before: int
+    shards_after: int
+    load_before: float
+    load_after: float
+
+
+@dataclass(frozen=True, slots=True)
+class ShardPlan:
+    """The moves and their effect. `weights`: the load of each shard that is not quiet."""
+
+    revision: int
+    moves: tuple[ShardMove, ...]
+    brokers: tuple[PlannedBroker, ...]
+    weights: Mapping[int, float]
+    skew_before: float
+    skew_after: float
+    notes: tuple[str, ...] = ()
+
+
+def plan(snapshot: BrokerSnapshot, shards: Collection[int] | None = None, targets: Collection[str] = ()) -> ShardPlan:
+    """The moves that make brokers even; none if they are even. `shards`: only these may move, but all count.
+
+    targets   counted brokers that get an even part each, while the others stay as they are; by default all are evened
+    """
+    placed = snapshot.placed()
+    counted = {shard_id for owned in placed.values() for shard_id in owned}
+    fixed = {shard_id for shard_id in counted if shard_id in snapshot.busy or _is_left_out(shard_id, shards)}
+    weights = weights_of([_measured(snapshot, name, owned) for name, owned in placed.items()])
+    loads = Levels(weights, placed, fixed)
+    numbers = Levels(dict.fromkeys(counted, 1.0), placed, counted)
+    before = dict(loads.loads), dict(numbers.loads), _skew(loads, numbers)
+    moves = list(_even_out(loads, MOVES_MAX, targets))
+    after = _placed_after(placed, moves)
+    numbers = Levels(dict.fromkeys(counted, 1.0), after, fixed | weights.keys())
+    moves += _even_out(numbers, MOVES_MAX - len(moves), targets)
+    return ShardPlan(
+        snapshot.revision,
+        tuple(moves),
+        tuple(
+            PlannedBroker(name, round(before[1][name]), round(numbers.loads[name]), before[0][name], loads.loads[name])
+            for name in placed
+        ),
+        weights,
+        before[2],
+        _skew(loads, numbers),
+        tuple(_notes(snapshot, loads, numbers, counted, len(moves))),
+    )
+
+
+def _is_left_out(shard_id: int, shards: Collection[int] | None) -> bool:
+    return shards is not None and shard_id not in shards
+
+
+def _measured(snapshot: BrokerSnapshot, broker_id: str, shards: Collection[int]) -> BrokerLoad:
+    return BrokerLoad(broker_id, tuple(snapshot.loads[s] for s in sorted(shards) if s in snapshot.loads))
+
+
+def _even_out(levels: Levels, moves_max: int, targets: Collection[str]) -> Iterator[ShardMove]:
+    if _skew(levels) <= TRIGGER:
+        return
+    for _ in range(moves_max):
+        move = _next(levels, targets)
+        if move is None:
+            return
+        yield move
+
+
+def _next(levels: Levels, targets: Collection[str]) -> ShardMove | None:
+    target = levels.emptiest(targets)
+    lacks = levels.loads[target] < levels.average * (1 - TARGET)
+    if targets and not lacks:
+        return None
+    for source in levels.fullest_first():
+        if levels.loads[source] <= levels.average * (1.0 if lacks else 1 + TARGET):
+            return None
+        shard_id = levels.move_largest(source, target)
+        if shard_id is not None:
+            return ShardMove(shard_id, source, target)
+    return None
+
+
+def _placed_after(placed: Mapping[str, set[int]], moves: Sequence[ShardMove]) -> dict[str, set[int]]:
+    after = {name: set(shards) for name, shards in placed.items()}
+    for move in moves:
+        after[move.source].discard(move.shard_id)
+        after[move.target].add(move.shard_id)
+    return after
+
+
+def _skew(*levels: Levels) -> float:
+    return max(
+        (abs(load - one.average) / one.average for one in levels if one.average for load in one.loads.values()),
+        default=0.0,
+    )
+
+
+def _notes(
+    snapshot: BrokerSnapshot, loads: Levels, numbers: Levels, counted: Collection[int], moves: int
+) -> Iterator[str]:
+    for name in sorted(snapshot.sessions):
+        if name in snapshot.leaving or name in snapshot.draining:
+            yield f"broker {name} is {_why_not(snapshot, name)} and not counted: it hands off its shards anyway"
+    ownerless = sum(not snapshot.is_alive(owner) for owner in snapshot.owners.values())
+    if ownerless:
+        yield f"not counted, as they will be claimed: {number_of(ownerless, 'shard')} without a living owner"
+    busy = sum(shard_id in snapshot.busy for shard_id in counted)
+    if busy:
+        yield f"left alone, as another rebalancing moves them: {number_of(busy, 'shard')}"
+    if len(loads.loads) > 1 and counted and not loads.weights and not moves:
+        yield (
+            f"less than {WORTH_BYTES_PER_S / 1000:g} kB/s is published in the cluster, too little to compare loads: "
+            "the plan evens out only the numbers of shards"
+        )
+    if moves >= MOVES_MAX:
+        yield f"a plan has at most {MOVES_MAX:,} moves: create another plan when they are done"
+    elif _skew(loads, numbers) > TRIGGER:
+        yield (
+            "this plan cannot make the brokers more even: it moves each shard once, as a whole, within --topic, and "
+            "moves no busy shard to even out the numbers"
+        )
+
+
+def _why_not(snapshot: BrokerSnapshot, broker_id: str) -> str:
+    """Why a broker accepts no shards, in words; empty if it does."""
+    if broker_id not in snapshot.sessions:
+        return "gone"
+    if broker_id in snapshot.leaving:
+        return "stopping"
+    return "being drained" if broker_id in snapshot.draining else ""
+
+
+def objection(snapshot: BrokerSnapshot, move: ShardMove) -> str:
+    """Why this shard must not move there now, in words; empty if it may."""
+    owner = snapshot.owners.get(move.shard_id)
+    if owner is None:
+        return "it has no owner: its topic was deleted, or no client has used it yet"
+    if move.shard_id in snapshot.busy:
+        return snapshot.busy[move.shard_id]
+    if owner.broker_id != move.source:
+        return f"its owner is {owner.broker_id}, not {move.source}"
+    if move.source == move.target:
+        return f"{move.target} already owns it"
+    for broker_id in (move.target, move.source):
+        why_not = _why_not(snapshot, broker_id)
+        if why_not:
+            return f"{broker_id} is {why_not}"
+    return ""
+
+
+def objections(snapshot: BrokerSnapshot, moves: Sequence[ShardMove], revision: int) -> list[str]:
+    """Why a plan of that revision cannot be applied, in words: changes since then, and moves that are not allowed."""
+    if revision > snapshot.revision:
+        return [
+            f"the plan belongs to another cluster: its revision is {revision}, this one has reached {snapshot.revision}"
+        ]
+    found = [
+        f"broker {name} registered after the plan was created"
+        for name, session in sorted(snapshot.sessions.items())
+        if session > revision
+    ]
+    seen: set[int] = set()
+    problems: list[tuple[str, int, str]] = []
+    for move in moves:
+        problem = objection(snapshot, move)
+        if not problem and snapshot.changed[move.shard_id] > revision:
+            problem = "its owner changed after the plan was created"
+        if move.shard_id in seen:
+            problem = "the plan moves it more than once"
+        seen.add(move.shard_id)
+        if problem:
+            problems.append(("shard", move.shard_id, problem))
+    return [*found, *by_reason(problems)]

@@ -1,0 +1,1 @@
+"""Splits and merges shards, on request or automatically. Start with `reshard.py`."""

@@ -1,0 +1,216 @@
+"""When a topic's shards are split and merged by themselves. Pure.
+
+A shard's load is its traffic, as a multiple of what a shard should take at most: of the policy's `split_above`, or as
+many batches or deliveries in proportion. The first rule that applies decides:
+
+1. During a pause after a cut nothing happens.
+2. A shard with a load above 1 is split, the busiest first, if a broker has room for it and the policy allows more.
+3. Neighbours that were quiet for long enough are merged, the quietest pair first.
+4. What was refused is left out for a while (`RefusedCuts`): others have their turn, and producers are seldom paused for
+   nothing.
+
+A merge that was wrong costs the topic a longer quiet time before the next one (`layout.quiet_s`), so that a load that
+comes and goes does not split and merge shards forever.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import pairwise
+from types import MappingProxyType
+
+from magnetar.catalog import layout
+from magnetar.catalog.policy import DEFAULT
+from magnetar.metadata.model.records import LayoutShard, ScalingPolicy, ShardState, TopicRecord
+from magnetar.placement.balancing.loads import ShardLoad
+
+BATCHES_PER_S = 3_500
+DELIVERED_BYTES_PER_S = 80_000_000
+"""A load of 1, where `split_above` has its default."""
+
+BROKER_LOAD = 3.0
+"""What one broker takes, in loads of such shards."""
+ROOM = 0.7
+"""A broker with a smaller part of that has room for another shard."""
+
+QUIET_LOAD = 0.1
+"""Ten times less than what splits a shard. So a merged shard is far from being split again."""
+
+SPLIT_PAUSE_S = 60
+MERGE_PAUSE_S = 300
+PART_LOAD = 0.5
+"""A split makes so many parts that each has about this load."""
+
+REFUSED_S = 60
+REFUSED_S_MAX = 3600
+"""Pause after a split or merge was refused. It doubles with each refusal."""
+
+CUTS_PER_ROUND = 4
+"""Cuts in the whole cluster."""
+
+
+@dataclass(frozen=True, slots=True)
+class SplitDecision:
+    shard_id: int
+    parts: int
+    parts_max: int
+    load: float
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class MergeDecision:
+    shard_ids: tuple[int, int]
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Overload:
+    """A busy shard that cannot be split. `kind`: "hot_key", "no_room" or "refused"; `problem`: with the remedy."""
+
+    kind: str
+    shard_id: int
+    problem: str
+
+
+Decision = SplitDecision | MergeDecision | Overload
+
+
+def load_of(traffic: ShardLoad, split_above: int = DEFAULT.scaling.split_above) -> float:
+    share = max(
+        traffic.bytes_per_s / DEFAULT.scaling.split_above,
+        traffic.batches_per_s / BATCHES_PER_S,
+        traffic.delivered_bytes_per_s / DELIVERED_BYTES_PER_S,
+    )
+    return share * DEFAULT.scaling.split_above / split_above
+
+
+def has_room(broker: Iterable[ShardLoad]) -> bool:
+    """Whether a broker with these shards can serve another one."""
+    return sum(map(load_of, broker)) < ROOM * BROKER_LOAD
+
+
+@dataclass(slots=True)
+class QuietShards:
+    """Since when each shard has been quiet, as far as this broker knows. The others are not in it."""
+
+    since_us: dict[int, int] = field(default_factory=dict)
+
+    def measured(self, shards: Iterable[int], loads: Mapping[int, float], now_us: int) -> None:
+        """`loads`: a shard that is missing has none."""
+        for shard_id in shards:
+            if loads.get(shard_id, 0.0) < QUIET_LOAD:
+                self.since_us.setdefault(shard_id, now_us)
+            else:
+                self.since_us.pop(shard_id, None)
+
+    def keep(self, shards: Iterable[int]) -> None:
+        """Forgets all others."""
+        self.since_us = {shard: self.since_us[shard] for shard in shards if shard in self.since_us}
+
+
+@dataclass(slots=True)
+class RefusedCuts:
+    """The shards that could not be split, or merged, as one tuple each: how often, until when they are left out, and
+    why."""
+
+    refusals: dict[tuple[int, ...], tuple[int, int, str]] = field(default_factory=dict)
+
+    def refused(self, shards: tuple[int, ...], now_us: int, why: str) -> None:
+        times, *_ = self.refusals.get(shards, (0,))
+        pause_s = min(REFUSED_S << min(times, 16), REFUSED_S_MAX)
+        self.refusals[shards] = times + 1, now_us + pause_s * 1_000_000, why
+
+    def left_out(self, now_us: int) -> dict[tuple[int, ...], str]:
+        """With the reasons."""
+        return {shards: why for shards, (_, until_us, why) in self.refusals.items() if now_us < until_us}
+
+    def keep(self, shards: Collection[int]) -> None:
+        """Forgets those with others."""
+        known = set(shards)
+        self.refusals = {refused: times for refused, times in self.refusals.items() if known.issuperset(refused)}
+
+
+def decide(
+    record: TopicRecord,
+    loads: Mapping[int, float],
+    quiet: Mapping[int, int],
+    policy: ScalingPolicy,
+    room: bool,
+    now_us: int,
+    left_out: Mapping[tuple[int, ...], str] = MappingProxyType({}),
+) -> Decision | None:
+    """What to do to the topic's shards, if anything.
+
+    loads   of its shards; one that is missing has none
+    quiet   since when shards have been quiet (`QuietShards`)
+    room    a broker has room for another shard
+    left_out  those of `RefusedCuts`
+    """
+    scaling = record.scaling
+    # A broker whose clock was days ahead may have made the last cut: that is not a pause of days.
+    if (
+        abs(now_us - scaling.split_us) < SPLIT_PAUSE_S * 1_000_000
+        or abs(now_us - scaling.merged_us) < MERGE_PAUSE_S * 1_000_000
+    ):
+        return None
+    shards = sorted((s for s in record.shards if s.state is ShardState.OPEN), key=lambda shard: shard.first_slot)
+    overload: Overload | None = None
+    busy = sorted((s for s in shards if loads.get(s.shard_id, 0.0) > 1.0), key=lambda shard: -loads[shard.shard_id])
+    if busy:
+        busiest = busy[0].shard_id
+        busy = [shard for shard in busy if (shard.shard_id,) not in left_out]
+        if not busy:
+            return refused_split(record.topic, busiest, loads[busiest], left_out[(busiest,)])
+        split = _split(record, busy, loads, min(policy.max_shards, layout.OPEN_SHARDS_MAX) - len(shards) + 1, room)
+        if isinstance(split, SplitDecision):
+            return split
+        overload = split
+    if len(shards) <= policy.min_shards or len(record.shards) - len(shards) >= layout.SEALED_SHARDS_MAX:
+        return overload
+    pairs = [pair for pair in pairwise(shards) if (pair[0].shard_id, pair[1].shard_id) not in left_out]
+    return _merge(pairs, loads, quiet, now_us - layout.quiet_s(scaling, now_us) * 1_000_000) or overload
+
+
+def _split(
+    record: TopicRecord, busy: list[LayoutShard], loads: Mapping[int, float], parts_max: int, room: bool
+) -> SplitDecision | Overload | None:
+    """`parts_max`: how many shards may replace one."""
+    shard = next((shard for shard in busy if shard.first_slot < shard.last_slot), busy[0])
+    load = loads[shard.shard_id]
+    named = _named(record.topic, shard.shard_id, load)
+    if shard.first_slot == shard.last_slot:
+        return Overload(
+            "hot_key", shard.shard_id, f"{named}, and all of it has one key, which cannot be divided: use more keys"
+        )
+    if parts_max < 2:
+        return None
+    if not room:
+        return Overload("no_room", shard.shard_id, f"{named}, and no broker has room for another one: add brokers")
+    slots = shard.last_slot - shard.first_slot + 1
+    parts = max(2, min(round(load / PART_LOAD), layout.CHILDREN_MAX, parts_max, slots))
+    return SplitDecision(shard.shard_id, parts, parts_max, load, f"it had {load:.1f} times the traffic of the policy")
+
+
+def refused_split(topic: str, shard_id: int, load: float, why: str) -> Overload:
+    return Overload("refused", shard_id, f"{_named(topic, shard_id, load)}, and could not be split: {why}")
+
+
+def _named(topic: str, shard_id: int, load: float) -> str:
+    return f"shard {shard_id} of {topic} has {load:.1f} times the traffic above which shards are split"
+
+
+def _merge(
+    pairs: list[tuple[LayoutShard, LayoutShard]], loads: Mapping[int, float], quiet: Mapping[int, int], before_us: int
+) -> MergeDecision | None:
+    """The merge of shards that have been quiet since `before_us` or longer."""
+
+    def load(pair: tuple[LayoutShard, LayoutShard]) -> float:
+        return sum(loads.get(shard.shard_id, 0.0) for shard in pair)
+
+    pairs = [pair for pair in pairs if all(quiet.get(s.shard_id, before_us + 1) <= before_us for s in pair)]
+    if not pairs:
+        return None
+    first, second = min(pairs, key=load)
+    return MergeDecision((first.shard_id, second.shard_id), "both had little traffic for long enough")

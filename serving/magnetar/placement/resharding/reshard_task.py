@@ -1,0 +1,570 @@
+"""Splits and merges shards that this broker owns (`reshard.py` has the steps, and decides).
+
+Each cut is a task of its own, so a caller that is cancelled stops nothing. Its parents are not handed off, closed or
+cut a second time meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AsyncExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from itertools import zip_longest
+
+import structlog
+
+from magnetar.catalog import layout
+from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner, order_refused, refusal_of
+from magnetar.catalog.layout import CannotCut, CutPlan
+from magnetar.catalog.policy import policy_of
+from magnetar.catalog.topic_cache import StoredTopic
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.errors import LogReleased
+from magnetar.managed_log.recovery import Inheritance
+from magnetar.metadata.cluster.feature_level import feature_obstacle
+from magnetar.metadata.cluster.ids import IdBlocks
+from magnetar.metadata.cluster.shards import ClaimLost, ShardMetadata, ShardNotFound
+from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
+from magnetar.metadata.model.levels import ELASTIC
+from magnetar.metadata.model.records import Cut, LedgerRecord, SubscriptionRecord, TopicRecord
+from magnetar.metadata.store import MetadataStore, MetadataUnavailable
+from magnetar.metadata.txns.layouts import cut_txn
+from magnetar.metadata.txns.shards import ShardTxn
+from magnetar.node.rpc import Refused, invalid_argument, unavailable
+from magnetar.placement.ownership import Ownership
+from magnetar.placement.resharding.reshard import (
+    FIRST_EPOCH,
+    EndedParent,
+    Heritage,
+    NextStep,
+    expected_consumers,
+    heritage,
+    new_shards,
+    next_step,
+)
+from magnetar.placement.served_shards import CLOSE_ERRORS, CLOSE_S, Arrival, ServedShards
+from magnetar.placement.transfer.hand_off_task import HandOffTask
+from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.shard.metrics import BrokerMetrics
+from magnetar.shard.producers.inherited import ParentProducers
+from magnetar.shard.producers.slot_sample import SlotSample
+from magnetar.shard.shard import ServedShard
+from magnetar.shard.subscriptions.shard_subscriptions import Consumers
+
+SPREAD_S = 1.0
+"""After a cut its children move to other brokers: clients have found them here by then."""
+
+CUTS_MAX = 64
+"""At a time."""
+
+ACCEPTED_S = 10.0
+"""From the pause until everything is stored that was accepted before. Behind busy disks new messages would wait as long
+without a cut. Giving up costs more: the parents are recovered, also by these disks."""
+
+PRODUCERS_IN_THREAD_MIN = 1_000
+"""With fewer, a thread would only make the pause longer."""
+
+PAUSE_S = 2.0
+"""From then until the transaction is sent; then the cut is given up."""
+
+STATE_S = 2.0
+"""For parents that are new themselves to store their state, before the pause."""
+
+OLDER_S = 24 * 3600.0
+"""Brokers cut no shard by themselves to which a client of an older version has produced within this time: it could not
+come back."""
+
+GIVE_UP_ERRORS = (*CLOSE_ERRORS, TimeoutError, ValueError)
+"""After these the parents are opened again. ValueError: the transaction is too large."""
+
+log = structlog.get_logger("magnetar.cutter")
+
+
+@dataclass(frozen=True, slots=True)
+class CutOrder:
+    """A request to cut shards of a topic.
+
+    shard_id  one of the parents, whose owner makes the cut
+    plan      what to do to the present layout, by the sample of this shard's traffic; raises CannotCut
+    mark      random, the same when the request is sent again: it is carried out once
+    is_automatic  brokers decided it
+    """
+
+    topic: str
+    shard_id: int
+    plan: Callable[[TopicRecord, SlotSample], CutPlan]
+    mark: bytes
+    reason: str
+    is_automatic: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class CutDone:
+    """`paused_s`: how long the parents accepted nothing before the children did; 0 = it was done before, or is only
+    planned. `shares`: of each child in the traffic; empty = not known."""
+
+    cut: Cut
+    paused_s: float = 0.0
+    shares: tuple[float, ...] = ()
+
+
+class _Child:
+    """A shard that is being created. It counts as being opened here, or the watches would have it claimed again."""
+
+    def __init__(self, shard_id: int, ledger: LedgerRecord | None) -> None:
+        self.shard_id = shard_id
+        self.ledger = ledger
+        self.arrival: asyncio.Future[tuple[ShardMetadata | None, Arrival]] = asyncio.get_running_loop().create_future()
+
+    def born(self, metadata: ShardMetadata | None, arrival: Arrival) -> None:
+        """`metadata`: None if it has to be read."""
+        if not self.arrival.done():
+            self.arrival.set_result((metadata, arrival))
+
+    def unborn(self) -> None:
+        if not self.arrival.done():
+            self.arrival.set_exception(not_owner(self.shard_id, why="the shard was not created"))
+
+
+@dataclass(frozen=True, slots=True)
+class _Prepared:
+    order: CutOrder
+    stored: StoredTopic
+    plan: CutPlan
+    parents: Sequence[ServedShard]
+    """In the order of their ids."""
+    subscriptions: Sequence[SubscriptionRecord]
+    children: Sequence[_Child]
+    max_shards: int
+
+    @property
+    def child_ids(self) -> list[int]:
+        return [child.shard_id for child in self.children]
+
+
+class _GivenUp(Exception):
+    """The parents cannot be cut, and are opened again."""
+
+
+class _TooSlow(_GivenUp):
+    """Bookies did not store in time what was accepted. Another attempt would pause producers again."""
+
+
+class CutterTask:
+    """The cuts of one broker. `open_again` opens shards in the background."""
+
+    def __init__(
+        self,
+        ownership: Ownership,
+        served: ServedShards,
+        topics: TopicCatalog,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        ids: IdBlocks,
+        metrics: BrokerMetrics,
+        now_us: Callable[[], int],
+        rng: random.Random,
+        hand_off_task: HandOffTask,
+        is_drained: Callable[[], bool],
+        open_again: Callable[[Iterable[int]], None],
+    ) -> None:
+        self._ownership = ownership
+        self._served = served
+        self._topics = topics
+        self._store = store
+        self._keyspace = keyspace
+        self._ids = ids
+        self._metrics = metrics
+        self._now_us = now_us
+        self._rng = rng
+        self._hand_off_task = hand_off_task
+        self._is_drained = is_drained
+        self._open_again = open_again
+        self._under_way: dict[bytes, asyncio.Task[CutDone]] = {}
+        self._spreading: set[asyncio.Task[None]] = set()
+
+    async def stop(self) -> None:
+        """Waits for the cuts under way. One whose outcome stays unknown is given up."""
+        for spreading in self._spreading:
+            spreading.cancel()
+        tasks = set(self._under_way.values())
+        if tasks:
+            _, stuck = await asyncio.wait(tasks, timeout=CLOSE_S)
+            for task in stuck:
+                task.cancel()
+            await asyncio.gather(*stuck, return_exceptions=True)
+
+    async def check_allowed(self) -> None:
+        """Raises Refused while a broker could append to a sealed shard, or an operator may go back to such a version;
+        MetadataUnavailable."""
+        if obstacle := await feature_obstacle(self._store, self._keyspace, ELASTIC):
+            raise order_refused(obstacle)
+
+    async def cut(self, order: CutOrder) -> CutDone:
+        """Makes the cut; on return the children are served here. Other brokers hand their parents to this one.
+
+        Raises Refused: NOT_OWNER if the order's shard is another broker's; REFUSED, with what to do instead;
+        UNAVAILABLE, to be tried again with the same mark.
+        """
+        if not order.mark:
+            raise invalid_argument("the request must have a random mark: set mark")
+        await self.check_allowed()
+        task = self._under_way.get(order.mark)
+        if task is None:
+            if len(self._under_way) >= CUTS_MAX:
+                raise _try_again("too many shards are being split or merged")
+            task = asyncio.create_task(self._run(order), name=f"cut shards of {order.topic}")
+            self._under_way[order.mark] = task
+            task.add_done_callback(lambda done: self._ended(order.mark, done))
+        return await asyncio.shield(task)
+
+    async def planned(self, order: CutOrder) -> CutDone:
+        """What `cut` would do. The children have no ids yet. Raises as `cut`."""
+        await self.check_allowed()
+        shard = await self._open(order.shard_id)
+        stored = await self._topics.read(order.topic)
+        try:
+            plan = order.plan(stored.record, shard.slot_sample)
+            await self._checked_limit(stored.record, plan)
+            # The owners of the other parents check those.
+            here = [one for parent in plan.parents if (one := self._served.get(parent.shard_id)) is not None]
+            _check_usable(order, here)
+            await self._check_size(order.topic, plan, here)
+        except CannotCut as error:
+            raise order_refused(str(error)) from None
+        after = layout.cut(stored.record, plan, [0] * len(plan.ranges), now_us=0, mark=b"", reason=order.reason)
+        return CutDone(after.cuts[-1], shares=_shares(shard, plan))
+
+    def _ended(self, mark: bytes, task: asyncio.Task[CutDone]) -> None:
+        del self._under_way[mark]
+        if not task.cancelled():
+            task.exception()  # The callers that wait get it. There may be none left.
+
+    async def _run(self, order: CutOrder) -> CutDone:
+        stored = await self._topics.read(order.topic)
+        done = layout.cut_with_mark(stored.record, order.mark)
+        if done is not None:
+            return CutDone(done)
+        try:
+            shard = await self._open(order.shard_id)
+            plan = order.plan(stored.record, shard.slot_sample)
+            max_shards = await self._checked_limit(stored.record, plan)
+            shares = _shares(shard, plan)
+            parents = await self._gather(plan)
+            with self._reserved(parents):
+                prepared = await self._prepare(order, stored, plan, parents, max_shards)
+                return replace(await self._pause_and_cut(prepared), shares=shares)
+        except CannotCut as error:
+            raise order_refused(str(error)) from None
+
+    async def _checked_limit(self, record: TopicRecord, plan: CutPlan) -> int:
+        """How many open shards the topic may have after this cut. Raises CannotCut, MetadataUnavailable."""
+        if len(plan.ranges) < len(plan.parents):
+            return layout.OPEN_SHARDS_MAX
+        max_shards = policy_of(record, await self._topics.policies.over(record.topic)).scaling.max_shards
+        layout.check_limit(record, plan, max_shards)
+        return max_shards
+
+    async def _open(self, shard_id: int) -> ServedShard:
+        """Raises as `ServedShards.open`, but for a shard that is gone: the layout says by then what became of it."""
+        try:
+            return await self._served.open(shard_id)
+        except ShardNotFound:
+            raise _try_again(f"shard {shard_id} was split or merged meanwhile, and is gone") from None
+
+    async def _gather(self, plan: CutPlan) -> list[ServedShard]:
+        """The parents, open here. Those of other brokers are handed to this one, in the order of their ids.
+
+        So of several merges that want each other's shards one gets all of them. Raises Refused, or an error of the
+        store: what was gathered stays here.
+        """
+        first, *others = sorted(parent.shard_id for parent in plan.parents)
+        parents = [await self._open(first)]
+        if others and self._is_drained():
+            raise _try_again("this broker is being drained, and its shards are moving")
+        for shard_id in others:
+            await self._hand_off_task.move(shard_id, self._ownership.broker_id, "it is merged with its neighbour")
+            parents.append(await self._open(shard_id))
+        return parents
+
+    @contextmanager
+    def _reserved(self, parents: Sequence[ServedShard]) -> Iterator[None]:
+        """Raises Refused(UNAVAILABLE) while one of them is handed off or cut, or if it was cut a moment ago."""
+        for shard in parents:
+            if shard.is_sealed:
+                raise _try_again(f"shard {shard.shard_id} was split or merged meanwhile")
+            if shard.is_being_cut or self._hand_off_task.is_handing_off(shard.shard_id):
+                doing = "a split or merge" if shard.is_being_cut else "a move"
+                raise _try_again(f"{doing} of shard {shard.shard_id} is under way: try again")
+        for shard in parents:
+            shard.is_being_cut = True
+        try:
+            yield
+        finally:
+            for shard in parents:
+                shard.is_being_cut = False
+
+    # --- 1. prepare ---
+
+    async def _prepare(
+        self, order: CutOrder, stored: StoredTopic, plan: CutPlan, parents: Sequence[ServedShard], max_shards: int
+    ) -> _Prepared:
+        """Raises CannotCut, Refused, or an error of a log or the store. Nothing has changed then."""
+        _check_usable(order, parents)
+        await _store_large_states(parents)
+        subscriptions = await self._check_size(order.topic, plan, parents)
+        children = []
+        newest = parents[-1].shard_id
+        for _ in plan.ranges:
+            shard_id = await self._ids.next_id(COUNTER_SHARD, at_least=newest + 1)
+            children.append(_Child(shard_id, await self._served.plan_ledger(shard_id, FIRST_EPOCH)))
+        # A shard may have been lost meanwhile, or got other producers. From here to the pause nothing is awaited.
+        _check_usable(order, parents)
+        return _Prepared(order, stored, plan, parents, subscriptions, children, max_shards)
+
+    async def _check_size(
+        self, topic: str, plan: CutPlan, parents: Sequence[ServedShard]
+    ) -> Sequence[SubscriptionRecord]:
+        """Whether what the children begin with fits into the transaction. Returns the topic's subscriptions.
+
+        Raises CannotCut, or an error of a log or the store.
+        """
+        subscriptions = await self._topics.subscriptions.all(topic)
+        await self._heritage(plan, [await _ended(shard) for shard in parents], subscriptions)
+        return subscriptions
+
+    async def _heritage(
+        self, plan: CutPlan, parents: Sequence[EndedParent], subscriptions: Sequence[SubscriptionRecord]
+    ) -> Heritage:
+        """With ten thousand producers it takes half a second: other shards are served meanwhile."""
+        if sum(len(parent.producers.states) for parent in parents) < PRODUCERS_IN_THREAD_MIN:
+            return heritage(plan, parents, subscriptions, self._now_us())
+        return await asyncio.to_thread(heritage, plan, parents, subscriptions, self._now_us())
+
+    # --- 2. pause, 3. cut, 4. serve ---
+
+    async def _pause_and_cut(self, prepared: _Prepared) -> CutDone:
+        loop = asyncio.get_running_loop()
+        kind = prepared.plan.kind.name.lower()
+        for child in prepared.children:
+            self._expect(child)
+        began = loop.time()
+        done: Cut | None = None
+        try:
+            async with AsyncExitStack() as held:
+                applied, seals, revision = await self._cut(prepared, held)
+                await asyncio.gather(*(_seal(*one, revision) for one in zip(prepared.parents, seals, strict=True)))
+                done = applied
+        except (*GIVE_UP_ERRORS, _GivenUp) as error:
+            self._metrics.cuts.given_up(kind)
+            log.warning("shards were not cut", shards=_ids(prepared.parents), problem=str(error) or "it took too long")
+            problem = f"the shards were not cut: {error or 'it took too long'}"
+            if isinstance(error, ValueError):
+                raise order_refused(f"{problem}; split into fewer parts, or merge fewer shards") from error
+            if isinstance(error, _TooSlow):
+                raise order_refused(f"{problem}; try again when their disks are less busy") from error
+            raise _try_again(problem) from error
+        finally:
+            if done is None:
+                self._give_up(prepared)
+        for child in prepared.children:
+            await self._served.wait_while_busy(child.shard_id)
+        paused_s = loop.time() - began
+        self._metrics.cuts.done(kind, paused_s)
+        facts = {"topic": prepared.order.topic, "reason": prepared.order.reason, "paused_s": round(paused_s, 4)}
+        log.info("shards cut", shards=_ids(prepared.parents), children=prepared.child_ids, **facts)
+        spreading = asyncio.create_task(self._spread(prepared.child_ids), name="spread new shards")
+        self._spreading.add(spreading)
+        spreading.add_done_callback(self._spreading.discard)
+        return CutDone(done, paused_s)
+
+    async def _cut(self, prepared: _Prepared, held: AsyncExitStack) -> tuple[Cut, list[ShardTxn], int]:
+        """Until `held` is closed nothing else changes the parents' records. Returns what it did to them, and when.
+
+        Raises as `_pause_and_cut` handles it: the cut was not applied, or that is not known.
+        """
+        for shard in prepared.parents:
+            shard.pause_producers()
+        try:
+            async with asyncio.timeout(ACCEPTED_S):
+                await asyncio.gather(*(shard.log.finish_appends() for shard in prepared.parents))
+        except TimeoutError:
+            raise _TooSlow(f"bookies took more than {ACCEPTED_S:g} s to store what was sent before") from None
+        async with asyncio.timeout(PAUSE_S) as limit:
+            seals = [await held.enter_async_context(shard.log.sealing()) for shard in prepared.parents]
+            ended = [await _ended(shard) for shard in prepared.parents]
+            limit.reschedule(None)
+        try:
+            inherited = await self._heritage(prepared.plan, ended, prepared.subscriptions)
+            session = self._ownership.require_session()
+        except (CannotCut, Refused) as error:
+            raise _GivenUp(str(error)) from None
+        ledgers = [child.ledger for child in prepared.children]
+        topic, plan, child_ids = prepared.order.topic, prepared.plan, prepared.child_ids
+        planned = new_shards(topic, plan, child_ids, ledgers, inherited, session, self._now_us())
+        children = [child.creation(self._keyspace) for child in planned]
+        after, done, revision = await self._transact(prepared, seals, children)
+        self._topics.written(after)
+        self._serve(prepared, inherited, children, revision)
+        return done, seals, revision
+
+    async def _transact(
+        self, prepared: _Prepared, seals: Sequence[ShardTxn], children: Sequence[ShardTxn]
+    ) -> tuple[StoredTopic, Cut, int]:
+        """Sends the cut until its outcome is known. Raises _GivenUp.
+
+        Returns the topic as it is then, and the revision of the cut, 0 if it is not known.
+        """
+        backoff = ExponentialBackoff(self._rng.random)
+        compared, order = prepared.stored, prepared.order
+        while True:
+            record = layout.cut(
+                compared.record,
+                prepared.plan,
+                prepared.child_ids,
+                now_us=self._now_us(),
+                mark=order.mark,
+                reason=order.reason,
+            )
+            txn = cut_txn(self._keyspace, compared.mod_revision, record, seals, children)
+            refused = False
+            try:
+                result = await self._store.txn(txn.compares, txn.operations)
+                if result.succeeded:
+                    return StoredTopic(record, result.revision), record.cuts[-1], result.revision
+                refused = True
+            except MetadataUnavailable:
+                await asyncio.sleep(backoff.next_s())
+            found = await self._read(order.topic, backoff)
+            known, revision = (None, 0) if found is None else (found.record, found.mod_revision)
+            step = next_step(prepared.plan, prepared.child_ids, compared.mod_revision, known, revision, refused=refused)
+            if step is NextStep.GIVE_UP or found is None:
+                raise _GivenUp("another change of the topic, a shard or this broker's session came first")
+            if step is NextStep.SERVE:
+                return found, record.cuts[-1], 0
+            try:
+                layout.check_limit(found.record, prepared.plan, prepared.max_shards)
+            except CannotCut as error:  # Other shards were split meanwhile.
+                raise _GivenUp(str(error)) from None
+            compared = found
+
+    async def _read(self, topic: str, backoff: ExponentialBackoff) -> StoredTopic | None:
+        """Tries again until the store answers."""
+        while True:
+            try:
+                return await self._topics.find(topic)
+            except MetadataUnavailable:
+                await asyncio.sleep(backoff.next_s())
+
+    def _give_up(self, prepared: _Prepared) -> None:
+        """A cut that was sent may still be applied, until the parents are claimed again."""
+        for child in prepared.children:
+            child.unborn()
+        for shard in prepared.parents:
+            shard.log.abandon()
+            shard.release("the shard could not be cut")
+            self._served.remove(shard)
+        self._open_again(_ids(prepared.parents))
+
+    # --- the children ---
+
+    def _expect(self, child: _Child) -> None:
+        async def arrival() -> tuple[ShardMetadata, Arrival | None]:
+            metadata, arrived = await child.arrival
+            if metadata is not None:
+                return metadata, arrived
+            try:
+                return await self._ownership.accept(child.shard_id, FIRST_EPOCH), arrived
+            except ClaimLost:
+                # This broker has another session by now, and others may have claimed it.
+                return await self._ownership.claim(child.shard_id), None
+
+        self._served.expect(child.shard_id, arrival)
+
+    def _serve(self, prepared: _Prepared, inherited: Heritage, creations: Sequence[ShardTxn], revision: int) -> None:
+        consumers: Consumers = expected_consumers(
+            [shard.consumers() for shard in prepared.parents], prepared.subscriptions
+        )
+        tables = [shard.producers for shard in prepared.parents]
+        for child, state, creation in zip(prepared.children, inherited.states, creations, strict=True):
+            metadata = self._ownership.created(creation, revision) if revision else None
+            child.born(metadata, Arrival(Inheritance(inherited.last_time_us, (state,)), consumers, tables))
+
+    async def _spread(self, child_ids: Sequence[int]) -> None:
+        """All but the busiest go to the brokers whose turn it is. What fails is left to the balancer."""
+        await asyncio.sleep(SPREAD_S)
+        children = [shard for shard in map(self._served.get, child_ids) if shard is not None and not shard.is_sealed]
+        children.sort(key=lambda shard: shard.published_bytes)
+        targets = [self._ownership.preferred(shard.shard_id) for shard in children[:-1]]
+        if targets and not any(targets):
+            targets[0] = self._ownership.successor(children[0].shard_id)
+        for shard, target in zip_longest(children, targets):
+            try:
+                await shard.log.store_large_state()
+                if target is not None:
+                    await self._hand_off_task.hand_off(shard.shard_id, target, "its shard was split")
+            except ShardNotFound:
+                continue  # It was cut again and retired, or its topic was deleted.
+            except Exception as error:
+                if refusal_of(error) is None:
+                    raise
+                log.info("new shard stays here", shard=shard.shard_id, problem=str(error))
+
+
+def _check_usable(order: CutOrder, parents: Sequence[ServedShard]) -> None:
+    """Raises Refused(NOT_OWNER or UNAVAILABLE), CannotCut."""
+    for shard in parents:
+        shard.check_served()
+        if problem := shard.log.stalled_because():
+            raise _try_again(f"shard {shard.shard_id} cannot store messages: {problem}")
+        if client := shard.older_client(OLDER_S if order.is_automatic else 0.0):
+            raise CannotCut(
+                f"a producer of shard {shard.shard_id} has an older version: upgrade that client first "
+                f"client=`{client}`"
+            )
+
+
+async def _store_large_states(parents: Sequence[ServedShard]) -> None:
+    """The cut writes the parents' records, too. Those of new shards may be so large that it would not fit.
+
+    Raises Refused(UNAVAILABLE) if bookies are missing, LogReleased.
+    """
+    try:
+        async with asyncio.timeout(STATE_S):
+            for shard in parents:
+                await shard.log.store_large_state()
+    except TimeoutError:
+        raise _try_again("the state of a shard could not be stored in time") from None
+
+
+async def _seal(shard: ServedShard, part: ShardTxn, revision: int) -> None:
+    """The shard goes on without producers."""
+    with suppress(LogReleased):  # Another broker has claimed it since, and serves it as a sealed one.
+        await shard.log.sealed(part, revision)
+        shard.end_producers()
+
+
+async def _ended(shard: ServedShard) -> EndedParent:
+    """The shard as its children see it, if it ended here. Raises ReadFailed."""
+    producers = ParentProducers(shard.first_slot, shard.last_slot, tuple(shard.producers.states()))
+    last_time_us = await shard.log.last_time_us()
+    seeks = {cursor.subscription_id: cursor.seeks for cursor in shard.log.cursors.values()}
+    return EndedParent(shard.log.end_offset, last_time_us, producers, seeks)
+
+
+def _shares(shard: ServedShard, plan: CutPlan) -> tuple[float, ...]:
+    """How a split divides the traffic among the children; empty if it is not known."""
+    if len(plan.parents) > 1:
+        return ()
+    shares = shard.slot_sample.shares([*(first for first, _ in plan.ranges), plan.ranges[-1][1] + 1])
+    return tuple(shares) if any(shares) else ()
+
+
+def _try_again(message: str) -> Refused:
+    return unavailable(message, retry_after_ms=RETRY_AFTER_MS)
+
+
+def _ids(shards: Iterable[ServedShard]) -> list[int]:
+    return [shard.shard_id for shard in shards]

@@ -1,0 +1,115 @@
+"""Hands off all shards of a drained broker, for as long as it is drained.
+
+An operator drains a broker by a key in metadata. It outlives the broker, which goes on when it starts again. Each shard
+goes to its preferred broker among the others, a limited number at a time, and failed hand-offs are retried. Without
+another broker that may have shards nothing is handed off.
+
+A broker that takes long to stop hands its idle shards off, too: no other one claims them before its session ends, and
+their clients would wait for that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import structlog
+
+from magnetar.catalog.errors import refusal_of
+from magnetar.metadata.cluster.shards import ShardNotFound
+from magnetar.placement.cluster_view import ClusterView, LiveBroker
+from magnetar.placement.ownership import Ownership
+from magnetar.placement.served_shards import ServedShards
+from magnetar.placement.transfer.hand_off_task import HandOffTask
+from magnetar.runtime.backoff import ExponentialBackoff
+
+DRAINED_AT_ONCE = 8
+"""Shards. Each hand-off pauses the shard's producers, and the pause is shorter when few run at a time."""
+
+IDLE_KEPT_S = 1.0
+"""A broker that stops within this time leaves its idle shards to those that claim them in groups afterwards."""
+
+DRAINED = "the broker is being drained"
+STOPPING = "the broker is stopping"
+
+log = structlog.get_logger("magnetar.drain")
+
+
+class Drainer:
+    """See the module. Call `changed` when brokers, drains or owners may have changed."""
+
+    def __init__(
+        self,
+        broker_id: str,
+        ownership: Ownership,
+        view: ClusterView,
+        served: ServedShards,
+        hand_off_task: HandOffTask,
+        rng: random.Random,
+    ) -> None:
+        self._broker_id = broker_id
+        self._ownership = ownership
+        self._view = view
+        self._served = served
+        self._hand_off_task = hand_off_task
+        self._rng = rng
+        self._changed = asyncio.Event()
+
+    def changed(self) -> None:
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Until it is cancelled. Hand-offs under way go on."""
+        backoff = ExponentialBackoff(self._rng.random)
+        while True:
+            await self._changed.wait()
+            self._changed.clear()
+            while self._view.drained(self._broker_id) and (shards := self.shards()):
+                if await self._hand_off_all(shards):
+                    backoff = ExponentialBackoff(self._rng.random)
+                else:
+                    await asyncio.sleep(backoff.next_s())
+
+    async def hand_off_idle(self) -> None:
+        """While this broker stops. One by one, because clients use the others. What is left when this is cancelled is
+        claimed as after a crash."""
+        await asyncio.sleep(IDLE_KEPT_S)
+        for shard_id in self._served.idle:
+            await self._hand_off(shard_id, STOPPING)
+
+    def shards(self) -> set[int]:
+        """This broker's shards, open or not, that another broker may have."""
+        shards = {shard.shard_id for shard in self._served} | set(self._ownership.mine())
+        return {shard_id for shard_id in shards if self._target(shard_id) is not None}
+
+    def _target(self, shard_id: int) -> LiveBroker | None:
+        """Never another drained broker: the two would hand the shard to each other without end."""
+        target = self._ownership.successor(shard_id)
+        return None if target is None or self._view.drained(target.owner.broker_id) else target
+
+    async def _hand_off_all(self, shards: set[int]) -> bool:
+        """Whether at least one of them has another owner."""
+        slots = asyncio.Semaphore(DRAINED_AT_ONCE)
+
+        async def one(shard_id: int) -> bool:
+            async with slots:
+                return self._view.drained(self._broker_id) and await self._hand_off(shard_id, DRAINED)
+
+        log.info("draining", broker=self._broker_id, shards=len(shards))
+        return any(await asyncio.gather(*map(one, sorted(shards))))
+
+    async def _hand_off(self, shard_id: int, reason: str) -> bool:
+        target = self._target(shard_id)
+        if target is None:
+            return False
+        try:
+            await self._hand_off_task.hand_off(shard_id, target, reason)
+        except ShardNotFound:
+            return True
+        except Exception as error:
+            if refusal_of(error) is None:
+                log.exception("hand-off failed", shard=shard_id)
+            else:
+                log.warning("shard was not handed off", shard=shard_id, problem=str(error))
+            return False
+        return True

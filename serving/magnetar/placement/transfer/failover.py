@@ -1,0 +1,213 @@
+"""Shards that this broker should own before a client requests them: claimed in groups, closed, and kept idle.
+
+They are the shards of ended sessions, those that another broker handed off closed, and those that a claim left behind.
+A round:
+
+1. Their records are read, those with neighbouring ids in one request.
+2. They are claimed, many in a transaction. First come those with open ledgers, the newest first: they were in use when
+   their owner went. If one record of a transaction has changed since it was read, each of its shards is claimed alone.
+3. Those with open ledgers are recovered and closed in the same order, a limited number at a time. The others are idle.
+
+Requests of clients wait for none of this: their shards are claimed and opened at once, and left out here. Claims
+exclude each other, also within one broker. A failed takeover is tried again a few times, then left to the next sweep or
+request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+import structlog
+
+from magnetar.catalog.errors import refusal_of
+from magnetar.metadata.cluster.shards import ShardMetadata, ShardSnapshot
+from magnetar.placement.idle_shards import IdleShards
+from magnetar.placement.ownership import Ownership
+from magnetar.placement.served_shards import ServedShards
+from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.shard.metrics import BrokerMetrics
+from magnetar.v1 import common_pb2
+
+ROUND_MAX = 10_000
+"""Shards whose records are in memory at a time."""
+
+TOGETHER_MAX = 32
+"""Shards in one transaction of claims, if they fit."""
+
+RECOVERIES_MAX = 32
+"""At a time. Each makes a few calls one after the other to bookies and to the metadata store."""
+
+ATTEMPTS = 5
+"""For one shard, before it is left to the next sweep."""
+
+log = structlog.get_logger("magnetar.takeovers")
+
+
+class Takeovers:
+    """See the module."""
+
+    def __init__(
+        self,
+        ownership: Ownership,
+        served: ServedShards,
+        idle_shards: IdleShards,
+        metrics: BrokerMetrics,
+        rng: random.Random,
+    ) -> None:
+        self._ownership = ownership
+        self._served = served
+        self._idle_shards = idle_shards
+        self._metrics = metrics
+        self._rng = rng
+        self._waiting: dict[int, None] = {}
+        self._round: dict[int, None] = {}
+        self._claimed: dict[int, ShardMetadata] = {}
+        self._recovering: dict[int, asyncio.Task[None]] = {}
+        self._attempts: Counter[int] = Counter()
+        self._rounds: asyncio.Task[None] | None = None
+        self._idle = asyncio.Event()
+        self._idle.set()
+        self._stopped = False
+
+    def __len__(self) -> int:
+        """Shards that wait or are under way."""
+        return len(self._waiting) + len(self._round) + len(self._claimed) + len(self._recovering)
+
+    def begin(self, shards: Iterable[int]) -> None:
+        """Takes these shards over in the background, each once, however often it is named meanwhile."""
+        for shard_id in shards:
+            under_way = shard_id in self._round or shard_id in self._claimed or shard_id in self._recovering
+            if not under_way and not self._stopped:
+                self._waiting[shard_id] = None
+        self._go_on()
+
+    async def idle(self) -> None:
+        """Until every takeover has succeeded or was given up."""
+        await self._idle.wait()
+
+    async def stop(self) -> None:
+        """Recoveries under way go on."""
+        self._stopped = True
+        self._waiting.clear()
+        self._claimed.clear()
+        tasks = [*self._recovering.values(), *([self._rounds] if self._rounds is not None else [])]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _go_on(self) -> None:
+        if self._waiting and self._rounds is None:
+            self._rounds = asyncio.create_task(self._run_rounds(), name="claim shards")
+            self._rounds.add_done_callback(self._rounds_ended)
+        while self._claimed and len(self._recovering) < RECOVERIES_MAX:
+            shard_id = next(iter(self._claimed))
+            task = asyncio.create_task(self._recover(self._claimed.pop(shard_id)), name=f"recover shard {shard_id}")
+            self._recovering[shard_id] = task
+            task.add_done_callback(partial(self._recovered, shard_id))
+        if len(self):
+            self._idle.clear()
+        else:
+            self._attempts.clear()
+            self._idle.set()
+
+    def _rounds_ended(self, _task: asyncio.Task[None]) -> None:
+        self._rounds = None
+        self._round = {}
+        self._go_on()
+
+    def _recovered(self, shard_id: int, _task: asyncio.Task[None]) -> None:
+        del self._recovering[shard_id]
+        self._go_on()
+
+    # --- claiming ---
+
+    async def _run_rounds(self) -> None:
+        backoff = ExponentialBackoff(self._rng.random)
+        while self._waiting:
+            self._round = dict.fromkeys(itertools.islice(self._waiting, ROUND_MAX))
+            for shard_id in self._round:
+                del self._waiting[shard_id]
+            try:
+                await self._claim_all(list(self._round))
+                backoff = ExponentialBackoff(self._rng.random)
+            except Exception as error:
+                if again := self._to_retry(list(self._round), error):
+                    await asyncio.sleep(backoff.next_s())
+                    self._waiting.update(again)
+            self._round = {}
+
+    async def _claim_all(self, shards: Sequence[int]) -> None:
+        found = self._still_due(await self._ownership.read(shards))
+        found.sort(key=lambda snapshot: (-snapshot.newest_ledger, snapshot.record.shard_id))
+        while found:
+            some = self._still_due(found[:TOGETHER_MAX])
+            del found[:TOGETHER_MAX]
+            while some:
+                claimed = await self._ownership.claim_together(some)
+                if not claimed:
+                    await self._claim_each([snapshot.record.shard_id for snapshot in some])
+                    break
+                self._keep(claimed)
+                del some[: len(claimed)]
+
+    async def _claim_each(self, shards: Sequence[int]) -> None:
+        """Reads them again first. A shard that another broker has claimed since is left to it."""
+        for snapshot in self._still_due(await self._ownership.read(shards)):
+            if self._served.is_closed(snapshot.record.shard_id):
+                self._keep(await self._ownership.claim_together([snapshot]))
+
+    def _still_due(self, found: Iterable[ShardSnapshot]) -> list[ShardSnapshot]:
+        """Those still to claim: not open or busy here, and not this session's already, with all ledgers closed."""
+        due = []
+        for snapshot in found:
+            record = snapshot.record
+            if not self._served.is_closed(record.shard_id):
+                continue
+            if record.owner == self._ownership.session and not snapshot.newest_ledger:
+                self._idle_shards.add(record)
+            else:
+                due.append(snapshot)
+        return due
+
+    def _keep(self, claimed: Sequence[ShardMetadata]) -> None:
+        self._metrics.claimed_together.inc(len(claimed))
+        for shard in claimed:
+            self._round.pop(shard.shard_id, None)
+            if shard.ledgers:
+                self._claimed[shard.shard_id] = shard
+            elif self._served.is_closed(shard.shard_id):
+                self._idle_shards.add(shard.record)
+        self._go_on()
+
+    # --- recovering ---
+
+    async def _recover(self, shard: ShardMetadata) -> None:
+        if not self._served.is_closed(shard.shard_id):
+            return  # A client requested it, and it is opened.
+        try:
+            await asyncio.shield(self._idle_shards.recover(shard))
+        except Exception as error:
+            if again := self._to_retry([shard.shard_id], error):
+                await asyncio.sleep(
+                    ExponentialBackoff(self._rng.random).next_s() * (1 << self._attempts[shard.shard_id])
+                )
+                self._waiting.update(again)
+
+    def _to_retry(self, shards: Sequence[int], error: Exception) -> dict[int, None]:
+        """The failed shards that have attempts left."""
+        refused = refusal_of(error)
+        if refused is None:
+            log.error("takeover failed", shards=len(shards), first=shards[:1], exc_info=error)
+            return {}
+        if refused.reason != common_pb2.ERROR_REASON_UNAVAILABLE:
+            return {}  # Another broker claimed them first.
+        self._attempts.update(shards)
+        again = dict.fromkeys(s for s in shards if self._attempts[s] < ATTEMPTS)
+        if len(again) < len(shards):
+            log.warning("shards were not taken over", shards=len(shards) - len(again), problem=refused.message)
+        return again

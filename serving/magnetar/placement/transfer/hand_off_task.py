@@ -1,0 +1,333 @@
+"""Moves shards between brokers: the source's side of a hand-off (`hand_off.py` has the protocol).
+
+Each hand-off is a task of its own, so a caller that is cancelled stops nothing. `incoming.py` has the target's
+side.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+
+import structlog
+
+from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner
+from magnetar.managed_log.errors import LogReleased
+from magnetar.managed_log.recovery import Inheritance
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.shards import ShardNotFound
+from magnetar.metadata.model.records import LedgerRecord, Owner, ShardRecord
+from magnetar.node.rpc import Context, Refused, invalid_argument, parse, unavailable
+from magnetar.placement.cluster_view import ClusterView, LiveBroker
+from magnetar.placement.ownership import Ownership
+from magnetar.placement.peers import ADMIN_SERVICE, Peers
+from magnetar.placement.served_shards import CLOSE_ERRORS, CLOSE_S, ServedShards
+from magnetar.placement.transfer.hand_off import SourceAnswer
+from magnetar.placement.transfer.hand_off_messages import consumers_message, inheritance_message, ledger_of
+from magnetar.placement.transfer.incoming import ExpectedShards
+from magnetar.shard.metrics import BrokerMetrics
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import admin_pb2 as pb
+from magnetar.v1 import common_pb2, metadata_pb2
+
+HAND_OFFS_MAX = 64
+"""Shards handed off at a time."""
+
+READY_S = 2.0
+"""For a target to get ready. The shard is served meanwhile."""
+
+TAKE_S = 2 * CLOSE_S
+"""For a target to open the shard."""
+
+MOVE_ATTEMPTS = 3
+MOVE_AGAIN = (common_pb2.ERROR_REASON_NOT_OWNER, common_pb2.ERROR_REASON_UNAVAILABLE)
+"""Refusals after which a move is tried again: the records may have changed by then."""
+
+MOVE_S = READY_S + CLOSE_S + TAKE_S
+"""For a shard to arrive at its new owner."""
+
+log = structlog.get_logger("magnetar.hand_off")
+
+
+@dataclass(frozen=True, slots=True)
+class Moved:
+    """`source`: the former owner, empty if there was none. `paused_s`: how long the shard was not served."""
+
+    source: str
+    paused_s: float = 0.0
+
+
+class HandOffTask:
+    """The hand-offs of one broker. `open_again` opens shards in the background whose hand-off failed."""
+
+    def __init__(
+        self,
+        broker_id: str,
+        ownership: Ownership,
+        view: ClusterView,
+        served: ServedShards,
+        expected: ExpectedShards,
+        peers: Peers,
+        records: ClusterRecords,
+        metrics: BrokerMetrics,
+        open_again: Callable[[Iterable[int]], None],
+    ) -> None:
+        self._broker_id = broker_id
+        self._ownership = ownership
+        self._view = view
+        self._served = served
+        self._expected = expected
+        self._peers = peers
+        self._records = records
+        self._metrics = metrics
+        self._open_again = open_again
+        self._outgoing: dict[int, tuple[str, asyncio.Task[Moved]]] = {}
+
+    def methods(self) -> Mapping[str, Callable[[bytes, Context], Awaitable[bytes]]]:
+        return {"MoveShard": self.move_shard}
+
+    def methods_of_a_stopping_broker(self) -> Mapping[str, Callable[[bytes, Context], Awaitable[bytes]]]:
+        """Answered until the end: a stopping broker hands its shards off."""
+        return {"AskHandOff": self.ask_hand_off}
+
+    async def stop(self) -> None:
+        """Waits for the hand-offs under way."""
+        await asyncio.gather(*self.tasks(), return_exceptions=True)
+
+    def tasks(self) -> set[asyncio.Task[Moved]]:
+        """The hand-offs under way."""
+        return {task for _, task in self._outgoing.values()}
+
+    # --- moving ---
+
+    async def move_shard(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.MoveShardRequest, data)
+        if request.passed_on:
+            moved = await self._move(request.shard_id, request.to_broker_id, request.reason, forwarded=True)
+        else:
+            moved = await self.move(request.shard_id, request.to_broker_id, request.reason)
+        return pb.MoveShardResponse(from_broker_id=moved.source, paused_s=moved.paused_s).SerializeToString()
+
+    async def move(self, shard_id: int, target: str, reason: str) -> Moved:
+        """Moves a shard to the broker `target`, whichever broker owns it.
+
+        Raises Refused, or an error of the store.
+        """
+        self._ownership.require_session()
+        try:
+            async with asyncio.timeout(MOVE_S):
+                for _ in range(MOVE_ATTEMPTS):
+                    try:
+                        return await self._move(shard_id, target, reason)
+                    except Refused as refused:
+                        if refused.reason not in MOVE_AGAIN:
+                            raise
+                        failure = refused
+        except TimeoutError:
+            failure = unavailable(f"the shard did not move within {MOVE_S:g} s, and may still do so shard=`{shard_id}`")
+        raise failure
+
+    async def _move(self, shard_id: int, target_id: str, reason: str, *, forwarded: bool = False) -> Moved:
+        target = self._target(target_id)
+        metadata = await self._records.shard(shard_id)
+        try:
+            if metadata is None:
+                raise ShardNotFound(shard_id)
+            return await self._move_recorded(metadata.record, target, reason, forwarded)
+        except ShardNotFound:
+            raise invalid_argument(f"there is no such shard shard=`{shard_id}`") from None
+
+    async def _move_recorded(self, record: ShardRecord, target: LiveBroker, reason: str, forwarded: bool) -> Moved:
+        """The owner moves it; the target does if there is no living owner, or if the owner is silent."""
+        shard_id = record.shard_id
+        owner = None if record.owner is None else self._view.living(record.owner)
+        if owner is not None and owner.owner == target.owner:
+            return Moved(owner.owner.broker_id)
+        if owner is not None and self._is_me(owner):
+            return await self.hand_off(shard_id, target, reason)
+        if owner is None and self._is_me(target):
+            await self._served.open(shard_id, preferred_or_not=True)
+            return Moved("")
+        if forwarded:
+            raise not_owner(shard_id, "" if owner is None else owner.address)
+        if owner is not None and await self._expected.ask_source(owner.address, shard_id) is SourceAnswer.SILENT:
+            await self._take_from_silent(owner, target, record)
+            return Moved(owner.owner.broker_id)
+        to_broker_id = target.owner.broker_id
+        request = pb.MoveShardRequest(shard_id=shard_id, to_broker_id=to_broker_id, reason=reason, passed_on=True)
+        answer = await self._peers.call(
+            (owner or target).address, ADMIN_SERVICE + "MoveShard", request, pb.MoveShardResponse, timeout_s=MOVE_S
+        )
+        return Moved(answer.from_broker_id, answer.paused_s)
+
+    def _is_me(self, broker: LiveBroker) -> bool:
+        return broker.owner.broker_id == self._broker_id
+
+    def _target(self, broker_id: str) -> LiveBroker:
+        found = next((broker for broker in self._view.brokers() if broker.owner.broker_id == broker_id), None)
+        if found is None:
+            raise invalid_argument(f"there is no such broker: see the list of brokers broker=`{broker_id}`")
+        if found.leaving:
+            raise invalid_argument(f"the broker is stopping: name another one broker=`{broker_id}`")
+        if self._view.drained(broker_id):
+            raise invalid_argument(f"the broker is being drained: undrain it first broker=`{broker_id}`")
+        return found
+
+    async def _take_from_silent(self, owner: LiveBroker, target: LiveBroker, record: ShardRecord) -> None:
+        """The target expects the shard, finds its owner silent, too, and claims it with fencing."""
+        log.warning("owner is silent", shard=record.shard_id, owner=owner.owner.broker_id)
+        await self._ask_target(target, record, owner)
+        if self._is_me(target):
+            await self._served.open(record.shard_id)
+            return
+        request = pb.DescribeShardRequest(topic=record.topic, shard_id=record.shard_id)
+        method = ADMIN_SERVICE + "DescribeShard"
+        await self._peers.call(target.address, method, request, pb.DescribeShardResponse, timeout_s=TAKE_S)
+
+    # --- handing off ---
+
+    async def hand_off(self, shard_id: int, target: LiveBroker, reason: str) -> Moved:
+        """Hands a shard of this broker off, open or not.
+
+        Raises Refused, ShardNotFound, or an error of the store if it stays here, or if its new owner is not known.
+        """
+        await self._served.wait_while_busy(shard_id)
+        shard = self._served.get(shard_id)
+        if shard is None:
+            return await self._transfer_closed(shard_id, target, reason)
+        return await self._hand_off_open(shard, target, reason)
+
+    def is_handing_off(self, shard_id: int) -> bool:
+        return shard_id in self._outgoing
+
+    async def wait_while_handing_off(self, shard_id: int) -> None:
+        while (known := self._outgoing.get(shard_id)) is not None:
+            await asyncio.wait({known[1]})
+
+    async def _transfer_closed(self, shard_id: int, target: LiveBroker, reason: str) -> Moved:
+        """One transaction, and the target owns the shard. It stays closed."""
+        await self._served.transfer_closed(shard_id, target.owner)
+        self._metrics.hand_offs.labels("unopened").inc()
+        log.info("closed shard handed off", shard=shard_id, to=target.owner.broker_id, reason=reason)
+        return Moved(self._broker_id)
+
+    async def _hand_off_open(self, shard: ServedShard, target: LiveBroker, reason: str) -> Moved:
+        """Hands off a shard that is served here; on return the target serves it.
+
+        Raises Refused if it stays here, or if its new owner is not known.
+        """
+        known = self._outgoing.get(shard.shard_id)
+        if shard.is_being_cut:
+            raise unavailable(
+                f"a split or merge of the shard is under way: try again shard=`{shard.shard_id}`",
+                retry_after_ms=RETRY_AFTER_MS,
+            )
+        if known is None:
+            if len(self._outgoing) >= HAND_OFFS_MAX:
+                raise unavailable("too many shards are being handed off: try again", retry_after_ms=RETRY_AFTER_MS)
+            task = asyncio.create_task(self._run_hand_off(shard, target, reason), name=f"hand off {shard.shard_id}")
+            self._outgoing[shard.shard_id] = target.owner.broker_id, task
+            task.add_done_callback(lambda done: self._hand_off_ended(shard.shard_id, done))
+        else:
+            to, task = known
+            if to != target.owner.broker_id:
+                raise unavailable(
+                    f"the shard is being handed off to another broker: try again shard=`{shard.shard_id}` to=`{to}`",
+                    retry_after_ms=RETRY_AFTER_MS,
+                )
+        return await asyncio.shield(task)
+
+    def _hand_off_ended(self, shard_id: int, task: asyncio.Task[Moved]) -> None:
+        del self._outgoing[shard_id]
+        if not task.cancelled():
+            task.exception()  # The callers that wait get it. There may be none left.
+
+    async def _run_hand_off(self, shard: ServedShard, target: LiveBroker, reason: str) -> Moved:
+        facts = {"shard": shard.shard_id, "topic": shard.topic, "to": target.owner.broker_id, "reason": reason}
+        me = self._ownership.me
+        if me is None:
+            raise unavailable(
+                "this broker has lost its session and cannot hand off shards: try again", retry_after_ms=RETRY_AFTER_MS
+            )
+        ready = await self._ask_target(target, shard.log.record, me)
+        new_owner = Owner(target.owner.broker_id, ready.session)
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        consumers = shard.consumers()
+        report = pb.TakeShardRequest(
+            shard_id=shard.shard_id,
+            passed_on=True,
+            consumers=consumers_message(consumers),
+            epoch=shard.log.epoch + 1,
+        )
+        try:
+            inheritance = await self._transfer_open(shard, new_owner, target.address, ledger_of(ready))
+        except Refused:
+            self._metrics.hand_offs.labels("stayed").inc()
+            report.passed_on = False
+            with suppress(Refused):
+                await self._report(target, report)
+            raise
+        if inheritance is not None:
+            report.inheritance.CopyFrom(inheritance_message(inheritance))
+        passed_s = loop.time() - began
+        with suppress(Refused):
+            # The target owns the shard already, and its watch shows that, too.
+            await self._report(target, report)
+        paused_s = loop.time() - began
+        self._metrics.hand_offs.labels("passed on").inc()
+        self._metrics.hand_off_pause.observe(paused_s)
+        log.info("shard handed off", passed_s=round(passed_s, 4), paused_s=round(paused_s, 4), **facts)
+        return Moved(self._broker_id, paused_s)
+
+    async def _transfer_open(
+        self, shard: ServedShard, new_owner: Owner, address: str, ledger: LedgerRecord | None
+    ) -> Inheritance | None:
+        """The transaction. None: the new owner has the shard, without its state. Raises Refused if it failed."""
+        try:
+            async with asyncio.timeout(CLOSE_S):
+                inheritance = await shard.hand_off(new_owner, address, ledger)
+        except (*CLOSE_ERRORS, TimeoutError) as error:
+            if isinstance(error, LogReleased) and error.released.owner == new_owner:
+                return None
+            log.warning("shard was not handed off", shard=shard.shard_id, problem=str(error) or "it took too long")
+            self._open_again([shard.shard_id])
+            raise unavailable(
+                f"the shard could not be handed off: {error or 'it took too long'} shard=`{shard.shard_id}`",
+                retry_after_ms=RETRY_AFTER_MS,
+            ) from error
+        finally:
+            # This broker stops serving it in every case: its next owner, if need be this broker, opens it.
+            shard.log.abandon()
+            shard.release("the shard could not be handed off")
+            self._served.remove(shard)
+        return inheritance
+
+    async def _ask_target(self, target: LiveBroker, record: ShardRecord, source: LiveBroker) -> pb.ReceiveShardResponse:
+        """Makes the target expect the shard. Raises Refused: nothing has changed then."""
+        request = pb.ReceiveShardRequest(
+            shard_id=record.shard_id,
+            topic=record.topic,
+            epoch=record.epoch,
+            source=metadata_pb2.Owner(broker_id=source.owner.broker_id, session=source.owner.session),
+            source_address=source.address,
+        )
+        if self._is_me(target):
+            return await self._expected.expect(request)
+        return await self._peers.call(
+            target.address, ADMIN_SERVICE + "ReceiveShard", request, pb.ReceiveShardResponse, timeout_s=READY_S
+        )
+
+    async def _report(self, target: LiveBroker, report: pb.TakeShardRequest) -> None:
+        method = ADMIN_SERVICE + "TakeShard"
+        await self._peers.call(target.address, method, report, pb.TakeShardResponse, timeout_s=TAKE_S)
+
+    async def ask_hand_off(self, data: bytes, _context: Context) -> bytes:
+        request = parse(pb.AskHandOffRequest, data)
+        if not request.to_broker_id:
+            raise invalid_argument("the request must name the broker that expects the shard: set to_broker_id")
+        to, _ = self._outgoing.get(request.shard_id, ("", None))
+        under_way = to == request.to_broker_id and bool(to)
+        return pb.AskHandOffResponse(under_way=under_way).SerializeToString()

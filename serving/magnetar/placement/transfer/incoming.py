@@ -1,0 +1,211 @@
+"""The shards that other brokers are about to hand off to this one: the target's side (`hand_off.py` has the protocol).
+
+An expected shard is opened like any other (`served_shards.py`). The number of these is limited.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+
+import structlog
+
+from magnetar.catalog.errors import RETRY_AFTER_MS, topic_of_shard
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.recovery import Inheritance
+from magnetar.metadata.cluster.shards import ClaimLost, ShardMetadata
+from magnetar.metadata.model.records import Owner
+from magnetar.node.rpc import Context, Refused, invalid_argument, parse, unavailable
+from magnetar.placement.cluster_view import ClusterView
+from magnetar.placement.ownership import Ownership
+from magnetar.placement.peers import ADMIN_SERVICE, Peers
+from magnetar.placement.served_shards import CLOSE_S, Arrival, ServedShards
+from magnetar.placement.transfer.hand_off import SILENCE_S, Expectation, HandOffStep, SourceAnswer
+from magnetar.placement.transfer.hand_off_messages import inheritance_of, ledger_message
+from magnetar.shard.metrics import BrokerMetrics
+from magnetar.shard.subscriptions.shard_subscriptions import Consumers
+from magnetar.v1 import admin_pb2 as pb
+from magnetar.v1 import common_pb2
+
+EXPECTED_MAX = 64
+"""Shards expected at a time; beyond it this broker refuses more."""
+
+EXPECT_S = 2 * CLOSE_S
+"""How long a shard is expected from a source that still hands it off."""
+
+REPORT_S = 0.1
+"""For the source's report to arrive after a watch has shown this broker as the owner."""
+
+log = structlog.get_logger("magnetar.hand_off")
+
+
+class Incoming:
+    """A shard that this broker expects. `ready`: what it answered to the source."""
+
+    def __init__(
+        self, shard_id: int, topic: str, epoch: int, source: Owner, address: str, ready: pb.ReceiveShardResponse
+    ) -> None:
+        self.shard_id = shard_id
+        self.topic = topic
+        self.epoch = epoch
+        self.source = source
+        self.address = address
+        self.ready = ready
+        self.expectation = Expectation()
+        self.inheritance: Inheritance | None = None
+        self.consumers: Consumers | None = None
+        self.changed = asyncio.Event()
+
+
+class ExpectedShards:
+    """Each is expected from `expect` on, until it has arrived or was claimed."""
+
+    def __init__(
+        self,
+        broker_id: str,
+        ownership: Ownership,
+        view: ClusterView,
+        served: ServedShards,
+        topics: TopicCatalog,
+        peers: Peers,
+        metrics: BrokerMetrics,
+    ) -> None:
+        self._broker_id = broker_id
+        self._ownership = ownership
+        self._view = view
+        self._served = served
+        self._topics = topics
+        self._peers = peers
+        self._metrics = metrics
+        self._incoming: dict[int, Incoming] = {}
+
+    def methods(self) -> Mapping[str, Callable[[bytes, Context], Awaitable[bytes]]]:
+        """Calls of the brokers that hand shards off."""
+        return {"ReceiveShard": self.receive_shard, "TakeShard": self.take_shard}
+
+    def stop(self) -> None:
+        """Stops waiting."""
+        for incoming in self._incoming.values():
+            incoming.expectation.reported = False
+            incoming.changed.set()
+
+    async def receive_shard(self, data: bytes, _context: Context) -> bytes:
+        return (await self.expect(parse(pb.ReceiveShardRequest, data))).SerializeToString()
+
+    async def expect(self, request: pb.ReceiveShardRequest) -> pb.ReceiveShardResponse:
+        """From now on the shard is being opened here. Raises Refused."""
+        topic = topic_of_shard(request.topic)
+        await self._topics.get(topic)
+        source = Owner(request.source.broker_id, request.source.session)
+        if (ready := self._answered(request.shard_id, source, request.epoch + 1)) is not None:
+            return ready
+        await self._served.wait_while_busy(request.shard_id)
+        ledger = await self._served.plan_ledger(request.shard_id, request.epoch + 1)
+        # Nothing is awaited from here on: this broker may have begun to stop.
+        session = self._ownership.require_session()
+        self._check_expectable(request.shard_id)
+        ready = pb.ReceiveShardResponse(session=session.session)
+        if ledger is not None:
+            ready.ledger.CopyFrom(ledger_message(ledger))
+        incoming = Incoming(request.shard_id, topic, request.epoch + 1, source, request.source_address, ready)
+        self._incoming[request.shard_id] = incoming
+        self._served.expect(request.shard_id, lambda: self._arrival(incoming))
+        return ready
+
+    def _answered(self, shard_id: int, source: Owner, epoch: int) -> pb.ReceiveShardResponse | None:
+        """The answer to an earlier request for this hand-off. It came too late: the source asks again, and meanwhile
+        says that the hand-off is under way."""
+        incoming = self._incoming.get(shard_id)
+        if incoming is None or (incoming.source, incoming.epoch) != (source, epoch):
+            return None
+        is_valid = incoming.ready.session == self._ownership.require_session().session
+        return incoming.ready if is_valid and incoming.expectation.next_step() is HandOffStep.WAIT else None
+
+    def _check_expectable(self, shard_id: int) -> None:
+        """Raises Refused(UNAVAILABLE)."""
+        if not self._served.is_closed(shard_id):
+            raise unavailable(f"the shard is being opened here shard=`{shard_id}`", retry_after_ms=RETRY_AFTER_MS)
+        if len(self._incoming) >= EXPECTED_MAX:
+            raise unavailable("this broker expects too many shards: try again", retry_after_ms=RETRY_AFTER_MS)
+
+    async def take_shard(self, data: bytes, _context: Context) -> bytes:
+        """The source's report. Answered when the shard is served here."""
+        request = parse(pb.TakeShardRequest, data)
+        if not request.shard_id:
+            raise invalid_argument("the request must name the shard: set shard_id")
+        consumers = {one.subscription: list(one.consumers) for one in request.consumers}
+        incoming = self._incoming.get(request.shard_id)
+        if incoming is not None and request.epoch not in (0, incoming.epoch):
+            return pb.TakeShardResponse().SerializeToString()  # It is about an earlier hand-off.
+        if incoming is not None:
+            incoming.expectation.reported = request.passed_on
+            incoming.consumers = consumers
+            if request.HasField("inheritance"):
+                incoming.inheritance = inheritance_of(request.inheritance)
+            incoming.changed.set()
+        if request.passed_on:
+            shard = await self._served.open(request.shard_id)
+            if incoming is None:
+                shard.expect_consumers(consumers)
+        return pb.TakeShardResponse().SerializeToString()
+
+    def owners_changed(self, shards: Iterable[int]) -> None:
+        """A watch has shown that these shards may have another owner."""
+        for shard_id in shards:
+            incoming = self._incoming.get(shard_id)
+            if incoming is not None and self._view.recorded_owner(shard_id) == self._ownership.session:
+                incoming.expectation.recorded = True
+                incoming.changed.set()
+
+    async def _arrival(self, incoming: Incoming) -> tuple[ShardMetadata, Arrival | None]:
+        """The shard, once this broker owns it; without an Arrival it was claimed. Raises as `Ownership.claim`."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + EXPECT_S
+        expectation = incoming.expectation
+        try:
+            while (step := expectation.next_step()) is HandOffStep.WAIT and loop.time() < deadline:
+                if not await _changed_within(incoming, SILENCE_S):
+                    expectation.source = await self.ask_source(incoming.address, incoming.shard_id)
+            if step is HandOffStep.ACCEPT and expectation.reported is None:
+                await _changed_within(incoming, REPORT_S)
+            return await self._accept_or_claim(incoming, step)
+        finally:
+            del self._incoming[incoming.shard_id]
+
+    async def _accept_or_claim(self, incoming: Incoming, step: HandOffStep) -> tuple[ShardMetadata, Arrival | None]:
+        if step is HandOffStep.ACCEPT:
+            try:
+                metadata = await self._ownership.accept(incoming.shard_id, incoming.epoch)
+                return metadata, Arrival(incoming.inheritance, incoming.consumers)
+            except ClaimLost as error:
+                log.info("expected shard was not handed off", shard=incoming.shard_id, problem=str(error))
+        if step is HandOffStep.FENCE:
+            self._metrics.hand_offs.labels("fenced").inc()
+            return await self._ownership.claim_from(incoming.shard_id, incoming.source), None
+        return await self._ownership.claim(incoming.shard_id), None
+
+    async def ask_source(self, address: str, shard_id: int) -> SourceAnswer:
+        """Whether the broker there still hands the shard off to this one."""
+        request = pb.AskHandOffRequest(shard_id=shard_id, to_broker_id=self._broker_id)
+        try:
+            answer = await self._peers.call(
+                address, ADMIN_SERVICE + "AskHandOff", request, pb.AskHandOffResponse, timeout_s=SILENCE_S
+            )
+        except Refused as refused:
+            return (
+                SourceAnswer.SILENT
+                if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE
+                else SourceAnswer.NOT_HANDING_OFF
+            )
+        return SourceAnswer.HANDING_OFF if answer.under_way else SourceAnswer.NOT_HANDING_OFF
+
+
+async def _changed_within(incoming: Incoming, seconds: float) -> bool:
+    """Whether a report or a watch has changed the expectation."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await incoming.changed.wait()
+    changed = incoming.changed.is_set()
+    incoming.changed.clear()
+    return changed

@@ -1,0 +1,1 @@
+"""Stores schemas and decides which changes are compatible. Start with `registry.py`."""

@@ -1,0 +1,162 @@
+"""Avro schemas: whether a text is one, and whether data of one can be read with another. Pure.
+
+The rules are those of Avro for schema resolution. The library's own comparison takes minutes for a record with many
+fields, and names a field by its number.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Collection, Iterable
+from typing import Any
+
+from magnetar.metadata.model.schema_records import SchemaType
+from magnetar.schema_registry.schema_text import SchemaText, compact_json, invalid, parsed_json
+
+_READ_AS = {
+    "int": ("long", "float", "double"),
+    "long": ("float", "double"),
+    "float": ("double",),
+    "string": ("bytes",),
+    "bytes": ("string",),
+}
+"""What is written as the one type can be read as these."""
+_NAMED = ("record", "enum", "fixed")
+UNION_MAX = 250
+"""Types in a union. The library compares each with all others."""
+SHOWN_MAX = 5
+PROBLEMS_MAX = 10
+
+
+def canonical_avro(schema: SchemaText) -> str:
+    """The text to store. Raises InvalidSchema."""
+    _parsed(schema)
+    return compact_json(SchemaType.AVRO, parsed_json(SchemaType.AVRO, schema.text))
+
+
+def avro_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
+    """Why the reader's schema cannot read all that is written with the writer's; empty if it can."""
+    try:
+        found = list(_Resolution().problems(_parsed(reader), _parsed(writer), ""))
+    except RecursionError:
+        return ["the schemas are nested too deeply to compare them"]
+    return list(dict.fromkeys(found))[:PROBLEMS_MAX]
+
+
+def _parsed(schema: SchemaText) -> Any:
+    # Imported here: brokers without schemas need no memory for it.
+    from avro.errors import AvroException, AvroWarning
+    from avro.name import Names
+    from avro.schema import make_avsc_object
+
+    warnings.simplefilter("ignore", AvroWarning)  # Unknown logical types are allowed.
+    try:
+        names = Names()
+        for _, text in schema.named:
+            make_avsc_object(parsed_json(SchemaType.AVRO, text), names)
+        parsed = parsed_json(SchemaType.AVRO, schema.text)
+        _check_unions(parsed)
+        return make_avsc_object(parsed, names)
+    except RecursionError:
+        raise invalid(SchemaType.AVRO, "it is nested too deeply") from None
+    except (AvroException, TypeError, KeyError, AttributeError, OverflowError) as error:
+        raise invalid(SchemaType.AVRO, error) from None
+
+
+def _check_unions(schema: Any) -> None:
+    """Raises InvalidSchema."""
+    if isinstance(schema, list):
+        if len(schema) > UNION_MAX:
+            raise invalid(SchemaType.AVRO, f"a union has at most {UNION_MAX} types: types=`{len(schema)}`")
+        for branch in schema:
+            _check_unions(branch)
+    elif isinstance(schema, dict):
+        fields = schema.get("fields")
+        for part in (*(fields if isinstance(fields, list) else ()), *map(schema.get, ("type", "items", "values"))):
+            _check_unions(part)
+
+
+class _Resolution:
+    """Each pair of schemas is compared once: a record may contain itself."""
+
+    def __init__(self) -> None:
+        self._compared: set[tuple[int, int]] = set()
+
+    def problems(self, reader: Any, writer: Any, field: str) -> Iterable[str]:
+        pair = id(reader), id(writer)
+        if pair in self._compared:
+            return
+        self._compared.add(pair)
+        if writer.type == "union":
+            for branch in writer.schemas:
+                yield from self.problems(reader, branch, field)
+        elif reader.type == "union":
+            chosen = _branch_for(reader.schemas, writer)
+            if chosen is None:
+                yield _at(field, f"{_name(writer)} is not allowed any more")
+            else:
+                yield from self.problems(chosen, writer, field)
+        elif reader.type != writer.type:
+            if reader.type not in _READ_AS.get(writer.type, ()):
+                yield _at(field, f"it was {_name(writer)}, and is {_name(reader)} now")
+        else:
+            yield from self._same_type(reader, writer, field)
+
+    def _same_type(self, reader: Any, writer: Any, field: str) -> Iterable[str]:
+        if reader.type in _NAMED and not _has_name(reader, writer):
+            yield _at(field, f"it was {_name(writer)}, and is {_name(reader)} now")
+        elif reader.type == "record":
+            yield from self._record(reader, writer, field)
+        elif reader.type == "array":
+            yield from self.problems(reader.items, writer.items, f"{field}[]")
+        elif reader.type == "map":
+            yield from self.problems(reader.values, writer.values, f"{field}[]")
+        elif reader.type == "enum":
+            missing = sorted(set(writer.symbols) - set(reader.symbols))
+            if missing and not reader.props.get("default"):
+                yield _at(field, f"{', '.join(missing[:SHOWN_MAX])} is not allowed any more")
+        elif reader.type == "fixed" and reader.size != writer.size:
+            yield _at(field, f"it had {writer.size} bytes, and has {reader.size} now")
+        for meaning in ("logicalType", "scale"):
+            new, old = reader.props.get(meaning), writer.props.get(meaning)
+            if None not in (new, old) and new != old:
+                yield _at(field, f"its {meaning} was {old}, and is {new} now")
+
+    def _record(self, reader: Any, writer: Any, field: str) -> Iterable[str]:
+        written = {one.name: one for one in writer.fields}
+        for one in reader.fields:
+            names = [one.name, *_aliases(one)]
+            before = next((written[name] for name in names if name in written), None)
+            inner = f"{field}.{one.name}" if field else one.name
+            if before is not None:
+                yield from self.problems(one.type, before.type, inner)
+            elif not one.has_default:
+                yield _at(inner, "it has no default, and what was written before lacks it")
+
+
+def _branch_for(branches: Iterable[Any], writer: Any) -> Any:
+    """The one that reads the writer's type; None: there is none."""
+    readable = None
+    for branch in branches:
+        if branch.type == writer.type and (branch.type not in _NAMED or _has_name(branch, writer)):
+            return branch
+        if readable is None and branch.type in _READ_AS.get(writer.type, ()):
+            readable = branch
+    return readable
+
+
+def _has_name(reader: Any, writer: Any) -> bool:
+    return reader.name == writer.name or not {writer.name, writer.fullname}.isdisjoint(_aliases(reader))
+
+
+def _aliases(named: Any) -> Collection[str]:
+    found = named.props.get("aliases")
+    return found if isinstance(found, list) else ()
+
+
+def _name(schema: Any) -> str:
+    return f"{schema.type} {schema.name}" if schema.type in _NAMED else str(schema.type)
+
+
+def _at(field: str, problem: str) -> str:
+    return f"field {field}: {problem}" if field else problem

@@ -1,0 +1,61 @@
+"""Which earlier versions a new schema has to fit, and whether it does."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from magnetar.metadata.model.schema_records import Compatibility, SchemaType
+from magnetar.schema_registry.avro_schema import avro_problems, canonical_avro
+from magnetar.schema_registry.json_schema import canonical_json_schema, json_schema_problems
+from magnetar.schema_registry.schema_text import SchemaText, one_line
+
+DEFAULT = Compatibility.BACKWARD
+
+PROBLEMS_MAX = 10
+PROBLEM_CHARACTERS_MAX = 200
+"""Errors travel in the metadata of calls, which have 8 KiB."""
+
+_TRANSITIVE = frozenset(
+    {Compatibility.BACKWARD_TRANSITIVE, Compatibility.FORWARD_TRANSITIVE, Compatibility.FULL_TRANSITIVE}
+)
+
+
+def canonical(schema: SchemaText) -> tuple[str, str]:
+    """The text to store, and the same one for all texts that only look different. Raises InvalidSchema."""
+    if schema.type is SchemaType.PROTOBUF:
+        # Imported here: brokers without such schemas need no memory for it.
+        from magnetar.schema_registry.protobuf_schema import canonical_protobuf
+
+        return canonical_protobuf(schema)
+    text = canonical_avro(schema) if schema.type is SchemaType.AVRO else canonical_json_schema(schema)
+    return text, text
+
+
+def compared_versions(compatibility: Compatibility, versions: Sequence[int]) -> Sequence[int]:
+    """The versions that a new schema has to fit, of all in ascending order."""
+    if compatibility is Compatibility.NONE:
+        return ()
+    return versions if compatibility in _TRANSITIVE else versions[-1:]
+
+
+def problems(compatibility: Compatibility, new: SchemaText, old: SchemaText) -> list[str]:
+    """Why the new schema does not fit the old one; empty if it does. Raises InvalidSchema."""
+    if new.type is not old.type:
+        return [f"the schema was {old.type.value}, and is {new.type.value} now"]
+    name = compatibility.value
+    found: list[str] = []
+    if name.startswith(("BACKWARD", "FULL")):
+        found += _unreadable(new, old)
+    if name.startswith(("FORWARD", "FULL")):
+        found += [f"for readers that have the earlier schema: {problem}" for problem in _unreadable(old, new)]
+    return [one_line(problem, PROBLEM_CHARACTERS_MAX) for problem in found[:PROBLEMS_MAX]]
+
+
+def _unreadable(reader: SchemaText, writer: SchemaText) -> list[str]:
+    if reader.type is SchemaType.AVRO:
+        return avro_problems(reader, writer)
+    if reader.type is SchemaType.JSON:
+        return json_schema_problems(reader, writer)
+    from magnetar.schema_registry.protobuf_schema import protobuf_problems
+
+    return protobuf_problems(reader, writer)

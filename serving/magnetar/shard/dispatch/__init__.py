@@ -1,0 +1,1 @@
+"""Decides which consumer receives which message. Start with `dispatcher.py`."""

@@ -1,0 +1,166 @@
+"""The task that carries out a dispatcher's effects: it reads from the log and passes deliveries to consumers.
+
+It runs while consumers are attached. Failed reads are repeated with growing pauses. The result of a read that was
+requested before a seek has the old cursor epoch, and the dispatcher drops it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import structlog
+
+from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
+from magnetar.managed_log.log import ManagedLog
+from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.metadata.model.records import ShardState
+from magnetar.node.rpc import Refused
+from magnetar.shard.dispatch.dispatcher import Deliver, Dispatch, LoadedBatch, Notice, Read
+from magnetar.v1 import common_pb2
+from magnetar.wire.batch import only_subscription
+
+READ_BYTES_MAX = 1 << 20
+RETRY_FIRST_S = 0.05
+RETRY_MAX_S = 2.0
+
+log = structlog.get_logger("magnetar.dispatch")
+
+
+class DispatchTask:
+    """Owns the task. `carry_out` sends an effect to its consumer.
+
+    `trimmed` is called when the requested offset was deleted from the log, `failed` when the task has failed, `passed`
+    with the offsets of messages that no bookie has or that are only for another subscription than this one.
+
+    problem     why the last read failed; empty once one succeeded
+    suspended   while True nothing is delivered
+    """
+
+    def __init__(
+        self,
+        shard_log: ManagedLog,
+        core: Dispatch,
+        carry_out: Callable[[Deliver | Notice], None],
+        trimmed: Callable[[OffsetTrimmed], None],
+        passed: Callable[[int, int], None],
+        failed: Callable[[Refused], None],
+        subscription: str = "",
+    ) -> None:
+        self.core = core
+        self.problem = ""
+        self.suspended = False
+        self._log = shard_log
+        self._carry_out = carry_out
+        self._trimmed = trimmed
+        self._passed = passed
+        self._failed = failed
+        self._subscription = subscription
+        self._woken = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Follow the log from now on."""
+        if self._task is None:
+            self._log.on_end.append(self.wake)
+            self._task = asyncio.create_task(self._run(), name=f"dispatch shard {self._log.shard_id}")
+
+    def stop(self) -> None:
+        """A read in progress is cancelled; the next start requests it again."""
+        if self._task is None:
+            return
+        self._log.on_end.remove(self.wake)
+        self._task.cancel()
+        self._task = None
+        if self.core.reading is not None:
+            self.core.read_failed(self.core.reading)
+
+    def wake(self) -> None:
+        """Run a pass: something has changed."""
+        self._woken.set()
+
+    async def _run(self) -> None:
+        pause_s = RETRY_FIRST_S
+        try:
+            while True:
+                self._woken.clear()
+                delivered, read = (False, None) if self.suspended else self._run_pass()
+                if read is not None:
+                    await self._read(read)
+                    if self.problem:
+                        await asyncio.sleep(pause_s)
+                        pause_s = min(2 * pause_s, RETRY_MAX_S)
+                    else:
+                        pause_s = RETRY_FIRST_S
+                    continue
+                if not delivered:
+                    await self._woken.wait()
+                await asyncio.sleep(0)
+        except LogReleased:
+            return  # The release of the shard notifies its consumers.
+        except Exception:
+            log.exception("dispatch failed", shard=self._log.shard_id)
+            reason = common_pb2.ERROR_REASON_INTERNAL
+            self._failed(Refused(reason, "internal error: the broker's log has the details"))
+
+    def _run_pass(self) -> tuple[bool, Read | None]:
+        """Carries out one pass; returns whether it delivered anything, and the read that it requested."""
+        delivered, read = False, None
+        for effect in self.core.dispatch(self._log.end_offset):
+            if isinstance(effect, Read):
+                read = effect
+            else:
+                delivered = delivered or isinstance(effect, Deliver)
+                self._carry_out(effect)
+        if not delivered and read is None and self._log.record.state is ShardState.SEALED:
+            for notice in self.core.end_of_shard(self._log.end_offset):
+                self._carry_out(notice)
+        return delivered, read
+
+    async def _read(self, read: Read) -> None:
+        core = self.core
+        try:
+            entries = await self._log.read(read.offset, max_bytes=READ_BYTES_MAX, tail=read.tail)
+            if not entries or not entries[0].first_offset <= read.offset < entries[-1].end_offset:
+                raise ReadFailed(f"the log returned no entry for the requested offset: offset=`{read.offset}`")
+        except OffsetTrimmed as trimmed:
+            core.read_failed(read)
+            self._trimmed(trimmed)
+            # `_trimmed` may have stopped this task. A cancellation takes effect at the next await that suspends, and
+            # without this one there might never be any.
+            await asyncio.sleep(0)
+        except ReadFailed as error:
+            core.read_failed(read)
+            self.problem = str(error)
+            log.warning("read failed", shard=self._log.shard_id, offset=read.offset, problem=self.problem)
+        else:
+            self.problem = ""
+            # A read from the cache does not suspend: let other tasks run, too. They may fill the buffer that this was
+            # read for, and thousands of consumers would each keep batches that none of them may deliver.
+            await asyncio.sleep(0)
+            if not entries[0].batches:
+                core.read_failed(read)
+                log.warning("lost messages are passed", shard=self._log.shard_id, entry=repr(entries[0]))
+                self._passed(entries[0].first_offset, entries[0].end_offset)
+            elif core.has_room:
+                batches = loaded_batches(entries)
+                if self._subscription:
+                    self._pass_others(batches)
+                core.loaded(read, batches)
+            else:
+                core.read_failed(read)
+
+    def _pass_others(self, batches: list[LoadedBatch]) -> None:
+        """Messages that were published again after they had failed are for one subscription only."""
+        for batch in batches:
+            only = only_subscription(batch.data, batch.count)
+            if only and only != self._subscription:
+                self._passed(batch.first_offset, batch.end_offset)
+
+
+def loaded_batches(entries: list[StoredEntry]) -> list[LoadedBatch]:
+    return [
+        LoadedBatch(batch.first_offset, batch.count, batch.batch, entry.publish_time_us)
+        for entry in entries
+        for batch in entry.batches
+    ]

@@ -1,0 +1,696 @@
+"""Dispatch of a queue subscription that keeps the order of keys: one consumer at a time gets a slot's messages. Pure.
+
+Slots, not keys, are kept in order: what blocks a key also blocks the few other keys of its slot. Rules:
+
+1. Groups of slots are assigned evenly to the consumers. A consumer that attaches or detaches moves as few as possible.
+2. A slot *drains* while messages of it are pending at a consumer that it is not assigned to. None of its messages is
+   delivered until these are acknowledged or returned.
+3. A message is withheld if its slot drains, if an earlier one of its slot waits, or if its consumer has no allowance.
+   Withheld and returned messages wait together and are delivered lowest first, each to the consumer of its slot.
+   So the next message that is delivered of a slot is always its earliest unacknowledged one.
+4. A delayed message withholds later ones of its slot. Its slot is stored with it: a new owner need not read it first.
+   Only what was given back before its slot was known is read.
+   What it withholds does not wait with the others: else a key that fails would soon stop all of them by rule 6.
+5. Slots that ancestors of the shard hold back are withheld in the same way, from their first message on.
+6. Looking ahead stops when `look_ahead()` messages wait; below that, no slot blocks another.
+
+Whole batches are handled by bytes.translate and integers of bits; single messages only when they wait or drain.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from pyroaring import BitMap64
+
+from magnetar.managed_log.cursors.redeliveries import pack_slots
+from magnetar.shard.dispatch.dispatcher import DispatchConsumer, Effect, LoadedBatch, Read, Waiting, WaitReason
+from magnetar.shard.dispatch.offset_set import CHUNK, OffsetSet, first_bit, indices, lowest, pieces_of
+from magnetar.shard.dispatch.queue import QueueCursor, QueueDispatch
+from magnetar.shard.dispatch.slot_assignment import (
+    CLEAR,
+    ONLY,
+    SET,
+    UNASSIGNED,
+    Assignment,
+    SlotIndex,
+    bits_of,
+    digits_of,
+)
+from magnetar.wire import batch as wire_batch
+from magnetar.wire.slots import SLOTS
+
+LOOK_AHEAD_PER_CONSUMER = 4_000
+LOOK_AHEAD_MAX = 40_000
+"""Waiting messages at which looking ahead stops, so that a blocked slot costs bounded memory."""
+
+LOOK_AHEAD_STEP = 1_000
+"""Messages looked at in one step even at the limit, so that a batch is not split into tiny deliveries."""
+
+WITHHELD_SPAN_MAX = 4_000_000
+"""Offsets that are looked at beyond the first withheld one: bounds what withheld messages take in memory."""
+
+BARRED_PARTS_MAX = 40_000
+"""The same while ancestors hold slots back, which may be most of them: each slot takes some 500 bytes for its messages
+among SLOT_PART offsets."""
+
+SLOT_PART = 65_536
+
+DELAYED_READ_MAX = 1_000
+"""Delayed messages without a slot that are read before anything is delivered. More of them are of a subscription that
+did not keep the order of keys: all its delays end at once."""
+
+RELEASED_MAX = 1_000
+"""Messages of a slot that stop being withheld at a time."""
+
+
+class KeyOrderedDispatch(QueueDispatch):
+    """A queue in which two consumers never have messages of one slot at the same time.
+
+    ready           waiting messages of each consumer's slots, without those of draining slots
+    parked          waiting messages of draining slots
+    stuck           pending messages of each consumer whose slots are assigned to another one
+    draining        for each slot with stuck messages: how many are stuck at which consumer
+    delayed         delayed messages of each slot that has some
+    delayed_count   how many they are
+    withheld        messages of each slot that ancestors hold back, or behind a delayed one, or behind others that are
+                    withheld. They do not wait; some may be acknowledged
+    withheld_from   no withheld message is below
+    freed           slots of which withheld messages may have to wait from the next pass on
+    drained         slots that finished draining since the last pass; their messages are still parked
+    waiting_slots   number of waiting messages of each slot
+    blocked         "1" for each slot that drains, is held back, or has waiting, delayed or withheld messages: no new
+                    message of it may be delivered
+    unknown         pending messages whose slot is unknown, because their consumer held them before it attached: until
+                    it is read, nothing is delivered
+    """
+
+    look_ahead_step = LOOK_AHEAD_STEP
+
+    def __init__(self, cursor: QueueCursor, first_slot: int = 0, last_slot: int = SLOTS - 1) -> None:
+        super().__init__(cursor)
+        self.assignment = Assignment(first_slot, last_slot)
+        self._own_slots = (1 << last_slot + 1) - (1 << first_slot)
+        self.slots = SlotIndex()
+        self.ready: dict[int, OffsetSet] = {}
+        self.parked = OffsetSet()
+        self.stuck: dict[int, OffsetSet] = {}
+        self.draining: dict[int, dict[int, int]] = {}
+        self.drained: set[int] = set()
+        self.waiting_slots: Counter[int] = Counter()
+        self.blocked = bytearray(b"0" * SLOTS)
+        self.unknown = OffsetSet()
+        self.delayed: dict[int, BitMap64] = {}
+        self.delayed_count = 0
+        self.withheld: dict[int, BitMap64] = {}
+        self.withheld_from = 0
+        self.freed: set[int] = set()
+        self._barred_slots = b""
+        if len(cursor.returned.delayed) - len(cursor.returned.slots) > DELAYED_READ_MAX:
+            cursor.returned.end_all_delays()
+        self._find_delayed()
+
+    # Events
+
+    def attach(self, consumer: int, held: Sequence[tuple[int, int]] = ()) -> None:
+        self._release_held(held)
+        super().attach(consumer, held)
+        self.assignment.join(consumer)
+        self._rebuild_indices()
+
+    def rejoin(self, consumer: int, held: Sequence[tuple[int, int]]) -> None:
+        self._release_held(held)
+        super().rejoin(consumer, held)
+        if consumer not in self.assignment.index:
+            self.assignment.join(consumer)
+        self._rebuild_indices()
+
+    def credit(self, consumer: int, messages: int, size_bytes: int) -> None:
+        super().credit(consumer, messages, size_bytes)
+        if consumer not in self.assignment.index:  # It was stopped, and joins again.
+            self.assignment.join(consumer)
+            self._rebuild_indices()
+
+    def stop(self, consumer: int) -> None:
+        """Others get its slots."""
+        super().stop(consumer)
+        self._leave(consumer)
+
+    def detach(self, consumer: int) -> None:
+        super().detach(consumer)
+        self._leave(consumer)
+
+    def _leave(self, consumer: int) -> None:
+        if consumer in self.assignment.index:
+            self.assignment.leave(consumer)
+        self._rebuild_indices()
+
+    def acked(self, consumer: int | None, ranges: Sequence[tuple[int, int]]) -> None:
+        super().acked(consumer, ranges)
+        if self.delayed_count != len(self.cursor.returned.slots):
+            self._forget_delayed()
+
+    def slots_of(self, offsets: BitMap64) -> bytes:
+        """Empty if any is unknown: then nothing is delivered until these messages were read."""
+        return pack_slots(offsets, {offset: self.slots[offset] for offset in offsets if offset not in self.unknown})
+
+    def look_ahead(self) -> int:
+        """Number of waiting messages at which looking ahead stops."""
+        return min(LOOK_AHEAD_MAX, LOOK_AHEAD_PER_CONSUMER * max(1, len(self.consumers)))
+
+    def _at_end(self, end_offset: int) -> bool:
+        return super()._at_end(end_offset) and not self.freed
+
+    def bar(self, slots: int) -> None:
+        freed, more = self.barred & ~slots, slots & ~self.barred
+        super().bar(slots)
+        self._barred_slots = digits_of(slots) if slots else b""
+        self.freed.update(slot for slot in self.withheld if freed >> slot & 1)
+        for start, bits in self.waiting.pieces() if more else ():
+            behind = self._behind(start, bits)
+            self._remove_waiting(start, behind)
+            self._withhold(start, behind)
+        self._rebuild_indices()
+
+    # Decisions
+
+    def slots_left(self, end_offset: int) -> int | None:
+        """The slots with unacknowledged messages, as bits; None: some messages were not looked at."""
+        is_read = min(self.position, self.cursor.next_unacked(self.position)) >= end_offset
+        if not is_read or self.unknown or self._has_delays_without_slot:
+            return None
+        left = bytearray(b"0" * SLOTS)
+        for slot in (*self.waiting_slots, *self.delayed, *self.withheld):
+            left[slot] = SET
+        for consumer in self.consumers.values():
+            for offset in consumer.pending:
+                left[self.slots[offset]] = SET
+        return bits_of(left)
+
+    def explain(self, end_offset: int) -> list[Waiting]:
+        if self._are_all_barred and self.consumers:
+            return [Waiting(WaitReason.ANCESTORS)]
+        causes = super().explain(end_offset)
+        barred = sum(self._is_barred(slot) for slot in self.withheld) if self.barred else 0
+        if barred:
+            causes.append(Waiting(WaitReason.ANCESTORS, None, barred))
+        slots: Counter[int] = Counter()
+        for slot, holders in self.draining.items():
+            if slot in self.waiting_slots:
+                slots.update(holders.keys())
+        causes += [Waiting(WaitReason.DRAINING, consumer, count) for consumer, count in slots.items()]
+        if len(self.waiting) >= self.look_ahead() and self.consumers:
+            causes.append(Waiting(WaitReason.LOOK_AHEAD, None, len(self.waiting)))
+        return causes
+
+    def _plan_deliveries(self, end_offset: int, bytes_max: int, effects: list[Effect]) -> None:
+        if self._are_all_barred or not self.has_room:
+            return
+        if not self._load_delayed_slots() or not self._load_held_slots():
+            return
+        self._unpark()
+        bytes_max = self._deliver_ready(bytes_max, effects)
+        while self.freed and bytes_max > 0:
+            self._release_freed()
+            bytes_max = self._deliver_ready(bytes_max, effects)
+        while bytes_max > 0 and self._may_look_ahead():
+            batch = self._batch_at_position(end_offset)
+            if batch is None:
+                return
+            deliveries = self._deliver_new(batch)
+            effects.extend(deliveries)
+            bytes_max -= len(batch.data) * len(deliveries)
+            if self.delayed:  # It blocks its slot, also for messages before it: they wait now, and are ready.
+                bytes_max = self._deliver_ready(bytes_max, effects)
+
+    def _deliver_ready(self, bytes_max: int, effects: list[Effect]) -> int:
+        """Deliver waiting messages, lowest first, within the consumers' allowance; returns how many bytes are left."""
+        has_suspect: set[int] = set()
+        while bytes_max > 0:
+            able = [
+                consumer
+                for consumer in self.consumers.values()
+                if self.ready[consumer.id] and consumer.id not in has_suspect and self._allowance(consumer) > 0
+            ]
+            if not able:
+                break
+            consumer = min(able, key=lambda consumer: self.ready[consumer.id].first())
+            offset = self.ready[consumer.id].first()
+            batch = self.batches.find(offset)
+            if batch is None:
+                self._next_read = Read(offset, self.cursor_epoch, True)
+                break
+            bits = self.ready[consumer.id].window(batch.first_offset, batch.count)
+            acked = bits & ~self._unacked(batch)
+            bits ^= acked
+            if self.delayed or self.withheld:
+                behind = self._behind(batch.first_offset, bits)
+                self._remove_waiting(batch.first_offset, behind)
+                self._withhold(batch.first_offset, behind)
+                bits ^= behind
+            if self.cursor.returned.lost and bits:
+                bits = self._within_suspects(consumer, batch, bits)
+                if not bits:
+                    has_suspect.add(consumer.id)
+            bits = lowest(bits, self._allowance(consumer))
+            self.waiting.remove(batch.first_offset, bits | acked)
+            self._unindex_waiting([self.ready[consumer.id]], batch.first_offset, bits | acked)
+            self._drop_finished(batch)
+            if bits:
+                effects.append(self._deliver_pending(consumer, batch, bits))
+                bytes_max -= len(batch.data)
+        return bytes_max
+
+    def _may_look_ahead(self) -> bool:
+        """Whether a consumer has allowance left and no message waits for it, and no limit is reached."""
+        if len(self.waiting) >= self.look_ahead() or self._gets_nothing_new or self._is_too_far():
+            return False
+        return any(not self.ready[c.id] and self._allowance(c) > 0 for c in self.consumers.values())
+
+    def _deliver_new(self, batch: LoadedBatch) -> list[Effect]:
+        """Deliver or withhold the batch's messages from the position on, and advance."""
+        self._record_slots(batch)
+        bits = self._unseen(batch)
+        if self.held_ahead:
+            bits &= ~self.held_ahead.window(batch.first_offset, batch.count)
+        looked_at = lowest(bits, max(self.look_ahead() - len(self.waiting), self.look_ahead_step))
+        rest = bits ^ looked_at
+        self._advance(batch.first_offset + first_bit(rest) if rest else batch.end_offset)
+        withheld = looked_at
+        deliveries: list[Effect] = []
+        free = looked_at & ~self._blocked_bits(batch) if looked_at else 0
+        for consumer in self._consumers_of(batch) if free else []:
+            mine = free & bits_of(batch.owners.translate(ONLY[self.assignment.index[consumer.id]]))
+            if self.cursor.returned.lost:
+                mine = self._within_suspects(consumer, batch, mine)
+            chosen = lowest(mine, self._allowance(consumer))
+            if chosen:
+                deliveries.append(self._deliver_pending(consumer, batch, chosen))
+                withheld ^= chosen
+        if withheld:
+            self._add_waiting(batch.first_offset, withheld)
+        self._drop_finished(batch)
+        return deliveries
+
+    def _record_slots(self, batch: LoadedBatch) -> None:
+        """Record the slots of the batch's messages, and look up their consumers."""
+        if batch.slots is None:
+            header = wire_batch.parse_header(batch.data, check=False)
+            batch.slots = wire_batch.slots(batch.data, header)
+        if self.slots.crowded():
+            self._drop_slots()
+        self.slots.record(batch.first_offset, batch.slots)
+        if batch.owners_of != self.assignment.version:
+            batch.owners = bytes(map(self.assignment.table.__getitem__, batch.slots))
+            batch.owners_of = self.assignment.version
+
+    def _load_held_slots(self) -> bool:
+        """Whether the slots of all pending messages are known; if not, the next missing batch is requested."""
+        while (offset := self.unknown.first()) >= 0:
+            batch = self.batches.find(offset)
+            if batch is None:
+                self._next_read = Read(offset, self.cursor_epoch, True)
+                return False
+            self._record_slots(batch)
+            self._drain_held(batch)
+        return True
+
+    def _drain_held(self, batch: LoadedBatch) -> None:
+        first, held = batch.first_offset, self.unknown.window(batch.first_offset, batch.count)
+        self.unknown.remove(first, held)
+        for consumer in self.consumers.values():
+            theirs = held & consumer.pending.window(first, batch.count)
+            if theirs:
+                self._drain(consumer.id, first, theirs & ~self._assigned_bits(consumer.id, batch.owners))
+        if any(slot in self.waiting_slots for slot in self.draining):
+            self._rebuild_indices()
+
+    def _consumers_of(self, batch: LoadedBatch) -> list[DispatchConsumer]:
+        return [self.consumers[self.assignment.consumer_at[at]] for at in sorted(set(batch.owners)) if at != UNASSIGNED]
+
+    def _blocked_bits(self, batch: LoadedBatch) -> int:
+        if not (self.waiting_slots or self.draining or self.delayed or self.withheld or self.barred):
+            return 0
+        assert batch.slots is not None
+        return bits_of(bytes(map(self.blocked.__getitem__, batch.slots)))
+
+    # Waiting messages
+
+    def _add_waiting(self, start: int, bits: int) -> None:
+        if self.delayed or self.withheld or self.barred:
+            behind = self._behind(start, bits)
+            self._withhold(start, behind)
+            bits ^= behind
+        self._let_wait(start, bits)
+
+    def _let_wait(self, start: int, bits: int) -> None:
+        super()._add_waiting(start, bits)
+        slots, owner, waiting, draining = self.slots, self.assignment.owner, self.waiting_slots, self.draining
+        parked = 0
+        ready: dict[int, int] = {}
+        for index in indices(bits):
+            slot = slots[start + index]
+            waiting[slot] += 1
+            self.blocked[slot] = SET
+            if slot in draining:
+                parked |= 1 << index
+            elif (consumer := owner(slot)) is not None:
+                ready[consumer] = ready.get(consumer, 0) | 1 << index
+        self.parked.add(start, parked)
+        for consumer, theirs in ready.items():
+            self.ready[consumer].add(start, theirs)
+
+    def _remove_waiting(self, start: int, bits: int) -> None:
+        removed = self.waiting.remove(start, bits)
+        self._unindex_waiting([*self.ready.values(), self.parked], start, removed)
+
+    def _remove_waiting_range(self, start: int, end: int) -> None:
+        for piece, bits in self.waiting.take_range(start, end):
+            self._unindex_waiting([*self.ready.values(), self.parked], piece, bits)
+
+    def _unindex_waiting(self, sets: Iterable[OffsetSet], start: int, bits: int) -> None:
+        """These are no longer waiting; they were in one of the sets."""
+        for offsets in sets:
+            offsets.remove(start, bits)
+        slots, waiting = self.slots, self.waiting_slots
+        for index in indices(bits):
+            slot = slots[start + index]
+            left = waiting[slot] - 1
+            if left:
+                waiting[slot] = left
+                continue
+            del waiting[slot]
+            self._unblock(slot)
+
+    def _unblock(self, slot: int) -> None:
+        """One of the reasons why new messages of the slot are withheld is gone."""
+        if slot in self.withheld:
+            self.freed.add(slot)
+        elif not (slot in self.draining or slot in self.waiting_slots or slot in self.delayed or self._is_barred(slot)):
+            self.blocked[slot] = CLEAR
+
+    # Delayed messages
+
+    @property
+    def _has_delays_without_slot(self) -> bool:
+        returned = self.cursor.returned
+        return bool(returned.delays) and len(returned.slots) != len(returned.delayed)
+
+    def _load_delayed_slots(self) -> bool:
+        """As `_load_held_slots`, for delayed messages."""
+        returned = self.cursor.returned
+        for offset in returned.delayed - BitMap64(returned.slots) if self._has_delays_without_slot else ():
+            batch = self.batches.find(offset)
+            if batch is None:
+                self._next_read = Read(offset, self.cursor_epoch, True)
+                return False
+            self._record_slots(batch)
+            returned.slots[offset] = self.slots[offset]
+            self._add_delayed(offset, self.slots[offset])
+        return True
+
+    def _needed(self, batch: LoadedBatch) -> bool:
+        return super()._needed(batch) or self._has_delays_without_slot
+
+    def _find_delayed(self) -> None:
+        """From the cursor."""
+        before, self.delayed, self.delayed_count = self.delayed, {}, 0
+        for offset, slot in self.cursor.returned.slots.items():
+            self._add_delayed(offset, slot)
+        self._delays_ended(before)
+
+    def _forget_delayed(self) -> None:
+        """Some were acknowledged."""
+        left = self.cursor.returned.delayed
+        freed = [slot for slot, offsets in self.delayed.items() if not offsets.issubset(left)]
+        for slot in freed:
+            self.delayed[slot] &= left
+            if not self.delayed[slot]:
+                del self.delayed[slot]
+        self.delayed_count = len(self.cursor.returned.slots)
+        self._delays_ended(freed)
+
+    def _add_delayed(self, offset: int, slot: int) -> None:
+        self.delayed.setdefault(slot, BitMap64()).add(offset)
+        self.delayed_count += 1
+        self.blocked[slot] = SET
+
+    def _delays_ended(self, slots: Iterable[int]) -> None:
+        """Some in these slots."""
+        for slot in slots:
+            self._unblock(slot)
+
+    def _due(self, offsets: BitMap64, slots: Mapping[int, int]) -> None:
+        for offset, slot in slots.items():
+            self.slots.put(offset, slot)
+            self.delayed[slot].discard(offset)
+            if not self.delayed[slot]:
+                del self.delayed[slot]
+        self.delayed_count -= len(slots)
+        self._delays_ended(set(slots.values()))
+        super()._due(offsets, slots)
+
+    def _ready_count(self) -> int:
+        return len(self.waiting) - len(self.parked)
+
+    # Messages that are held back, or behind delayed ones
+
+    def _is_barred(self, slot: int) -> bool:
+        return bool(self.barred) and self._barred_slots[slot] == SET
+
+    @property
+    def _are_all_barred(self) -> bool:
+        return bool(self.barred) and not self._own_slots & ~self.barred
+
+    def _behind(self, start: int, bits: int) -> int:
+        """Those of these messages that are held back, or come after a delayed or withheld one of their slot."""
+        found = 0
+        for index in indices(bits):
+            slot = self.slots[start + index]
+            if self._is_barred(slot):
+                found |= 1 << index
+                continue
+            for earlier in (self.delayed.get(slot), self.withheld.get(slot)):
+                if earlier is not None and earlier.min() < start + index:
+                    found |= 1 << index
+        return found
+
+    def _withhold(self, start: int, bits: int) -> None:
+        if bits:
+            first = start + first_bit(bits)
+            self.withheld_from = min(self.withheld_from, first) if self.withheld else first
+        for index in indices(bits):
+            slot = self.slots[start + index]
+            if slot not in self.withheld:
+                self.withheld[slot] = BitMap64()
+            self.withheld[slot].add(start + index)
+            self.blocked[slot] = SET
+
+    def _is_too_far(self) -> bool:
+        if not self.withheld:
+            return False
+        span_max = WITHHELD_SPAN_MAX
+        if self.barred:
+            span_max = min(span_max, BARRED_PARTS_MAX * SLOT_PART // len(self.withheld))
+        if self.position - self.withheld_from < span_max:
+            return False
+        self.withheld_from = min(offsets.min() for offsets in self.withheld.values())
+        return self.position - self.withheld_from >= span_max
+
+    def _release_freed(self) -> None:
+        """The first withheld messages of these slots wait, unless others of the slot do, or one before is delayed."""
+        freed, self.freed = self.freed, set()
+        unacked: list[int] = []
+        for slot in freed:
+            offsets = self.withheld.get(slot)
+            if offsets is None or slot in self.waiting_slots or self._is_barred(slot):
+                continue
+            released, delayed = offsets[:RELEASED_MAX], self.delayed.get(slot)
+            if delayed is not None:
+                released.remove_range(delayed.min(), released.max() + 1)
+            found = self._release(slot, released)
+            if released and not found:
+                self._unblock(slot)
+            unacked += found
+        self._let_all_wait(unacked)
+
+    def _release_held(self, held: Sequence[tuple[int, int]]) -> None:
+        """A consumer has these."""
+        if self.withheld and held:
+            theirs = BitMap64()
+            for start, end in held:
+                theirs.add_range(start, end)
+            for slot, offsets in list(self.withheld.items()):
+                self._let_all_wait(self._release(slot, offsets & theirs))
+
+    def _release(self, slot: int, offsets: BitMap64) -> list[int]:
+        """These are no longer withheld. Returns those that are not acknowledged: they have to wait."""
+        self.withheld[slot] -= offsets
+        if not self.withheld[slot]:
+            del self.withheld[slot]
+        unacked = [offset for offset in offsets if self.cursor.next_unacked(offset) == offset]
+        for offset in unacked:
+            self.slots.put(offset, slot)
+        return unacked
+
+    def _let_all_wait(self, offsets: Iterable[int]) -> None:
+        for start, bits in pieces_of((offset, offset + 1) for offset in offsets):
+            self._let_wait(start, bits)
+
+    # Pending messages, and slots that drain
+
+    def _add_held_ahead(self, start: int, bits: int) -> None:
+        super()._add_held_ahead(start, bits)
+        self.unknown.add(start, bits)
+
+    def _acked_pending(self, state: DispatchConsumer, pieces: Sequence[tuple[int, int]]) -> int:
+        acked = super()._acked_pending(state, pieces)
+        if acked:
+            self._unindex_pending(state, pieces)
+        return acked
+
+    def _requeue(self, state: DispatchConsumer, pieces: Sequence[tuple[int, int]]) -> None:
+        self._unindex_pending(state, pieces)
+        if self.cursor.returned.delays:
+            for start, bits in pieces:
+                for index in indices(self.cursor.returned.delayed_bits(start, bits.bit_length()) & bits):
+                    slot = self.cursor.returned.slots.get(start + index)
+                    if slot is not None:
+                        self._add_delayed(start + index, slot)
+        super()._requeue(state, pieces)
+
+    def _unindex_pending(self, state: DispatchConsumer, pieces: Sequence[tuple[int, int]]) -> None:
+        """These are no longer pending there."""
+        if self.unknown:
+            for start, bits in pieces:
+                self.unknown.remove(start, bits)
+        stuck, consumer = self.stuck.get(state.id), state.id
+        for start, bits in pieces if stuck else ():
+            assert stuck is not None
+            for index in indices(stuck.remove(start, bits)):
+                slot = self.slots[start + index]
+                holders = self.draining[slot]
+                holders[consumer] -= 1
+                if holders[consumer]:
+                    continue
+                del holders[consumer]
+                if not holders:
+                    del self.draining[slot]
+                    self.drained.add(slot)
+                    self._unblock(slot)
+
+    def _unpark(self) -> None:
+        """Messages of drained slots are ready."""
+        if self.drained and self.parked:
+            table = bytearray(b"0" * SLOTS)
+            for slot in self.drained:
+                table[slot] = SET
+            for start, bits in self.parked.pieces():
+                freed = bits & self.slots.mask(start, table)
+                if freed:
+                    self.parked.remove(start, freed)
+                    self._make_ready(start, freed)
+        self.drained.clear()
+
+    def _make_ready(self, start: int, bits: int) -> None:
+        """`start` begins a chunk."""
+        owners = self.slots.owners(start, self.assignment.table)
+        for consumer, at in self.assignment.index.items():
+            theirs = bits & bits_of(owners.translate(ONLY[at]))
+            if theirs:
+                self.ready[consumer].add(start, theirs)
+
+    def _rebuild_indices(self) -> None:
+        """The assignment has changed: find out which slots drain, and for which consumer each message waits."""
+        self.stuck = {}
+        self.draining = {}
+        self.drained.clear()
+        self.blocked = bytearray(self._barred_slots or b"0" * SLOTS)
+        for slot in (*self.waiting_slots, *self.delayed, *self.withheld):
+            self.blocked[slot] = SET
+        for consumer in self.consumers.values():
+            for start, bits in consumer.pending.pieces():
+                known = bits & ~self.unknown.window(start, CHUNK)
+                if known:
+                    owners = self.slots.owners(start, self.assignment.table)
+                    self._drain(consumer.id, start, known & ~self._assigned_bits(consumer.id, owners))
+        draining = bytearray(b"0" * SLOTS)
+        for slot in self.draining:
+            draining[slot] = SET
+        self.ready = {consumer: OffsetSet() for consumer in self.consumers}
+        self.parked.clear()
+        for start, bits in self.waiting.pieces():
+            parked = bits & self.slots.mask(start, draining) if self.draining else 0
+            self.parked.add(start, parked)
+            self._make_ready(start, bits ^ parked)
+
+    def _assigned_bits(self, consumer: int, owners: bytes) -> int:
+        """Bits of the messages whose slots are assigned to the consumer, given the byte of each slot. A consumer that
+        stops has none."""
+        at = self.assignment.index.get(consumer)
+        return 0 if at is None else bits_of(owners.translate(ONLY[at]))
+
+    def _drain(self, consumer: int, start: int, bits: int) -> None:
+        """These are pending there, and their slots are assigned to another consumer."""
+        if not bits:
+            return
+        self.stuck.setdefault(consumer, OffsetSet()).add(start, bits)
+        for index in indices(bits):
+            slot = self.slots[start + index]
+            self.blocked[slot] = SET
+            self.drained.discard(slot)
+            holders = self.draining.setdefault(slot, {})
+            holders[consumer] = holders.get(consumer, 0) + 1
+
+    def _drop_slots(self) -> None:
+        kept = [start for consumer in self.consumers.values() for start, _ in consumer.pending.pieces()]
+        kept += [start for start, _ in self.waiting.pieces()]
+        self.slots.keep(kept, self.position)
+
+    def _restart(self, offset: int) -> None:
+        super()._restart(offset)
+        self.slots.clear()
+        self.waiting_slots.clear()
+        self.unknown.clear()
+        self.withheld.clear()
+        self.freed.clear()
+        self._find_delayed()
+        self._rebuild_indices()
+
+    def _withheld_offsets(self) -> set[int]:
+        return {offset for offsets in self.withheld.values() for offset in offsets}
+
+    def check(self, end_offset: int) -> None:
+        super().check(end_offset)
+        assert set(self.unknown) <= set(self.held_ahead)
+        waiting = list(self.waiting)
+        assert self.waiting_slots == Counter(self.slots[offset] for offset in waiting)
+        ready = [offset for offsets in self.ready.values() for offset in offsets]
+        if self.assignment.index:
+            assert sorted([*ready, *self.parked]) == waiting
+        stopped = {consumer.id for consumer in self.consumers.values() if consumer.credits.is_stopped}
+        assert set(self.ready) == set(self.consumers) == set(self.assignment.index) | stopped
+        for consumer, offsets in self.ready.items():
+            assert all(self.assignment.owner(self.slots[offset]) == consumer for offset in offsets)
+            assert not {self.slots[offset] for offset in offsets} & set(self.draining)
+        delayed = {offset: slot for slot, offsets in self.delayed.items() for offset in offsets}
+        assert delayed == self.cursor.returned.slots
+        assert len(delayed) == self.delayed_count
+        assert all(self.withheld.values())
+        assert not any(map(self._is_barred, self.waiting_slots)), "held back, but waiting"
+        barred = {slot for slot in self.withheld if self._is_barred(slot)}
+        assert self.withheld.keys() <= {*self.delayed, *self.waiting_slots, *self.freed, *barred}, "withheld forever"
+        assert not self.withheld or self.withheld_from <= min(self._withheld_offsets())
+        assert {self.slots[o] for o in self.parked} <= {*self.draining, *self.drained}
+        draining: dict[int, dict[int, int]] = {}
+        for state in self.consumers.values():
+            for offset in state.pending:
+                if offset not in self.unknown and self.assignment.owner(self.slots[offset]) != state.id:
+                    holders = draining.setdefault(self.slots[offset], {})
+                    holders[state.id] = holders.get(state.id, 0) + 1
+        assert draining == self.draining
+        blocked = bytearray(self._barred_slots or b"0" * SLOTS)
+        for slot in (*self.draining, *self.waiting_slots, *self.delayed, *self.withheld):
+            blocked[slot] = SET
+        assert blocked == self.blocked

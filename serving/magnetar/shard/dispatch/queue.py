@@ -1,0 +1,515 @@
+"""Dispatch of a queue subscription: each message goes to one consumer. Pure."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Protocol
+
+from pyroaring import BitMap64
+
+from magnetar.managed_log.cursors.redeliveries import Returned
+from magnetar.shard.dispatch.dispatcher import (
+    CursorView,
+    Deliver,
+    Dispatch,
+    DispatchConsumer,
+    Effect,
+    LoadedBatch,
+    Read,
+    Waiting,
+    WaitReason,
+)
+from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, SUBSCRIPTION_UNACKED_MAX, Credits, share
+from magnetar.shard.dispatch.offset_set import CHUNK, OffsetSet, first_bit, indices, lowest, ones, pieces_of
+from magnetar.shard.dispatch.round_robin import ConsumerTurns
+
+RANGE_IN_BITS_MAX = 16 * CHUNK
+"""Acknowledged ranges up to this length are joined and handled as bitmaps, longer ones separately as ranges."""
+
+DUE_AT_ONCE_MAX = 10_000
+"""No more delays end while so many messages wait: a scattered one takes far more memory there than in the cursor."""
+
+
+class QueueCursor(CursorView, Protocol):
+    """The part that a queue's dispatcher reads. It also ends delays, which no other owner needs to know."""
+
+    @property
+    def returned(self) -> Returned: ...
+
+
+class QueueDispatch(Dispatch):
+    """Consumers with credit take turns, each with an equal share of what waits.
+
+    A message that was lost twice with its consumers may have killed them: it is a *suspect*. A consumer gets only one
+    at first, so that the messages that were prefetched beside it are tried without it. Suspects keep their place in the
+    order: what is behind the next one waits, too. While a consumer lives on, it may have more and more of them: else
+    one that collects messages before it acknowledges them would wait forever.
+
+    Returned messages go first, lowest offset first. `ConsumerTurns` has the order of the consumers. No pass looks at
+    all of them: there may be thousands.
+
+    waiting         see `dispatcher.py`
+    held_ahead      pending offsets at or above the position: their consumers held them before they attached
+    _changed        consumers whose place among the turns has to be looked at
+    _behind_end     those that may not know that they caught up
+    """
+
+    cursor: QueueCursor
+
+    def __init__(self, cursor: QueueCursor) -> None:
+        super().__init__(cursor)
+        self.waiting = OffsetSet()
+        self.unacked = 0
+        self.held_ahead = OffsetSet()
+        self._turns = ConsumerTurns()
+        self._turn = 0
+        self._changed: set[int] = set()
+        self._behind_end: dict[int, None] = {}
+
+    # Events
+
+    def attach(self, consumer: int, held: Sequence[tuple[int, int]] = ()) -> None:
+        """`held`: offsets delivered to this consumer before; it keeps those that are not pending at another one."""
+        assert consumer not in self.consumers
+        state = self.consumers[consumer] = DispatchConsumer(consumer)
+        self._had_turn(state)
+        for start, end in held:
+            self._hold(state, start, end)
+
+    def credit(self, consumer: int, messages: int, size_bytes: int) -> None:
+        super().credit(consumer, messages, size_bytes)
+        self._changed.add(consumer)
+
+    def stop(self, consumer: int) -> None:
+        super().stop(consumer)
+        self._changed.add(consumer)
+
+    def refund(self, consumer: int, messages: int, size_bytes: int) -> None:
+        super().refund(consumer, messages, size_bytes)
+        if consumer in self.consumers:
+            self._changed.add(consumer)
+
+    def pause(self, consumer: int, paused: bool) -> None:
+        super().pause(consumer, paused)
+        self._changed.add(consumer)
+
+    def lose(self, consumer: int) -> None:
+        """Its connection broke. It gets nothing, and keeps what it has, until `rejoin` or `detach`."""
+        state = self.consumers[consumer]
+        state.is_lost = state.paused = True
+        self._changed.add(consumer)
+
+    def rejoin(self, consumer: int, held: Sequence[tuple[int, int]]) -> None:
+        """It is back, without credit. What is not among `held` did not reach it, and is delivered again."""
+        state = self.consumers[consumer]
+        state.is_lost = state.paused = state.caught_up = state.at_end = False
+        state.credits = Credits()
+        self._changed.add(consumer)
+        self._behind_end[consumer] = None
+        kept = OffsetSet(held)
+        missing = [(start, bits & ~kept.window(start, CHUNK)) for start, bits in state.pending.pieces()]
+        for start, bits in missing:
+            state.pending.remove(start, bits)
+        self._requeue(state, [(start, bits) for start, bits in missing if bits])
+        for start, end in held:
+            self._hold(state, start, end)
+
+    def detach(self, consumer: int) -> None:
+        """Its pending messages are delivered again, but for those that the cursor delays."""
+        state = self.consumers[consumer]
+        self._requeue(state, state.pending.pieces())
+        del self.consumers[consumer]
+        self._turns.remove(consumer)
+        self._changed.discard(consumer)
+        self._behind_end.pop(consumer, None)
+
+    def acked(self, consumer: int | None, ranges: Sequence[tuple[int, int]]) -> None:
+        """The cursor has acknowledged these, wherever they were pending; `consumer` sent the acknowledgement."""
+        state = self.consumers.get(consumer) if consumer is not None else None
+        for start, end in ranges:
+            if end - start > RANGE_IN_BITS_MAX:
+                self._acked_range(start, end)
+        for start, bits in pieces_of(item for item in ranges if item[1] - item[0] <= RANGE_IN_BITS_MAX):
+            acked = self._acked_pending(state, [(start, state.pending.remove(start, bits))]) if state is not None else 0
+            if acked != bits.bit_count():
+                self._acked_elsewhere(start, bits)
+
+    def _acked_range(self, start: int, end: int) -> None:
+        self._remove_waiting_range(start, end)
+        for state in self.consumers.values():
+            self._acked_pending(state, state.pending.take_range(start, end))
+
+    def _acked_elsewhere(self, start: int, bits: int) -> None:
+        self._remove_waiting(start, bits)
+        for other in self.consumers.values():
+            if other.pending:
+                self._acked_pending(other, [(start, other.pending.remove(start, bits))])
+
+    def nack(self, consumer: int, start: int, end: int) -> int:
+        """What is pending at this consumer in start <= offset < end is delivered again; returns how many that is.
+
+        Before that, the cursor has counted and delayed them (`pending_among`).
+        """
+        state = self.consumers[consumer]
+        before = self.unacked
+        self._requeue(state, state.pending.take_range(start, end))
+        return before - self.unacked
+
+    def pending_among(self, consumer: int, ranges: Iterable[tuple[int, int]]) -> BitMap64:
+        """Which of these offsets are pending at the consumer."""
+        pending = self.consumers[consumer].pending
+        return BitMap64(
+            piece + index
+            for start, end in ranges
+            for piece, bits in pending.pieces_between(start, end)
+            for index in indices(bits)
+        )
+
+    def pending_below(self, offset: int) -> BitMap64:
+        """Which messages below the offset consumers have, also lost ones that may come back."""
+        below = BitMap64()
+        for consumer in self.consumers:
+            below |= self.pending_among(consumer, [(0, offset)])
+        return below
+
+    def suspects_of(self, consumer: int) -> list[tuple[int, int]]:
+        """What it has that was lost with other consumers before, as ranges."""
+        state = self.consumers[consumer]
+        return [(offset, offset + 1) for offset in sorted(state.suspects)] if self._has_suspect(state) else []
+
+    def trust(self) -> bool:
+        """Consumers with suspects have lived on for a while, and may have twice as many; returns whether some have."""
+        tried = [state for state in self.consumers.values() if not state.is_lost and self._has_suspect(state)]
+        for state in tried:
+            state.suspects_max = min(2 * state.suspects_max, CONSUMER_UNACKED_MAX)
+        return bool(tried)
+
+    def slots_of(self, offsets: BitMap64) -> bytes:
+        """What a new owner must know of these messages to keep the order of keys: see CursorReturned."""
+        return b""
+
+    def end_delays(self, now_us: int) -> None:
+        """Messages whose time has come are delivered again, as far as there is room for them."""
+        room = DUE_AT_ONCE_MAX - self._ready_count()
+        if room > 0:
+            self._due(*self.cursor.returned.take_due(now_us, room))
+
+    def end_delays_of(self, held: Iterable[tuple[int, int]], now_us: int) -> None:
+        """An attaching consumer has these: it got them from the shard's former owner when their time had come."""
+        offsets = BitMap64()
+        for start, end in held:
+            offsets.add_range(start, end)
+        self._due(*self.cursor.returned.take_due(now_us, len(offsets), offsets))
+
+    def trimmed(self, start_offset: int) -> None:
+        self.cursor.returned.forget([(0, start_offset)])
+        self.acked(None, [(0, start_offset)])
+        self.held_ahead.remove_range(0, max(self.position, start_offset))
+        super().trimmed(start_offset)
+
+    def next_offset(self) -> int:
+        first = self.waiting.first()
+        return self.position if first < 0 else min(first, self.position)
+
+    # Decisions
+
+    def explain(self, end_offset: int) -> list[Waiting]:
+        if all(consumer.is_lost for consumer in self.consumers.values()):
+            return [Waiting(WaitReason.NO_CONSUMER)]
+        delayed = len(self.cursor.returned.delayed)
+        causes = [Waiting(WaitReason.DELAYED, None, delayed)] if delayed else []
+        if self._gets_nothing_new:
+            of_broker = self.cursor.returned.broker_is_full
+            limit = WaitReason.BROKER_DELAYED_MAX if of_broker else WaitReason.DELAYED_MAX
+            causes.append(Waiting(limit, None, delayed))
+        if self._at_end(end_offset):
+            return causes or [Waiting(WaitReason.NOTHING_TO_READ)]
+        if self.unacked >= SUBSCRIPTION_UNACKED_MAX:
+            causes.append(Waiting(WaitReason.SUBSCRIPTION_UNACKED, None, self.unacked))
+        for consumer in self.consumers.values():
+            if consumer.is_lost:
+                causes.append(Waiting(WaitReason.LOST, consumer.id))
+            elif consumer.paused:
+                causes.append(Waiting(WaitReason.BUFFER_FULL, consumer.id))
+            elif not consumer.credits.open:
+                causes.append(Waiting(WaitReason.NO_CREDIT, consumer.id))
+            elif len(consumer.pending) >= CONSUMER_UNACKED_MAX:
+                causes.append(Waiting(WaitReason.CONSUMER_UNACKED, consumer.id, len(consumer.pending)))
+            elif consumer.suspects and self._has_suspect(consumer):
+                causes.append(Waiting(WaitReason.SUSPECT, consumer.id))
+        if not causes and self.reading is not None:
+            causes.append(Waiting(WaitReason.READING))
+        return causes
+
+    def check(self, end_offset: int) -> None:
+        super().check(end_offset)
+        self.waiting.check()
+        assert self.unacked == sum(len(consumer.pending) for consumer in self.consumers.values())
+        for consumer in self.consumers.values():
+            place = (len(consumer.pending), consumer.last_turn) if self._may_get(consumer) else None
+            assert consumer.id in self._changed or self._turns.place(consumer.id) == place, "it has another turn"
+            assert consumer.caught_up or consumer.id in self._behind_end, "it will not learn that it caught up"
+        held = set(self.waiting)
+        assert all(offset < self.position for offset in held)
+        held |= set(self.cursor.returned.delayed)
+        assert len(held) == len(self.waiting) + len(self.cursor.returned.delayed), "delayed, but waiting"
+        withheld = {
+            offset for offset in self._withheld_offsets() if self.cursor.unacked_selection(offset, 1) is not None
+        }
+        assert not held & withheld, "withheld, but delayed or waiting"
+        held |= withheld
+        for consumer in self.consumers.values():
+            pending = set(consumer.pending)
+            assert not held & pending, "an offset is in two states"
+            assert {offset for offset in pending if offset >= self.position} <= set(self.held_ahead)
+            held |= pending
+        assert all(self.cursor.unacked_selection(offset, 1) is not None for offset in held), "acknowledged but here"
+        for offset in range(self.cursor.floor, self.position):
+            assert offset in held or self.cursor.unacked_selection(offset, 1) is None, f"lost: offset=`{offset}`"
+
+    # Parts
+
+    @property
+    def _gets_nothing_new(self) -> bool:
+        """Too many messages are delayed. What is before the last of them is not new, but the dispatcher may be."""
+        returned = self.cursor.returned
+        return returned.is_full and self.position > returned.delayed.max()
+
+    def _withheld_offsets(self) -> Iterable[int]:
+        """Below the position, and not waiting: for `check`."""
+        return ()
+
+    def _restart(self, offset: int) -> None:
+        super()._restart(offset)
+        self.waiting.clear()
+        self.held_ahead.clear()
+        self.unacked = 0
+        for consumer in self.consumers.values():
+            consumer.pending.clear()
+        self._changed.update(self.consumers)
+        self._behind_end.update(dict.fromkeys(self.consumers))
+
+    def _needed(self, batch: LoadedBatch) -> bool:
+        return super()._needed(batch) or bool(self.waiting.window(batch.first_offset, batch.count))
+
+    def _at_end(self, end_offset: int) -> bool:
+        return self.position >= end_offset and not self.waiting
+
+    def _hold(self, state: DispatchConsumer, start: int, end: int) -> None:
+        """Those of these messages that are not pending anywhere, nor delayed: below the position, they wait."""
+        selection = self.cursor.unacked_selection(start, end - start)
+        if selection is None:
+            return
+        bits = int.from_bytes(selection, "little") if selection else ones(end - start)
+        seen = lowest_below(bits, self.position - start)
+        ahead = bits ^ seen
+        seen &= self.waiting.window(start, end - start)
+        ahead &= ~self.held_ahead.window(start, end - start)
+        if ahead and self.cursor.returned.delays:
+            ahead &= ~self.cursor.returned.delayed_bits(start, end - start)
+        self._remove_waiting(start, seen)
+        self._add_held_ahead(start, ahead)
+        bits = seen | ahead
+        state.pending.add(start, bits)
+        self.unacked += bits.bit_count()
+        self._changed.add(state.id)
+        if self.cursor.returned.lost:
+            state.suspects.update(start + index for index in self.cursor.returned.suspects(start, bits))
+
+    def _may_get(self, consumer: DispatchConsumer) -> bool:
+        """Whether it has an allowance, unless all consumers together have too much."""
+        return not consumer.paused and consumer.credits.open and len(consumer.pending) < CONSUMER_UNACKED_MAX
+
+    def _allowance(self, consumer: DispatchConsumer) -> int:
+        """How many messages it may get now."""
+        if consumer.paused or not consumer.credits.open:
+            return 0
+        return min(
+            consumer.credits.messages,
+            CONSUMER_UNACKED_MAX - len(consumer.pending),
+            SUBSCRIPTION_UNACKED_MAX - self.unacked,
+        )
+
+    def _had_turn(self, consumer: DispatchConsumer) -> None:
+        self._turn += 1
+        consumer.last_turn = self._turn
+        self._changed.add(consumer.id)
+        self._behind_end[consumer.id] = None
+
+    def _order_turns(self) -> None:
+        for number in self._changed:
+            consumer = self.consumers[number]
+            if self._may_get(consumer):
+                self._turns.put(number, len(consumer.pending), consumer.last_turn)
+            else:
+                self._turns.remove(number)
+        self._changed.clear()
+
+    def _receivers(self) -> Iterable[DispatchConsumer]:
+        return [self.consumers[number] for number in self._behind_end]
+
+    def _notify_caught_up(self, end_offset: int, effects: list[Effect]) -> None:
+        super()._notify_caught_up(end_offset, effects)
+        self._behind_end.clear()
+
+    def _plan_deliveries(self, end_offset: int, bytes_max: int, effects: list[Effect]) -> None:
+        undelivered = len(self.waiting) + end_offset - self.position
+        if undelivered <= 0:
+            return
+        self._order_turns()
+        if not self._turns:
+            return
+        turn = share(undelivered, len(self._turns))
+        again: deque[DispatchConsumer] = deque()
+        while bytes_max > 0 and self.unacked < SUBSCRIPTION_UNACKED_MAX:
+            number = self._turns.take()
+            if number is None and not again:
+                return
+            consumer = again.popleft() if number is None else self.consumers[number]
+            self._changed.add(consumer.id)
+            left = turn
+            while left > 0 and bytes_max > 0 and (allowed := self._allowance(consumer)) > 0:
+                delivery = self._next_delivery(consumer, left, turn, allowed, end_offset)
+                if delivery is None:
+                    if not self.cursor.returned.lost or self._next_read is not None or self._at_end(end_offset):
+                        return
+                    break  # Others may get the suspect that this consumer may not.
+                effects.append(delivery)
+                left -= delivery.messages
+                bytes_max -= len(delivery.batch.data) + len(delivery.selection)
+            if left <= 0:
+                again.append(consumer)
+
+    def _next_delivery(
+        self, consumer: DispatchConsumer, left: int, turn: int, allowed: int, end_offset: int
+    ) -> Deliver | None:
+        """Deliver the next messages of one batch: those left of its turn, or all if the whole turn has room for them.
+
+        At most as many as allowed. None if nothing is left, or the batch must be read first.
+        """
+        while (offset := self.waiting.first()) >= 0:
+            batch = self.batches.find(offset)
+            if batch is None:
+                self._next_read = Read(offset, self.cursor_epoch, True)
+                return None
+            bits = self.waiting.window(batch.first_offset, batch.count) & self._unacked(batch)
+            if self.cursor.returned.lost and bits:
+                bits = self._within_suspects(consumer, batch, bits)
+                if not bits:
+                    return None
+            bits = lowest(bits, min(allowed, left if bits.bit_count() > turn else turn))
+            if bits:
+                self.waiting.remove(batch.first_offset, bits)
+                self._drop_finished(batch)
+                return self._deliver_pending(consumer, batch, bits)
+            self.waiting.remove_range(batch.first_offset, batch.end_offset)
+        while not self._gets_nothing_new and (batch := self._batch_at_position(end_offset)) is not None:
+            bits = self._unseen(batch)
+            free = self._within_suspects(consumer, batch, bits) if self.cursor.returned.lost else bits
+            if bits and not free:
+                return None
+            chosen = lowest(free, min(allowed, left if free.bit_count() > turn else turn))
+            rest = bits ^ chosen
+            self._advance(batch.first_offset + first_bit(rest) if rest else batch.end_offset)
+            self._drop_finished(batch)
+            if chosen:
+                return self._deliver_pending(consumer, batch, chosen)
+        return None
+
+    def _deliver_pending(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int) -> Deliver:
+        consumer.pending.add(batch.first_offset, bits)
+        self.unacked += bits.bit_count()
+        self._had_turn(consumer)
+        returned = self.cursor.returned
+        if returned.lost:
+            consumer.suspects.update(
+                batch.first_offset + index for index in returned.suspects(batch.first_offset, bits)
+            )
+        return self._deliver(consumer, batch, bits, returned.counts(batch.first_offset, bits) if returned else ())
+
+    def _has_suspect(self, consumer: DispatchConsumer) -> bool:
+        is_suspect, pending = self.cursor.returned.is_suspect, consumer.pending
+        consumer.suspects = {offset for offset in consumer.suspects if offset in pending and is_suspect(offset)}
+        return bool(consumer.suspects)
+
+    def _within_suspects(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int) -> int:
+        """The first of these messages, until the consumer would have too many suspects."""
+        if not self._has_suspect(consumer):
+            consumer.suspects_max = 1
+        suspects = self.cursor.returned.suspects(batch.first_offset, bits)
+        refused = suspects[max(0, consumer.suspects_max - len(consumer.suspects)) :]
+        return bits & ones(refused[0]) if refused else bits
+
+    def _unseen(self, batch: LoadedBatch) -> int:
+        bits = super()._unseen(batch)
+        if self.held_ahead:
+            bits &= ~self.held_ahead.window(batch.first_offset, batch.count)
+        if self.cursor.returned.delays:
+            bits &= ~self.cursor.returned.delayed_bits(batch.first_offset, batch.count)
+        return bits
+
+    def _advance(self, position: int) -> None:
+        self.position = position
+        if self.held_ahead:
+            self.held_ahead.remove_range(0, position)
+
+    def _skip_acked(self, end_offset: int) -> None:
+        super()._skip_acked(end_offset)
+        self._advance(self.position)
+
+    def _drop_finished(self, batch: LoadedBatch) -> None:
+        """Discard the batch if none of its messages is waiting or not looked at."""
+        if batch.end_offset <= self.position and not self.waiting.window(batch.first_offset, batch.count):
+            self.batches.discard(batch)
+
+    # Changes of an offset's state. The order of keys keeps its own indices beside them.
+
+    def _acked_pending(self, state: DispatchConsumer, pieces: Sequence[tuple[int, int]]) -> int:
+        """These were acknowledged, and removed from what is pending there; returns how many they are."""
+        acked = 0
+        for start, bits in pieces:
+            acked += bits.bit_count()
+            if self.held_ahead:
+                self.held_ahead.remove(start, bits)
+        self.unacked -= acked
+        if acked:
+            self._changed.add(state.id)
+        return acked
+
+    def _requeue(self, state: DispatchConsumer, pieces: Sequence[tuple[int, int]]) -> None:
+        """These are no longer pending there, and must be delivered again."""
+        self._changed.add(state.id)
+        for start, bits in pieces:
+            self.unacked -= bits.bit_count()
+            if self.held_ahead:
+                bits ^= self.held_ahead.remove(start, bits)
+            if self.cursor.returned.delays:
+                bits &= ~self.cursor.returned.delayed_bits(start, bits.bit_length())
+            self._add_waiting(start, bits)
+
+    def _due(self, offsets: BitMap64, slots: Mapping[int, int]) -> None:
+        """These are no longer delayed."""
+        for start, bits in pieces_of((offset, offset + 1) for offset in offsets):
+            self._add_waiting(start, lowest_below(bits, self.position - start))
+
+    def _ready_count(self) -> int:
+        """How many of the waiting messages wait for consumers only."""
+        return len(self.waiting)
+
+    def _add_waiting(self, start: int, bits: int) -> None:
+        self.waiting.add(start, bits)
+
+    def _remove_waiting(self, start: int, bits: int) -> None:
+        self.waiting.remove(start, bits)
+
+    def _remove_waiting_range(self, start: int, end: int) -> None:
+        self.waiting.remove_range(start, end)
+
+    def _add_held_ahead(self, start: int, bits: int) -> None:
+        self.held_ahead.add(start, bits)
+
+
+def lowest_below(bits: int, count: int) -> int:
+    """The bits with an index below count."""
+    return bits & ones(count) if count > 0 else 0

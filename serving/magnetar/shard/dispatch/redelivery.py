@@ -1,0 +1,141 @@
+"""Messages that consumers of a queue give back, or had when they were lost: counted, delayed, and delivered again."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+from magnetar.managed_log.cursors.redeliveries import CursorReturned, due_at
+from magnetar.managed_log.log import ManagedLog
+from magnetar.shard.dispatch.dispatcher_task import DispatchTask
+from magnetar.shard.dispatch.queue import QueueDispatch
+
+SUSPECT_DELAY_US = 10_000_000
+"""Delay of a message that was lost again after others were lost with it: meanwhile those behind it have their turn."""
+
+TRUSTED_AFTER_S = 10.0
+"""How long a consumer has to live on with messages that were lost with others before it may have twice as many."""
+
+DELAYS_CHECKED_S = (0.1, 1.0)
+"""The least and the most time between two looks at the clock, which may jump, while messages are delayed."""
+
+
+class ReturnCause(StrEnum):
+    """Why a message that was delivered comes back; also a label of the metric."""
+
+    NACK = "nack"
+    CLOSE = "close"
+    LOST = "lost"
+
+
+@dataclass(frozen=True, slots=True)
+class GivenBack:
+    """Messages that a consumer gives back. `is_counted`: its user got them."""
+
+    ranges: Sequence[tuple[int, int]]
+    delay_us: int = 0
+    is_counted: bool = True
+
+
+class ReturnedMessages:
+    """The returned messages of one subscription in one shard.
+
+    task         delivers them again
+    on_returned  called with the cause and number of messages that count as delivered, and were not acknowledged
+    is_sought    a seek is being stored: what comes back has no effect
+    """
+
+    def __init__(
+        self,
+        shard_log: ManagedLog,
+        subscription: str,
+        task: DispatchTask,
+        on_returned: Callable[[ReturnCause, int], None],
+        *,
+        has_consumers: Callable[[], bool],
+        is_sought: Callable[[], bool],
+    ) -> None:
+        self._log = shard_log
+        self._subscription = subscription
+        self._cursor = shard_log.cursors[subscription]
+        self._task = task
+        self._on_returned = on_returned
+        self._has_consumers = has_consumers
+        self._is_sought = is_sought
+        self._delay_timer: asyncio.TimerHandle | None = None
+        self._trust_timer: asyncio.TimerHandle | None = None
+        self._storing: asyncio.Future[None] | None = None
+        """Done when the last ones are stored."""
+
+    def add(
+        self, core: QueueDispatch, consumer: int, given: GivenBack, cause: ReturnCause = ReturnCause.NACK
+    ) -> asyncio.Future[None]:
+        """What the consumer has of these messages is counted and delayed in the cursor, and no longer pending there.
+
+        The shared future is done when that is stored. Raises errors of the log.
+        """
+        durable = self._store(core, consumer, given, cause)
+        for start, end in given.ranges:
+            core.nack(consumer, start, end)
+        return durable
+
+    def add_lost(self, core: QueueDispatch, consumer: int) -> None:
+        """The consumer does not come back: what it has. Raises errors of the log."""
+        delay_us = SUSPECT_DELAY_US if self._log.stores_returned else 0
+        self.add(core, consumer, GivenBack(core.suspects_of(consumer), delay_us), ReturnCause.LOST)
+        self.add(core, consumer, GivenBack([(0, self._log.end_offset)]), ReturnCause.LOST)
+
+    def _store(self, core: QueueDispatch, consumer: int, given: GivenBack, cause: ReturnCause) -> asyncio.Future[None]:
+        has_effect = (given.is_counted or given.delay_us) and not self._is_sought()
+        offsets = core.pending_among(consumer, given.ranges) if has_effect else None
+        if not offsets:
+            return self._log.ack(self._subscription)
+        slots = core.slots_of(offsets)
+        now_us = self._log.time_us()
+        due_us = due_at(now_us, given.delay_us) if given.delay_us else 0
+        is_lost = cause is ReturnCause.LOST
+        change = CursorReturned(offsets, int(given.is_counted), due_us, is_lost, slots, now_us if due_us else 0)
+        durable = self._log.give_back(self._subscription, change)
+        if given.is_counted:
+            self._on_returned(cause, len(offsets))
+        if durable is not self._storing:
+            self._storing = durable
+            durable.add_done_callback(lambda _: self.end_delays())
+        return durable
+
+    def end_delays(self) -> None:
+        """Delivers messages again whose time has come, and looks again when the next ones may be due."""
+        if self._delay_timer is not None:
+            self._delay_timer.cancel()
+            self._delay_timer = None
+        core = self._task.core
+        if not isinstance(core, QueueDispatch) or not self._has_consumers() or not self._cursor.returned.delays:
+            return
+        now_us = self._log.time_us()
+        core.end_delays(now_us)
+        self._task.wake()
+        if (first_us := self._cursor.returned.first_us) is not None:
+            # Also for those whose time has come: only so many end at once.
+            least, most = DELAYS_CHECKED_S
+            wait_s = min(max((first_us - now_us) / 1e6, least), most)
+            self._delay_timer = asyncio.get_running_loop().call_later(wait_s, self.end_delays)
+
+    def watch_suspects(self) -> None:
+        """Consumers that live on with messages that were lost with others get more of them."""
+        if self._trust_timer is None and self._cursor.returned.lost:
+            self._trust_timer = asyncio.get_running_loop().call_later(TRUSTED_AFTER_S, self._trust_consumers)
+
+    def _trust_consumers(self) -> None:
+        self._trust_timer = None
+        core = self._task.core
+        if isinstance(core, QueueDispatch) and core.trust():
+            self.watch_suspects()
+            self._task.wake()
+
+    def stop(self) -> None:
+        for timer in (self._delay_timer, self._trust_timer):
+            if timer is not None:
+                timer.cancel()
+        self._delay_timer = self._trust_timer = None

@@ -1,0 +1,153 @@
+"""Which consumer of a key-ordered queue gets which slots of a shard, and which slot each message has. Pure."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable
+from heapq import heapify, heapreplace
+from itertools import pairwise
+from operator import mul
+
+from magnetar.shard.dispatch.offset_set import CHUNK
+from magnetar.wire.slots import SLOTS
+
+GROUPS = 1024
+"""Equal groups of the shard's slots. Each is assigned as a whole: that keeps the assignment small, and a consumer that
+joins or leaves moves few of them."""
+
+CONSUMERS_MAX = 255
+"""Consumers of a key-ordered subscription in one shard: an index must fit into a byte."""
+
+UNASSIGNED = 255
+
+CLEAR, SET = ord("0"), ord("1")
+"""A set of slots, or of messages, as digits: a byte for each."""
+
+ONLY = [bytes(SET if byte == index else CLEAR for byte in range(256)) for index in range(256)]
+"""For the index of each consumer: translates indices to digits that are set for this consumer."""
+
+
+def bits_of(digits: bytes | bytearray) -> int:
+    """The integer whose bit i is set where digit i is "1"."""
+    return int(digits[::-1], 2)
+
+
+def digits_of(slots: int) -> bytes:
+    """For each slot "1" if its bit is set, else "0"."""
+    return f"{slots:0{SLOTS}b}"[::-1].encode()
+
+
+class Assignment:
+    """Which consumer gets which slots of a shard.
+
+    table       a byte for each slot: the index of its consumer, or UNASSIGNED
+    version     grows with each change
+    """
+
+    def __init__(self, first_slot: int = 0, last_slot: int = SLOTS - 1) -> None:
+        self.first_slot = first_slot
+        self.width = last_slot - first_slot + 1
+        count = min(GROUPS, self.width)
+        # Slots outside the shard's range, which should not occur, belong to its first and its last group.
+        edges = [0, *(first_slot + -(-group * self.width // count) for group in range(1, count)), SLOTS]
+        self._widths = [after - before for before, after in pairwise(edges)]
+        self.groups: list[int | None] = [None] * count
+        self.index: dict[int, int] = {}
+        self.consumer_at: dict[int, int] = {}
+        self.table = b""
+        self.version = 0
+        self._rebuild()
+
+    def join(self, consumer: int) -> None:
+        """It gets its even share from the consumers that have most."""
+        at = next(i for i in range(CONSUMERS_MAX) if i not in self.consumer_at)
+        self.index[consumer] = at
+        self.consumer_at[at] = consumer
+        owned = self._owned()
+        donors = [(-len(groups), at, groups) for at, (other, groups) in enumerate(owned.items()) if other != consumer]
+        heapify(donors)
+        for _ in range(len(self.groups) // len(self.index)):
+            left, at, groups = donors[0]
+            self.groups[groups.pop()] = consumer
+            heapreplace(donors, (left + 1, at, groups))
+        self._rebuild()
+
+    def leave(self, consumer: int) -> None:
+        """Each of its groups goes to the consumer that has fewest."""
+        del self.consumer_at[self.index.pop(consumer)]
+        owned = self._owned()
+        freed = owned.pop(consumer, [])
+        receivers = [(len(owned[other]), other) for other in self.index]
+        heapify(receivers)
+        for group in freed:
+            self.groups[group] = receivers[0][1] if receivers else None
+            if receivers:
+                heapreplace(receivers, (receivers[0][0] + 1, receivers[0][1]))
+        self._rebuild()
+
+    def owner(self, slot: int) -> int | None:
+        return self.consumer_at.get(self.table[slot])
+
+    def _owned(self) -> dict[int | None, list[int]]:
+        owned: dict[int | None, list[int]] = {consumer: [] for consumer in self.index}
+        for group, consumer in enumerate(self.groups):
+            owned.setdefault(consumer, []).append(group)
+        return owned
+
+    def _rebuild(self) -> None:
+        self.version += 1
+        byte_of: dict[int | None, bytes] = {consumer: bytes([at]) for consumer, at in self.index.items()}
+        byte_of[None] = bytes([UNASSIGNED])
+        self.table = b"".join(map(mul, map(byte_of.__getitem__, self.groups), self._widths))
+
+
+class SlotIndex:
+    """Slots of the messages that are pending or waiting, in the same chunks as an OffsetSet."""
+
+    def __init__(self) -> None:
+        self._chunks: dict[int, array[int]] = {}
+        self._purge_at = 64
+
+    def __getitem__(self, offset: int) -> int:
+        return self._chunks[offset // CHUNK][offset % CHUNK]
+
+    def __len__(self) -> int:
+        return len(self._chunks)
+
+    def record(self, first_offset: int, slots: array[int]) -> None:
+        done, count = 0, len(slots)
+        while done < count:
+            number, within = divmod(first_offset + done, CHUNK)
+            step = min(CHUNK - within, count - done)
+            chunk = self._chunks.get(number)
+            if chunk is None:
+                chunk = self._chunks[number] = array("H", bytes(2 * CHUNK))
+            chunk[within : within + step] = slots[done : done + step]
+            done += step
+
+    def put(self, offset: int, slot: int) -> None:
+        chunk = self._chunks.get(offset // CHUNK)
+        if chunk is None:
+            chunk = self._chunks[offset // CHUNK] = array("H", bytes(2 * CHUNK))
+        chunk[offset % CHUNK] = slot
+
+    def mask(self, start: int, table: bytes | bytearray) -> int:
+        """Bits of the offsets of the chunk from `start` on whose slot has a "1" in the table."""
+        return bits_of(bytes(map(table.__getitem__, self._chunks[start // CHUNK])))
+
+    def owners(self, start: int, table: bytes) -> bytes:
+        """For each offset of the chunk from `start` on, the byte of its slot."""
+        return bytes(map(table.__getitem__, self._chunks[start // CHUNK]))
+
+    def crowded(self) -> bool:
+        return len(self._chunks) > self._purge_at
+
+    def keep(self, starts: Iterable[int], position: int) -> None:
+        """Drop all chunks but those of these offsets, and those from the position on."""
+        needed = {start // CHUNK for start in starts}
+        last = position // CHUNK
+        self._chunks = {at: chunk for at, chunk in self._chunks.items() if at in needed or at >= last}
+        self._purge_at = 2 * len(self._chunks) + 64
+
+    def clear(self) -> None:
+        self._chunks.clear()

@@ -1,0 +1,1 @@
+"""The state that a shard keeps about its producers to detect duplicates. Start with `dedup.py`."""

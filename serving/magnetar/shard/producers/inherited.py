@@ -1,0 +1,69 @@
+"""What a child of a split or merge knows of the producers of its parents. Pure.
+
+1. A child has stored nothing itself. For each producer it has ranges of slots, with the last sequence that ancestors
+   stored there and the epoch under which they did.
+2. In each slot the parent's own last sequence counts, or the one that the parent has inherited: the higher one. The
+   epochs do not matter: an application that starts again sends its old sequences again, under a newer one.
+3. So one answer to an opening covers any number of splits and merges. It is final, because all ancestors are sealed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from magnetar.shard.producers.dedup import NO_SEQUENCE, InheritedSequence, ProducerState
+
+
+class ParentProducers(NamedTuple):
+    """`states`: as `ProducerTable.states` returns them, once every batch of the parent is persisted."""
+
+    first_slot: int
+    last_slot: int
+    states: Sequence[ProducerState]
+
+
+def child_producers(parents: Iterable[ParentProducers], first_slot: int, last_slot: int) -> list[ProducerState]:
+    """The producers of a child with these slots; `producer_table.encode_within` stores them."""
+    found: dict[bytes, ProducerState] = {}
+    for parent in sorted(parents, key=lambda parent: parent.first_slot):
+        first, last = max(parent.first_slot, first_slot), min(parent.last_slot, last_slot)
+        for state in parent.states:
+            stored = tuple(_stored_in(state, first, last))
+            if not stored:
+                continue
+            epoch, last_time_us = state.epoch, state.last_time_us
+            if (other := found.get(state.producer_id)) is not None:
+                stored = _joined([*other.inherited, *stored])
+                epoch, last_time_us = max(epoch, other.epoch), max(last_time_us, other.last_time_us)
+            found[state.producer_id] = ProducerState(
+                state.producer_id, epoch, NO_SEQUENCE, last_time_us, recent=(), stored_epoch=0, inherited=stored
+            )
+    return list(found.values())
+
+
+def _stored_in(state: ProducerState, first: int, last: int) -> Iterator[InheritedSequence]:
+    """What a parent and its ancestors stored in these of its slots, ascending."""
+    own = state.last_sequence, state.stored_epoch
+    for part in state.inherited:
+        begin, end = max(part.first_slot, first), min(part.last_slot, last)
+        if begin > end or part.last_sequence <= state.last_sequence:
+            continue
+        if first < begin and state.last_sequence != NO_SEQUENCE:
+            yield InheritedSequence(first, begin - 1, *own)
+        yield part._replace(first_slot=begin, last_slot=end)
+        first = end + 1
+    if first <= last and state.last_sequence != NO_SEQUENCE:
+        yield InheritedSequence(first, last, *own)
+
+
+def _joined(parts: Iterable[InheritedSequence]) -> tuple[InheritedSequence, ...]:
+    """With equal neighbours as one."""
+    joined: list[InheritedSequence] = []
+    for part in parts:
+        before = joined[-1] if joined else None
+        if before is not None and before.last_slot + 1 == part.first_slot and before[2:] == part[2:]:
+            joined[-1] = before._replace(last_slot=part.last_slot)
+        else:
+            joined.append(part)
+    return tuple(joined)

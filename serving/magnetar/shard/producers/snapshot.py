@@ -1,0 +1,124 @@
+"""The stored form of the producer table: chunks in the cursor ledger's snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from google.protobuf.message import DecodeError
+
+from magnetar.shard.producers.dedup import NO_SEQUENCE, InheritedSequence, ProducerState, StoredBatch
+from magnetar.v1 import cursor_pb2
+
+CHUNK_BYTES_MAX = 64 * 1024
+
+UNNAMED_KEPT_US = 600 * 1_000_000
+"""Unnamed producers that were idle for so long are left out of a child's table if it would be too large."""
+
+
+class DamagedProducerTable(ValueError):
+    """A stored chunk cannot be parsed."""
+
+
+class TooManyProducers(Exception):
+    """They do not fit into a child's table. `fitting`: about how many would."""
+
+    def __init__(self, producers: int, fitting: int) -> None:
+        super().__init__(f"too many producers producers=`{producers}` fitting=`{fitting}`")
+        self.producers = producers
+        self.fitting = fitting
+
+
+def encode_within(states: Sequence[ProducerState], bytes_max: int, now_us: int) -> list[bytes]:
+    """As `encode_states`, in at most `bytes_max`: if need be without idle unnamed producers, the longest idle first.
+
+    What these send again after so long may be stored twice. Raises TooManyProducers.
+    """
+    chunks = encode_states(states)
+    size = sum(map(len, chunks))
+    if size <= bytes_max:
+        return chunks
+    excess = size - bytes_max
+    forgotten = set()
+    idle = [state for state in states if not state.named and now_us - state.last_time_us >= UNNAMED_KEPT_US]
+    for state in sorted(idle, key=lambda state: state.last_time_us):
+        if excess <= 0:
+            break
+        excess -= _entry(state).ByteSize()
+        forgotten.add(state.producer_id)
+    if excess > 0:
+        raise TooManyProducers(len(states), len(states) * bytes_max // size)
+    return encode_states(state for state in states if state.producer_id not in forgotten)
+
+
+def encode_states(states: Iterable[ProducerState]) -> list[bytes]:
+    """All states in chunks of at most CHUNK_BYTES_MAX each. No states, no chunks."""
+    return list(encoded_chunks(states))
+
+
+def encoded_chunks(states: Iterable[ProducerState]) -> Iterator[bytes]:
+    """As `encode_states`. A chunk takes milliseconds: let others run between two."""
+    chunk = cursor_pb2.ProducerTableChunk()
+    size = 0
+    for state in states:
+        entry = _entry(state)
+        entry_size = entry.ByteSize() + 4  # its tag and its length
+        if size + entry_size > CHUNK_BYTES_MAX:
+            yield chunk.SerializeToString()
+            chunk, size = cursor_pb2.ProducerTableChunk(), 0
+        chunk.producers.append(entry)
+        size += entry_size
+    if size:
+        yield chunk.SerializeToString()
+
+
+def decode_states(chunks: Iterable[bytes]) -> Iterator[ProducerState]:
+    """The states of all chunks. Raises DamagedProducerTable."""
+    for data in chunks:
+        try:
+            chunk = cursor_pb2.ProducerTableChunk.FromString(data)
+        except DecodeError as error:
+            raise DamagedProducerTable(
+                f"a stored chunk of the producer table cannot be parsed bytes=`{len(data)}`"
+            ) from error
+        for entry in chunk.producers:
+            recent = tuple(StoredBatch(b.first_sequence, b.last_sequence, b.first_offset) for b in entry.batches)
+            inherited = tuple(
+                InheritedSequence(part.first_slot, part.last_slot, part.last_sequence, part.stored_epoch)
+                for part in entry.inherited
+            )
+            own_epoch = entry.epoch if entry.last_sequence != NO_SEQUENCE else 0
+            yield ProducerState(
+                entry.producer_id,
+                entry.epoch,
+                entry.last_sequence,
+                entry.last_time_us,
+                recent,
+                entry.stored_epoch or own_epoch,
+                inherited,
+            )
+
+
+def _entry(state: ProducerState) -> cursor_pb2.ProducerTableEntry:
+    return cursor_pb2.ProducerTableEntry(
+        producer_id=state.producer_id,
+        epoch=state.epoch,
+        last_sequence=state.last_sequence,
+        named=state.named,
+        last_time_us=state.last_time_us,
+        stored_epoch=state.stored_epoch,
+        batches=[
+            cursor_pb2.StoredBatch(
+                first_sequence=b.first_sequence, last_sequence=b.last_sequence, first_offset=b.first_offset
+            )
+            for b in state.recent
+        ],
+        inherited=[
+            cursor_pb2.InheritedSequence(
+                first_slot=part.first_slot,
+                last_slot=part.last_slot,
+                last_sequence=part.last_sequence,
+                stored_epoch=part.stored_epoch,
+            )
+            for part in state.inherited
+        ],
+    )

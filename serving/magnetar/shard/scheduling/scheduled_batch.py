@@ -1,0 +1,103 @@
+"""Messages of a schedule, as they are stored there: with their due time as a property. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+from pyroaring import BitMap64
+
+from magnetar.shard.scheduling.scheduler import ScheduledMessage
+from magnetar.wire import selection
+from magnetar.wire.batch import BatchBody, parse_header, slots
+from magnetar.wire.entry import EntryBatch
+from magnetar.wire.names import DUE_PROPERTY
+
+BODY_BYTES_MAX = 16 << 20
+"""Clients send 1 MiB, or one message of up to 4 MiB."""
+
+DUE_MAX_US = 250_000_000_000_000_000
+"""In the year 9892. Later times would not fit everywhere."""
+
+NO_SLOT = -1
+
+ValueT = TypeVar("ValueT")
+
+
+class ScheduledBatch:
+    """The messages with these offsets. Raises MalformedBatch, also if it is larger than BODY_BYTES_MAX."""
+
+    def __init__(self, batch: EntryBatch, offsets: BitMap64) -> None:
+        self._data = batch.batch
+        body = BatchBody(
+            batch.batch,
+            parse_header(batch.batch, check=False),
+            selection=batch.selection,
+            max_body_bytes=BODY_BYTES_MAX,
+        )
+        if len(offsets) != batch.count:
+            chosen = [body.indices[offset - batch.first_offset] for offset in offsets]
+            body = body.select(selection.from_indices(body.header.count, chosen))
+        self._body = body
+        self._offsets = list(offsets)
+        properties = body.properties or [None] * len(self._offsets)
+        self.due_times = {
+            offset: _due_time(pairs or {}) for offset, pairs in zip(self._offsets, properties, strict=True)
+        }
+
+    def messages(self, now_us: int) -> list[ScheduledMessage]:
+        """The messages that are due."""
+        body, batch_slots = self._body, slots(self._data, self._body.header)
+        return [
+            _message(
+                offset,
+                due_us,
+                batch_slots[body.indices[at]],
+                body.payloads[at],
+                _at(body.keys, at),
+                _at(body.properties, at),
+                _at(body.event_times, at),
+            )
+            for at, (offset, due_us) in enumerate(self.due_times.items())
+            if due_us <= now_us
+        ]
+
+
+def due_time_in(batch: bytes, index: int) -> int:
+    """The due time of one message of a schedule's batch, 0 = it has none. Raises MalformedBatch."""
+    header = parse_header(batch, check=False)
+    body = BatchBody(batch, header, selection=selection.from_indices(header.count, [index]))
+    return _due_time((body.properties or [None])[0] or {})
+
+
+def still_scheduled(message: ScheduledMessage) -> ScheduledMessage:
+    """The message as it is stored in a schedule."""
+    return message._replace(properties={**(message.properties or {}), DUE_PROPERTY: str(message.due_us)})
+
+
+def _message(
+    offset: int,
+    due_us: int,
+    slot: int,
+    payload: bytes,
+    key: bytes | None,
+    properties: Mapping[str, str] | None,
+    event_time_us: int | None,
+) -> ScheduledMessage:
+    own = {name: value for name, value in (properties or {}).items() if name != DUE_PROPERTY}
+    size_bytes = len(payload) + len(key or b"") + sum(len(name) + len(value) for name, value in own.items())
+    return ScheduledMessage(
+        offset, due_us, NO_SLOT if key is None else slot, size_bytes, payload, key, own or None, event_time_us
+    )
+
+
+def _at(column: list[ValueT | None] | None, at: int) -> ValueT | None:
+    return None if column is None else column[at]
+
+
+def _due_time(properties: Mapping[str, str]) -> int:
+    """0 = at once: the message was not sent with a due time."""
+    text = properties.get(DUE_PROPERTY, "")
+    if not (text.isascii() and text.isdigit()):
+        return 0
+    return min(int(text), DUE_MAX_US) if len(text) < 20 else DUE_MAX_US

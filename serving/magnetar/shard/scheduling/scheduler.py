@@ -1,0 +1,259 @@
+"""Which messages of a schedule are published next, and when the others are looked at. Pure.
+
+Each message of the shard that is not acknowledged is in one place:
+
+    delayed   by the cursor, until it is due or must be looked at again
+    listed    in the cursor's list, and being published
+    due       its delay is over, and it must be read to be published
+    early     as due, but it must only be looked at again
+    new       it must be read because it came a moment ago, or because a new owner does not know it
+    ready     it was read, is due, and waits for the next list
+
+Rules:
+
+1. What is due soon is delayed until exactly then, and read once more to be published. What is due later is delayed for
+   most of the time that is left (`look_at`). So a cursor has few different times, and thus little to remember, and a
+   message that is due in a month is read about five times.
+2. A time at which messages must be looked at again is well before any of them is due. So it does no harm that what is
+   due is read first, then what is new, and then what is early.
+3. What is due is read by offset. So messages with the same due time become ready in the order in which they were sent.
+   What becomes due meanwhile has its turn after that: else it could keep the end of a long log waiting.
+4. A list is sorted by slots, so that each shard of the topic gets its part in one batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+from pyroaring import BitMap64
+
+from magnetar.managed_log.cursors.redeliveries import DUE_STEP_US, Returned
+from magnetar.managed_log.cursors.schedule_outbox import LIST_MESSAGES_MAX, OutgoingList
+
+LIST_BYTES_MAX = 512 * 1024
+EXACT_US = 600 * 1_000_000
+"""Messages that are due within this time are delayed until exactly then."""
+
+LOOKS_PER_TIME = 32
+"""A message is looked at again when between 1/64 and 1/16 of its remaining time is left."""
+
+PUT_OFF_US = 3600 * 1_000_000
+"""For a message that its topic has refused."""
+
+NEAR_MESSAGES = 1_000
+"""If no other wanted message is so near, only the entry of the first one is read: reading on costs more."""
+
+
+class ScheduledMessage(NamedTuple):
+    """A message that was read. `size_bytes`: of payload, key and properties."""
+
+    offset: int
+    due_us: int
+    slot: int
+    size_bytes: int
+    payload: bytes
+    key: bytes | None
+    properties: Mapping[str, str] | None
+    event_time_us: int | None
+
+
+class ReadAt(NamedTuple):
+    """Read messages from this offset on. `alone`: no other is wanted near it."""
+
+    offset: int
+    alone: bool
+
+
+class PublishNext(NamedTuple):
+    """Store the list of these messages, then publish them."""
+
+    messages: Sequence[ScheduledMessage]
+
+
+class ScheduleCursor(Protocol):
+    """The part of a cursor that the scheduler reads. It also ends delays, which no other owner needs to know."""
+
+    @property
+    def floor(self) -> int: ...
+    @property
+    def acked(self) -> BitMap64: ...
+    @property
+    def returned(self) -> Returned: ...
+    @property
+    def outgoing(self) -> OutgoingList: ...
+    def is_acked(self, offset: int, /) -> bool: ...
+
+
+def look_at(now_us: int, due_us: int) -> int:
+    """When to read a message again that is not due: its due time, rounded up, or before that.
+
+    A time before that has the binary logarithm of its distance to the first due time, in steps, as its last digits.
+    """
+    if due_us - now_us < EXACT_US:
+        return -(-due_us // DUE_STEP_US) * DUE_STEP_US
+    doublings = ((due_us - now_us) // (LOOKS_PER_TIME * DUE_STEP_US)).bit_length() - 1
+    step_us = DUE_STEP_US << doublings
+    return (due_us // step_us - 1) * step_us + doublings
+
+
+def first_due(looked_at_us: int) -> int:
+    """Messages that are looked at again at this time are not due before the result."""
+    doublings = looked_at_us % DUE_STEP_US
+    return looked_at_us if doublings == 0 else looked_at_us - doublings + (DUE_STEP_US << doublings)
+
+
+def within(offsets: BitMap64, first_offset: int, end_offset: int) -> BitMap64:
+    """The offsets from the first one on, below the end."""
+    among = BitMap64()
+    if offsets.range_cardinality(first_offset, end_offset):
+        among.add_range(max(first_offset, offsets.min()), min(end_offset, offsets.max() + 1))
+        among &= offsets
+    return among
+
+
+def _read_first(offsets: BitMap64) -> ReadAt:
+    first = offsets.min()
+    return ReadAt(first, alone=not offsets.range_cardinality(first + 1, first + NEAR_MESSAGES))
+
+
+class Scheduler:
+    """See the module.
+
+    _due         what is being read
+    _due_next    what is read after that
+    _due_since   when the first of each was due, about
+    _early       by a time before which none of the messages is due
+    """
+
+    def __init__(self, cursor: ScheduleCursor, end_offset: int) -> None:
+        self._cursor = cursor
+        self._end_offset = end_offset
+        self._new = BitMap64()
+        self._new.add_range(cursor.floor, end_offset)
+        self._new -= cursor.acked | cursor.returned.delayed | BitMap64(cursor.outgoing.offsets)
+        self._due = BitMap64()
+        self._due_next = BitMap64()
+        self._due_since = self._next_since = 0
+        self._early: dict[int, BitMap64] = {}
+        self._ready: list[ScheduledMessage] = []
+        self._ready_bytes = 0
+
+    # --- events ---
+
+    def extend(self, end_offset: int) -> None:
+        """The log ends here now."""
+        if end_offset > self._end_offset:
+            self._new.add_range(self._end_offset, end_offset)
+            self._end_offset = end_offset
+
+    def take(self, first_offset: int, end_offset: int) -> BitMap64:
+        """Those of these messages that must be read. Pass them to `read`, or acknowledge them."""
+        taken = BitMap64()
+        for group in (self._due, self._new, *self._early.values()):
+            if among := within(group, first_offset, end_offset):
+                taken |= among
+                group -= among
+        for due_us in [due_us for due_us, group in self._early.items() if not group]:
+            del self._early[due_us]
+        taken.remove_range(0, self._cursor.floor)
+        return taken - self._cursor.acked
+
+    def delays(self, due_times: Mapping[int, int], now_us: int) -> dict[int, BitMap64]:
+        """For messages with these due times that are not due, the time at which each must be looked at again."""
+        groups: dict[int, list[int]] = {}
+        for offset, due_us in due_times.items():
+            if due_us > now_us:
+                groups.setdefault(look_at(now_us, due_us), []).append(offset)
+        return {time_us: BitMap64(offsets) for time_us, offsets in groups.items()}
+
+    def ready(self, messages: Sequence[ScheduledMessage]) -> None:
+        """These were read, and are due."""
+        self._ready += messages
+        self._ready_bytes += sum(message.size_bytes for message in messages)
+
+    # --- decisions ---
+
+    def next_step(self, now_us: int) -> ReadAt | PublishNext | None:
+        """What to do now; None: nothing until the log grows, or until `wakes_at`."""
+        self._wake(now_us)
+        if not self._due:
+            self._due, self._due_next, self._due_since = self._due_next, BitMap64(), self._next_since
+        if self._due and not self._is_full:
+            return _read_first(self._due)
+        if self._ready:
+            return PublishNext(self._take_list())
+        if self._new:
+            return _read_first(self._new)
+        return _read_first(self._early[min(self._early)]) if self._early else None
+
+    @property
+    def _is_full(self) -> bool:
+        return len(self._ready) >= LIST_MESSAGES_MAX or self._ready_bytes >= LIST_BYTES_MAX
+
+    def _wake(self, now_us: int) -> None:
+        for time_us, offsets in self._cursor.returned.end_due(now_us):
+            due_us = first_due(time_us)
+            self._early[due_us] = self._early.get(due_us, BitMap64()) | offsets
+        for due_us in sorted(due_us for due_us in self._early if due_us <= now_us):
+            self._next_since = min(self._next_since, due_us) if self._due_next else due_us
+            self._due_next |= self._early.pop(due_us)
+
+    def _take_list(self) -> list[ScheduledMessage]:
+        count = size_bytes = 0
+        while count < min(len(self._ready), LIST_MESSAGES_MAX):
+            size_bytes += self._ready[count].size_bytes
+            if count and size_bytes > LIST_BYTES_MAX:
+                break
+            count += 1
+        taken, self._ready = self._ready[:count], self._ready[count:]
+        self._ready_bytes -= sum(message.size_bytes for message in taken)
+        return sorted((m for m in taken if not self._cursor.is_acked(m.offset)), key=lambda message: message.slot)
+
+    # --- facts ---
+
+    def wakes_at(self) -> int | None:
+        """When a delay ends, if there is one."""
+        return self._cursor.returned.first_us
+
+    def first_due_us(self) -> int | None:
+        """About when the first message was due that was not listed in time; None: all were."""
+        due = [message.due_us for message in self._ready]
+        due += [since for offsets, since in self._turns if offsets]
+        return min(due, default=None)
+
+    @property
+    def _turns(self) -> Sequence[tuple[BitMap64, int]]:
+        return (self._due, self._due_since), (self._due_next, self._next_since)
+
+    def is_busy(self, now_us: int, within_us: int) -> bool:
+        """It has something to do now, or within this time."""
+        wakes_at = self.wakes_at()
+        return bool(
+            self._ready
+            or self._new
+            or self._due
+            or self._due_next
+            or self._early
+            or self._cursor.outgoing.offsets
+            or (wakes_at is not None and wakes_at <= now_us + within_us)
+        )
+
+    def check(self) -> None:
+        """Asserts the invariants; for tests."""
+        places = [
+            self._cursor.returned.delayed,
+            BitMap64(offset for offset in self._cursor.outgoing.offsets if not self._cursor.is_acked(offset)),
+            self._new,
+            self._due,
+            self._due_next,
+            *self._early.values(),
+            BitMap64(message.offset for message in self._ready),
+        ]
+        united = BitMap64()
+        for place in places:
+            assert not united & place, "a message is in two places"
+            united |= place
+        missing = BitMap64()
+        missing.add_range(self._cursor.floor, self._end_offset)
+        assert not missing - self._cursor.acked - united, "a message is lost"

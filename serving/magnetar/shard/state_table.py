@@ -1,0 +1,254 @@
+"""A table of bytes in the log of a shard: the shard's owner changes it, and the next owner finds it as it was.
+
+1. A change is a message: its key, and the value behind one byte. Without that byte the key is deleted.
+2. A value is in `table` when it is durable. So no reader sees what a new owner would not find.
+3. A full table takes no new keys. Those that it has can still be changed, in a reserve: who fills it does not stop the
+   others.
+4. When the log has several times the size of the table, each value is written again. Then what came before is
+   acknowledged in the topic's only subscription, and trimming frees it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+
+import structlog
+
+from magnetar.catalog.errors import RETRY_AFTER_MS, refusal_of
+from magnetar.catalog.internal_topics import TABLE_SUBSCRIPTION
+from magnetar.managed_log.errors import LogReleased
+from magnetar.node.rpc import Refused, unavailable
+from magnetar.shard.producers.dedup import LastStored
+from magnetar.shard.shard import ServedShard
+from magnetar.v1 import common_pb2
+from magnetar.wire.batch import PRODUCER_ID_SIZE, Columns, decode_batch, encode_batch, parse_header
+
+TABLE_BYTES_MAX = 256 << 20
+KEYS_MAX = 500_000
+"""The objects of small keys and values take more memory than their bytes."""
+
+RESERVE_BYTES = 64 << 20
+"""For larger values of keys that are there."""
+
+CHANGE_BYTES_MAX = 6 << 20
+"""Bytes of one change: a larger message fits into no entry, and the log would never go on."""
+
+WAITING_MAX = 10_000
+WAITING_BYTES_MAX = 16 << 20
+"""Bytes of changes that are being stored. Clients repeat theirs every few seconds while bookies do not answer."""
+
+KEY_OVERHEAD_BYTES = 32
+"""What each value takes in a message beside its bytes, at most."""
+
+REWRITE_FACTOR = 4
+"""The log is rewritten when it has so many times the bytes of the table."""
+
+REWRITE_BYTES_MIN = 4 << 20
+REWRITE_CHUNK_BYTES = 256 << 10
+"""So other changes wait shortly."""
+
+_VALUE = b"\1"
+
+log = structlog.get_logger("magnetar.kafka")
+
+
+class StateLog:
+    """See the module. It is a producer of the shard while changes are being stored.
+
+    rewrite_bytes_min   a smaller log is not rewritten
+    """
+
+    older_client = ""
+    epoch = 0
+
+    def __init__(
+        self, shard: ServedShard, next_opening: Callable[[], int], *, rewrite_bytes_min: int = REWRITE_BYTES_MIN
+    ) -> None:
+        self.table: dict[bytes, bytes] = {}
+        self.shard = shard
+        self.producer_id = os.urandom(PRODUCER_ID_SIZE)
+        self.opening = 0
+        self._next_opening = next_opening
+        self._rewrite_bytes_min = rewrite_bytes_min
+        self._last = -1
+        """Sequence of the last change."""
+        self._waiting: deque[tuple[Mapping[bytes, bytes | None], asyncio.Future[None]]] = deque()
+        self.changing: Counter[bytes] = Counter()
+        """Keys in `_waiting`."""
+        self._refused: Refused | None = None
+        self._table_bytes = 0
+        self._log_bytes = 0
+        self._rewriting = self._has_warned = False
+
+    async def load(self) -> None:
+        """Reads the table from the log. Raises LogError, MalformedBatch."""
+        shard_log = self.shard.log
+        cursor = shard_log.cursors[TABLE_SUBSCRIPTION]
+        offset = max(cursor.floor, shard_log.start_offset)
+        while entries := await shard_log.read(offset):
+            for entry in entries:
+                if not entry.batches:
+                    log.warning("changes of a table are lost", shard=self.shard.shard_id, offset=entry.first_offset)
+                for batch in entry.batches:
+                    self._replay(bytes(batch.batch))
+            offset = entries[-1].end_offset
+            await asyncio.sleep(0)  # A read from the cache does not suspend.
+
+    def _replay(self, batch: bytes) -> None:
+        columns = decode_batch(batch)
+        self._log_bytes += len(batch)
+        self._apply(
+            {
+                key: payload[1:] if payload else None
+                for key, payload in zip(columns.keys or (), columns.payloads, strict=False)
+                if key is not None
+            }
+        )
+
+    def put(self, changes: Mapping[bytes, bytes | None]) -> asyncio.Future[None]:
+        """Changes values, and deletes those that are None. The future completes when `table` has them.
+
+        Raises Refused, and so does the future: then the next owner may find the changes, or not.
+        """
+        if self._is_full_for(changes):
+            if not self._has_warned:
+                self._has_warned = True
+                log.warning("a table is full and takes nothing new", shard=self.shard.shard_id, keys=len(self.table))
+            raise unavailable(
+                f"the shard's table is full: delete what is not needed shard=`{self.shard.shard_id}`",
+                retry_after_ms=RETRY_AFTER_MS,
+            )
+        if len(self._waiting) >= WAITING_MAX or self.shard.pending.used_bytes >= WAITING_BYTES_MAX:
+            raise unavailable(
+                f"earlier changes of the table are not stored yet: try again shard=`{self.shard.shard_id}`",
+                retry_after_ms=RETRY_AFTER_MS,
+            )
+        size_bytes = sum(len(key) + len(value or b"") + KEY_OVERHEAD_BYTES for key, value in changes.items())
+        if size_bytes > CHANGE_BYTES_MAX:
+            raise Refused(
+                common_pb2.ERROR_REASON_MESSAGE_TOO_LARGE,
+                f"a table cannot change so much at once: change less bytes=`{size_bytes}` max=`{CHANGE_BYTES_MAX}`",
+            )
+        return self._put(changes)
+
+    def _is_full_for(self, changes: Mapping[bytes, bytes | None]) -> bool:
+        if self._table_bytes <= TABLE_BYTES_MAX and len(self.table) < KEYS_MAX:
+            self._has_warned = False
+            return False
+        grows, has_new = 0, False
+        for key, value in changes.items():
+            before = self.table.get(key)
+            has_new |= value is not None and before is None
+            grows += len(value or b"") - len(before or b"")
+        return has_new or (grows > 0 and self._table_bytes > TABLE_BYTES_MAX + RESERVE_BYTES)
+
+    def _put(self, changes: Mapping[bytes, bytes | None]) -> asyncio.Future[None]:
+        if self._refused is not None:
+            raise self._refused
+        if not self._waiting:
+            self.opening = self._next_opening()
+            self.shard.open_producer(self)
+        self._push(changes)
+        stored: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.append((changes, stored))
+        self.changing.update(changes.keys())
+        return stored
+
+    def _push(self, changes: Mapping[bytes, bytes | None]) -> None:
+        payloads = [b"" if value is None else _VALUE + value for value in changes.values()]
+        last = self._last + len(changes)
+        batch = encode_batch(
+            Columns(payloads, list(changes)),
+            producer_id=self.producer_id,
+            epoch=self.epoch,
+            previous=self._last,
+            last=last,
+            slot=self.shard.first_slot,
+        )
+        try:
+            self.shard.push(self, parse_header(batch, check=False), batch)
+        except LogReleased as released:
+            raise refusal_of(released) or released from None
+        self._last = last
+
+    def _apply(self, changes: Mapping[bytes, bytes | None]) -> None:
+        for key, value in changes.items():
+            before = self.table.pop(key, None)
+            if before is not None:
+                self._table_bytes -= len(key) + len(before)
+            if value is not None:
+                self.table[key] = value
+                self._table_bytes += len(key) + len(value)
+
+    # --- called by the shard ---
+
+    def opened(self, stored: LastStored) -> None:
+        """At once, because nothing of this producer is in flight when it opens."""
+        self._last = stored.sequence
+
+    def stored(self, first_sequence: int, last_sequence: int, first_offset: int, size_bytes: int) -> None:
+        changes, stored = self._waiting.popleft()
+        self.changing.subtract(changes.keys())
+        for key in changes:
+            if not self.changing[key]:
+                del self.changing[key]
+        self._apply(changes)
+        self._log_bytes += size_bytes
+        if not stored.done():
+            stored.set_result(None)
+        if not self._waiting:
+            self.shard.close_producer(self)
+        needed = max(self._rewrite_bytes_min, REWRITE_FACTOR * self._table_bytes)
+        if self._log_bytes > needed and not self._rewriting:
+            self._rewriting, self._log_bytes = True, 0
+            # Changes that are being stored have higher offsets than this one.
+            asyncio.get_running_loop().call_soon(self._rewrite, list(self.table), first_offset)
+
+    def pause(self) -> None:
+        """The topic's shards are never cut."""
+
+    def fail(self, refused: Refused) -> None:
+        self._refused = refused
+
+    def end(self, refused: Refused) -> None:
+        self._refused = refused
+        waiting, self._waiting = self._waiting, deque()
+        for _, stored in waiting:
+            if not stored.done():
+                stored.set_exception(refused)
+                stored.exception()  # The caller may be gone.
+
+    # --- rewriting ---
+
+    def _rewrite(self, keys: list[bytes], begin: int) -> None:
+        """Writes the next of these values again. After the last one, nothing before `begin` is needed.
+
+        A value that is being changed is written after `begin` anyway, and this one would replace it. The old one is
+        needed until that change is stored.
+        """
+        chunk: dict[bytes, bytes | None] = {}
+        size_bytes, skips = 0, False
+        while keys and size_bytes < REWRITE_CHUNK_BYTES:
+            key = keys.pop()
+            value = self.table.get(key)
+            if key in self.changing:
+                skips = True
+            elif value is not None:
+                chunk[key] = value
+                size_bytes += len(key) + len(value)
+        with suppress(Refused, LogReleased):  # The next owner rewrites the log.
+            if chunk:
+                self._put(chunk).add_done_callback(lambda stored: self._rewritten(stored, keys, begin))
+            elif skips:
+                self._waiting[-1][1].add_done_callback(lambda stored: self._rewritten(stored, keys, begin))
+            else:
+                self.shard.log.ack(TABLE_SUBSCRIPTION, floor=begin)
+                self._rewriting = False
+
+    def _rewritten(self, stored: asyncio.Future[None], keys: list[bytes], begin: int) -> None:
+        if not stored.cancelled() and stored.exception() is None:
+            self._rewrite(keys, begin)

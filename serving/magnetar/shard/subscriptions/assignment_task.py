@@ -1,0 +1,171 @@
+"""Moves the shard of a stream subscription to the consumer that `assignment.py` chooses.
+
+1. The owner asks the active consumer to release the shard, and sends it nothing more.
+2. The consumer finishes what its user has, closes its handle, and opens it again to stand by.
+3. When the handle is closed, the chosen consumer is active. It gets what is not acknowledged.
+4. Without an answer for RELEASE_S the owner makes another consumer active all the same.
+
+These stay where they are, because another rule comes first: shards that were sealed, and those that wait for their
+ancestors (`lineage.py`). So do shards of consumers that do not know how to release one, or deliver nothing more because
+they will soon be closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from typing import Protocol
+
+import structlog
+
+from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.layout import open_shards
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.log import ManagedLog
+from magnetar.metadata.model.records import ShardState, TopicRecord
+from magnetar.shard.dispatch.dispatcher import CursorView
+from magnetar.shard.dispatch.stream import StreamDispatch
+from magnetar.shard.subscriptions.assignment import Settling, assigned
+
+FINISH_MS = 10_000
+"""In which a consumer has to finish what its user has of a shard that it releases."""
+
+RELEASE_S = 15.0
+RETRY_S = 1.0
+"""Pause after the metadata store did not answer."""
+
+log = structlog.get_logger("magnetar.assignment")
+
+
+class SharingPort(Protocol):
+    """What this needs of a consumer."""
+
+    @property
+    def name(self) -> str:
+        """A newer consumer with the same name replaces this one. Empty = no name."""
+
+    @property
+    def can_release(self) -> bool:
+        """Its client knows how to release a shard of a stream."""
+
+    def release(self, within_ms: int) -> None:
+        """Another consumer should have the shard: finish what the user has in this time, and detach."""
+
+    def drop_deliveries(self) -> tuple[int, int]:
+        """Drop deliveries that were not sent yet; returns their messages and bytes of batches."""
+
+
+class AssignmentTask:
+    """Owns the dispatcher. `ports` has the attached consumers; `wake` is called when another one is active."""
+
+    def __init__(
+        self, shard_log: ManagedLog, cursor: CursorView, ports: Mapping[int, SharingPort], wake: Callable[[], None]
+    ) -> None:
+        self.core = StreamDispatch(cursor, self._choose)
+        self._log = shard_log
+        self._ports = ports
+        self._wake = wake
+        self._topics: TopicCatalog | None = None
+        self._on_move: Callable[[], None] = lambda: None
+        self._loop = asyncio.get_running_loop()
+        self._settling = Settling()
+        self._successor = ""
+        """The consumer that gets the shard when the active one has released it, or its ancestors are drained."""
+        self._release_ends_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+        self._reading: asyncio.Task[None] | None = None
+
+    def start(self, topics: TopicCatalog, on_move: Callable[[], None]) -> None:
+        """From now on the shard may move. `on_move` is called for each move."""
+        self._topics = topics
+        self._on_move = on_move
+
+    def stop(self) -> None:
+        self._set_timer(None)
+        if self._reading is not None:
+            self._reading.cancel()
+
+    def came_back(self, name: str) -> None:
+        """This consumer was the active one when it lost the shard, and its user may still have messages.
+
+        A new owner has no active consumer until it has read that the ancestors are drained. Then this one goes on.
+        """
+        if self.core.active is None:
+            self._successor = name
+
+    def changed(self) -> None:
+        """Consumers or shards have come or gone, or the shard waits for its ancestors no longer."""
+        self._settling.changed(self._loop.time())
+        if self.core.is_released:
+            self._set_timer(self._release_ends_s)
+        else:
+            self._set_timer(self._settling.settled_at if len(self._ports) > 1 else None)
+
+    def _set_timer(self, at_s: float | None) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None if at_s is None or self._topics is None else self._loop.call_at(at_s, self._look)
+
+    def _look(self) -> None:
+        """The consumers have settled, or the time for a release is over."""
+        if self.core.is_released:
+            self.core.replace()
+            self._wake()
+            return
+        layout = self._known_layout()
+        if layout is not None:
+            self._move(layout)
+        elif self._reading is None or self._reading.done():
+            self._reading = asyncio.create_task(self._read_layout(), name=f"assignment shard {self._log.shard_id}")
+
+    async def _read_layout(self) -> None:
+        assert self._topics is not None
+        try:
+            await self._topics.layout_with(self._log.record.topic, self._log.shard_id)
+        except Exception as error:
+            if refusal_of(error) is None:
+                log.exception("reading the shards of a topic failed", shard=self._log.shard_id)
+        self._set_timer(self._loop.time() + RETRY_S)
+
+    def _known_layout(self) -> TopicRecord | None:
+        return None if self._topics is None else self._topics.known_layout(self._log.record.topic)
+
+    def _move(self, layout: TopicRecord) -> None:
+        """Ask the active consumer to release the shard, if another one should have it."""
+        active = self.core.active
+        if active is None or not self._is_spread or self.core.consumers[active].credits.is_stopped:
+            return
+        port = self._ports[active]
+        successor = self._assigned(layout, self._ready(list(self._ports)))
+        if successor in ("", port.name) or not port.can_release:
+            return
+        now_s = self._loop.time()
+        self._settling.moved(now_s)
+        self._successor, self._release_ends_s = successor, now_s + RELEASE_S
+        self.core.release()
+        self.core.refund(active, *port.drop_deliveries())
+        port.release(FINISH_MS)
+        self._set_timer(self._release_ends_s)
+        self._on_move()
+
+    @property
+    def _is_spread(self) -> bool:
+        return not self.core.is_barred and self._log.record.state is not ShardState.SEALED
+
+    def _ready(self, consumers: Sequence[int]) -> Sequence[int]:
+        return [one for one in consumers if not self.core.consumers[one].credits.is_stopped]
+
+    def _assigned(self, layout: TopicRecord, consumers: Sequence[int]) -> str:
+        """The name of the consumer that should have the shard; "" if that is not known."""
+        names = [self._ports[consumer].name for consumer in consumers]
+        return assigned(open_shards(layout), names).get(self._log.shard_id, "")
+
+    def _choose(self, able: Sequence[int]) -> int:
+        """The successor of an active consumer that is gone, or has released the shard."""
+        able = self._ready(able) or able
+        successor, self._successor = self._successor, ""
+        named = {self._ports[consumer].name: consumer for consumer in able}
+        layout = self._known_layout()
+        if successor not in named and layout is not None and self._is_spread:
+            successor = self._assigned(layout, able)
+        return named.get(successor, able[0])

@@ -1,0 +1,75 @@
+"""Notes which subscriptions are used, and deletes those that were not for too long. `expiry.py` decides."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+import structlog
+
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.model.records import SubscriptionRecord
+from magnetar.metadata.store import MetadataUnavailable
+from magnetar.node.rpc import Refused
+from magnetar.shard.subscriptions.expiry import first_open, judged
+
+LOOK_S = 3600.0
+"""Between two looks at the records of a topic."""
+
+log = structlog.get_logger("magnetar.unused")
+
+
+class UnusedSubscriptions:
+    """The unused subscriptions of one shard. `used`: those that got a consumer since the last look."""
+
+    def __init__(self, topic: str, shard_id: int, topics: TopicCatalog) -> None:
+        self._topic = topic
+        self._shard_id = shard_id
+        self._topics = topics
+        self._look_at = 0.0
+        self._seen: set[str] = set()
+        """Used ones that the last looks have noted."""
+        self._noted: set[str] = set()
+        """Subscriptions whose records have a note."""
+        self.used: set[str] = set()
+
+    @property
+    def has_notes(self) -> bool:
+        """A subscription may have to lose its note."""
+        return bool(self._noted)
+
+    def record_changed(self, record: SubscriptionRecord) -> None:
+        (self._noted.add if record.used_us else self._noted.discard)(record.name)
+
+    def forget(self, name: str) -> None:
+        """The subscription is deleted."""
+        for names in (self.used, self._seen, self._noted):
+            names.discard(name)
+
+    async def look(self, with_consumers: Iterable[str], expire_us: int, now_us: int) -> None:
+        """Call it every few seconds. It reads the records only if there may be something to note or delete."""
+        used, self.used = {*self.used, *with_consumers}, set()
+        loop_time = asyncio.get_running_loop().time()
+        is_due = loop_time >= self._look_at
+        if not (used & self._noted if expire_us == 0 else is_due or not used <= self._seen):
+            return
+        try:
+            await self._judge(used, expire_us, now_us)
+        except (Refused, MetadataUnavailable):
+            self.used |= used  # The next call tries again.
+            return
+        if is_due:
+            self._look_at, self._seen = loop_time + LOOK_S, set()
+        self._seen |= used
+
+    async def _judge(self, used: set[str], expire_us: int, now_us: int) -> None:
+        decides = first_open(await self._topics.get(self._topic)) == self._shard_id
+        for record in await self._topics.subscriptions.all(self._topic):
+            is_used = record.name in used or record.name in self.used  # It may have got a consumer meanwhile.
+            after = judged(record, expire_us, now_us, is_used=is_used)
+            if after == record or not (decides or is_used):
+                continue
+            if after is None and (await self._topics.keeping(self._topic)).expire_subscriptions_us != expire_us:
+                return  # The policy has changed meanwhile.
+            if await self._topics.subscriptions.replace(record, after) and after is None:
+                log.info("unused subscription deleted", topic=self._topic, subscription=record.name)

@@ -1,0 +1,277 @@
+"""Why messages of a subscription are not delivered: causes in words, most likely first, each with a remedy. Pure.
+
+1. The owner of a shard reports *obstacles*: a reason, the consumer that it concerns, and facts. Those of single
+   consumers count only if no other consumer could get the messages (`in_the_way`).
+2. Any broker unites the obstacles of all shards (`explain`), so that a cause is listed once, with its sum of messages.
+   A stream consumer is on standby if it is active in no shard.
+3. What is acknowledged is a cause, too: of a consumer that gets nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+
+from magnetar.shard.dispatch.dispatcher import Waiting, WaitReason
+
+CONSUMERS_NAMED_MAX = 5
+"""Consumers of one cause that are named."""
+
+_DEFAULT_NAMESPACE = "public/default/"
+
+
+@dataclass(frozen=True, slots=True)
+class Obstacle:
+    """What holds back messages in one shard.
+
+    reason      a value of WaitReason, or one of a newer broker
+    messages    that it concerns
+    until_us    when it ends by itself; 0 = not known
+    last_us     if all is acknowledged: when the last message was published; 0 = none is stored
+    detail      what only the owner of the shard knows, in words
+    """
+
+    reason: str
+    shard_id: int
+    consumer: str = ""
+    messages: int = 0
+    until_us: int = 0
+    last_us: int = 0
+    detail: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Explanation:
+    """One cause. shard_id 0, an empty consumer: it concerns several, or none in particular."""
+
+    code: str
+    text: str
+    remedy: str = ""
+    shard_id: int = 0
+    consumer: str = ""
+    messages: int = 0
+    until_us: int = 0
+
+
+_OF_SINGLE_CONSUMERS = {
+    WaitReason.NO_CREDIT,
+    WaitReason.BUFFER_FULL,
+    WaitReason.CONSUMER_UNACKED,
+    WaitReason.SUSPECT,
+    WaitReason.LOST,
+}
+
+_PEEK = "`magnetar subscriptions peek {topic} {name}"
+_HEALTH = "`magnetar cluster health` shows what is wrong"
+
+_WORDS = {
+    WaitReason.NO_OWNER: ("no broker answers for {shards}", _HEALTH),
+    WaitReason.NOT_STORED: ("published messages cannot be stored in {shards}: {detail}", _HEALTH),
+    WaitReason.QUOTA: (
+        "producers wait, because a subscription is behind by the quota of the topic: {detail}",
+        "add consumers to it, or allow more with `magnetar topics policy {topic} --quota-bytes SIZE`",
+    ),
+    WaitReason.READ_FAILED: ("the broker cannot read {shards}: {detail}", _HEALTH),
+    WaitReason.NO_SUBSCRIPTION: (
+        "the topic has no subscription, so nothing is delivered",
+        "`magnetar consume {topic} -g NAME --from earliest` creates one and prints its messages",
+    ),
+    WaitReason.NO_CONSUMER: (
+        "no consumer is connected to take {messages}",
+        "start a consumer of this subscription, or delete it: `magnetar subscriptions delete {topic} {name}`",
+    ),
+    WaitReason.ANCESTORS: (
+        "older shards come first, to keep the order of keys: {detail}",
+        _PEEK + "` shows what is left there",
+    ),
+    WaitReason.SUBSCRIPTION_UNACKED: (
+        "consumers have {messages} without acknowledgement, which is the limit of a subscription",
+        "acknowledge messages, or give them back; " + _PEEK + " --state pending` shows them",
+    ),
+    WaitReason.DELAYED_MAX: (
+        "consumers gave back {messages} with a delay, which is the limit: the subscription gets no new ones",
+        "correct what makes them fail, or skip them: `magnetar subscriptions skip {topic} {name} --count N`",
+    ),
+    WaitReason.BROKER_DELAYED_MAX: (
+        "the broker has too many delayed messages; this subscription has {messages} of them, and gets no new ones",
+        "correct what makes messages fail, skip them, or add a broker",
+    ),
+    WaitReason.LOOK_AHEAD: (
+        "the broker withholds {messages} behind earlier ones of their keys, which is the limit",
+        _PEEK + "` shows the earlier ones",
+    ),
+    WaitReason.CONSUMER_UNACKED: (
+        "{consumers} got {messages} without acknowledging them, which is the limit of a consumer",
+        "acknowledge messages, or give them back; " + _PEEK + " --state pending` shows them",
+    ),
+    WaitReason.NO_CREDIT: (
+        "{consumers} got {messages} and did not ask for more yet",
+        "start more consumers, or see what they work on: " + _PEEK + " --state pending`",
+    ),
+    WaitReason.BUFFER_FULL: (
+        "{consumers} did not read what the broker sent",
+        "look at that program: its event loop may be blocked, or its network slow",
+    ),
+    WaitReason.SUSPECT: (
+        "{consumers} got a message that was lost with its last consumers, and others like it wait for the result",
+        "if it ends its consumers, skip it: " + _PEEK + "` shows its id for `skip --id`",
+    ),
+    WaitReason.DRAINING: (
+        "later messages of some keys wait for acknowledgements of {consumers}, which got the earlier ones",
+        _PEEK + " --state pending` shows these",
+    ),
+    WaitReason.DELAYED: (
+        "consumers gave back {messages} with a delay; the next delay ends at {until}",
+        "wait, or see which they are: " + _PEEK + " --state delayed`",
+    ),
+    WaitReason.NOTHING_TO_READ: (
+        "everything was delivered; without an acknowledgement of {consumers}: {messages}",
+        _PEEK + " --state pending` shows them",
+    ),
+    WaitReason.SEEK: ("a seek is being stored", ""),
+    WaitReason.NEW_OWNER: ("{shards} changed owners, and former consumers have a second to reconnect", ""),
+    WaitReason.LOST: ("the connection of {consumers} broke, and there is a second to reconnect", ""),
+    WaitReason.RELEASED: (
+        "{shards} will go to another consumer when {consumers} acknowledged what it has, after 15 s at the latest",
+        "",
+    ),
+    WaitReason.READING: ("the broker is reading messages", ""),
+    WaitReason.EXPIRED: (
+        "{messages} passed the TTL or quota of the topic, and will not be delivered",
+        "`magnetar topics policy {topic}` shows these rules",
+    ),
+    WaitReason.STANDBY: (
+        "each shard of a stream has one active consumer, and no shard is left for {consumers}",
+        "`magnetar topics split {topic}` makes more shards; a queue shares messages without them",
+    ),
+    WaitReason.DEAD_LETTERS: (
+        "consumers gave up {messages}, which wait until they are published again",
+        "`magnetar read {topic} --output json` shows why; `magnetar topics redrive {topic}` publishes them",
+    ),
+    WaitReason.SCHEDULED: ("{messages} in {topic} will be published when due", _PEEK + "` shows when that is"),
+    WaitReason.NOTHING_PUBLISHED: (
+        "nothing was published since the subscription began",
+        "`magnetar subscriptions seek {topic} {name} --to earliest` delivers what was published before: {messages}",
+    ),
+    WaitReason.ALL_ACKNOWLEDGED: ("all messages are acknowledged{last}", ""),
+}
+"""Sentence and remedy of each reason, in the order in which causes are listed."""
+
+_ORDER = {reason.value: place for place, reason in enumerate(_WORDS)}
+
+
+def in_the_way(waiting: Iterable[Waiting], consumers: Collection[int], *, keeps_order: bool) -> list[Waiting]:
+    """Those of the dispatcher's reasons that hold messages back.
+
+    In a queue, the reason of one consumer holds back nothing while another one has none. With key order it does:
+    messages of its keys cannot go elsewhere.
+    """
+    reasons = list(waiting)
+    concerned = {one.consumer for one in reasons if one.reason in _OF_SINGLE_CONSUMERS}
+    if keeps_order or concerned >= set(consumers):
+        return reasons
+    return [one for one in reasons if one.reason not in _OF_SINGLE_CONSUMERS]
+
+
+def is_stuck(in_the_way: Iterable[Waiting]) -> bool:
+    """Whether none of these is a reason to deliver nothing, although there is something. Delays concern only some
+    messages, and those on standby are not needed."""
+    return all(one.reason in (WaitReason.DELAYED, WaitReason.STANDBY) for one in in_the_way)
+
+
+def limited(obstacles: Iterable[Obstacle]) -> list[Obstacle]:
+    """At most CONSUMERS_NAMED_MAX + 1 of each reason, with the most messages first. The last one has the sum of the
+    others: a shard can have 10,000 consumers."""
+    by_reason: dict[str, list[Obstacle]] = {}
+    for obstacle in obstacles:
+        by_reason.setdefault(obstacle.reason, []).append(obstacle)
+    kept: list[Obstacle] = []
+    for same in by_reason.values():
+        same.sort(key=lambda one: -one.messages)
+        named, others = same[:CONSUMERS_NAMED_MAX], same[CONSUMERS_NAMED_MAX:]
+        kept += named
+        if others:
+            kept.append(replace(others[0], messages=sum(one.messages for one in others)))
+    return kept
+
+
+def explain(topic: str, subscription: str, obstacles: Sequence[Obstacle], begun_us: int = 0) -> list[Explanation]:
+    """The causes, most likely first. `begun_us`: when the subscription began, if that was at the end of the topic."""
+    idle = [one for one in obstacles if one.reason == WaitReason.ALL_ACKNOWLEDGED.value]
+    busy = [one for one in obstacles if one.reason != WaitReason.ALL_ACKNOWLEDGED.value]
+    if idle and all(one.reason in (WaitReason.STANDBY.value, WaitReason.EXPIRED.value) for one in busy):
+        busy.append(_idle(idle, begun_us))
+    by_reason: dict[str, list[Obstacle]] = {}
+    for obstacle in busy:
+        by_reason.setdefault(obstacle.reason, []).append(obstacle)
+    ranked = sorted(by_reason, key=lambda reason: _ORDER.get(reason, len(_ORDER)))
+    return [_cause(topic, subscription, by_reason[reason]) for reason in ranked]
+
+
+def _idle(idle: Sequence[Obstacle], begun_us: int) -> Obstacle:
+    """Nothing is left for the subscription in any shard."""
+    last_us = max(one.last_us for one in idle)
+    if last_us <= begun_us:
+        return Obstacle(WaitReason.NOTHING_PUBLISHED.value, 0, messages=sum(one.messages for one in idle))
+    return Obstacle(WaitReason.ALL_ACKNOWLEDGED.value, 0, last_us=last_us)
+
+
+def on_standby(shards_of: Iterable[tuple[str, bool]]) -> list[Obstacle]:
+    """`shards_of`: each consumer of a stream in each shard, and whether it is active there."""
+    active: dict[str, bool] = {}
+    for consumer, is_active in shards_of:
+        active[consumer] = active.get(consumer, False) or is_active
+    return [Obstacle(WaitReason.STANDBY.value, 0, consumer) for consumer, is_used in active.items() if not is_used]
+
+
+def sentence(obstacle: Obstacle) -> str:
+    """One obstacle in words."""
+    return _cause("", "", [obstacle]).text
+
+
+def _cause(topic: str, subscription: str, same: Sequence[Obstacle]) -> Explanation:
+    """Obstacles with one reason."""
+    shards = sorted({one.shard_id for one in same if one.shard_id})
+    consumers = list(dict.fromkeys(one.consumer for one in same))
+    messages = sum(one.messages for one in same)
+    until_us = min((one.until_us for one in same if one.until_us), default=0)
+    last_us = max(one.last_us for one in same)
+    details = list(dict.fromkeys(one.detail for one in same if one.detail))
+    text, remedy = _words_of(same[0].reason)
+    facts = {
+        "topic": topic.removeprefix(_DEFAULT_NAMESPACE),
+        "name": subscription,
+        "shards": _listed("shard", [str(shard) for shard in shards]),
+        "consumers": _listed("consumer", [f"`{name}`" for name in consumers if name]) or "a consumer without a name",
+        "messages": f"{messages:,} message{'' if messages == 1 else 's'}",
+        "until": _time(until_us),
+        "last": f"; the last one was published at {_time(last_us)}" if last_us else "",
+        "detail": "; ".join(details[:CONSUMERS_NAMED_MAX]),
+    }
+    return Explanation(
+        same[0].reason,
+        text.format_map(facts),
+        remedy.format_map(facts) if messages or "{messages}" not in remedy else "",
+        shards[0] if len(shards) == 1 else 0,
+        consumers[0] if len(consumers) == 1 else "",
+        messages,
+        until_us,
+    )
+
+
+def _words_of(reason: str) -> tuple[str, str]:
+    known = next((words for code, words in _WORDS.items() if code.value == reason), None)
+    return known or ("{detail}", "")
+
+
+def _listed(kind: str, names: Sequence[str]) -> str:
+    """("shard", ["3"]) -> "shard 3"; more of them -> "shards 3, 4 and others"."""
+    if len(names) <= 1:
+        return f"{kind} {names[0]}" if names else ""
+    shown = ", ".join(names[:CONSUMERS_NAMED_MAX])
+    return f"{kind}s {shown}{' and others' if len(names) > CONSUMERS_NAMED_MAX else ''}"
+
+
+def _time(time_us: int) -> str:
+    return datetime.fromtimestamp(time_us / 1e6, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

@@ -1,0 +1,260 @@
+"""Follows the ancestors of a shard for one of its subscriptions; `lineage.py` decides which of them hold it back.
+
+It runs while consumers are attached:
+
+1. It reads the ancestors' records, and then hears of their changes, also while no consumer is attached. Otherwise the
+   next one would get messages before older ones to which the subscription was moved back meanwhile.
+2. While the shard holds messages back, it asks the ancestors' owners to look, at once and every ASK_S. That opens idle
+   shards, too. So a change that was missed delays the messages, and never holds them back for good.
+3. It does not repeat a read or a question that another shard of this broker has made in the last half of ASK_S. A
+   subscription that is far behind has hundreds of shards that wait for the same ancestors.
+4. If a record leaves only some slots, it reads that record itself before it trusts it, although other shards know it:
+   the watch may not have reported a seek yet.
+5. What is not known holds back: the order of keys does not depend on the metadata store's answers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
+
+import structlog
+
+from magnetar.catalog.drained_records import AncestorState, FollowedSubscription
+from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.metadata.model.records import Drained, SubscriptionRecord, TopicRecord
+from magnetar.shard.dispatch.dispatcher import CursorView
+from magnetar.shard.subscriptions import lineage
+
+ASK_S = 10.0
+RETRY_S = 1.0
+"""Pause after the metadata store did not answer, or with an old state."""
+
+ASKED_MAX = 16
+"""Owners that are asked in one round; the next ones have their turn when these ancestors are drained."""
+
+READ_MAX = 256
+"""Records that are read in one round; the next round begins with those that were read least recently."""
+
+NO_ANSWER = AncestorState("", 0)
+
+log = structlog.get_logger("magnetar.lineage")
+
+
+class LineageTask:
+    """`on_barred` is called with the slots that ancestors hold back when they change; at first they are all slots.
+
+    `holds_back` says whether consumers wait for that.
+
+    subscription   the record that the cursor has applied
+    undrained      the ancestors that hold the shard back, by id, with the slots; None: they are not known yet
+    """
+
+    def __init__(
+        self,
+        topics: TopicCatalog,
+        shard_id: int,
+        subscription: SubscriptionRecord,
+        cursor: CursorView,
+        on_barred: Callable[[int], None],
+        holds_back: Callable[[], bool],
+    ) -> None:
+        self.subscription = subscription
+        self.undrained: dict[int, int] | None = None
+        self._topics = topics
+        self._shard_id = shard_id
+        self._cursor = cursor
+        self._on_barred = on_barred
+        self._holds_back = holds_back
+        self._layout: TopicRecord | None = None
+        self._followed = FollowedSubscription(subscription.subscription_id)
+        self._barred = lineage.ALL_SLOTS
+        self._read_at: dict[int, int] = {}
+        self._reads = 0
+        self._has_read = False
+        self._woken = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def is_barred(self) -> bool:
+        return self.undrained != {}
+
+    @property
+    def is_following(self) -> bool:
+        """It was started, and hears of the records."""
+        return self in self._followed.listeners
+
+    def start(self) -> None:
+        """A consumer has attached."""
+        if self._task is None:
+            self._followed = self._topics.drained.follow(self.subscription.subscription_id, self)
+            self._task = asyncio.create_task(self._run(), name=f"lineage shard {self._shard_id}")
+        self._woken.set()
+
+    def stop(self) -> None:
+        """No consumer is attached."""
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    def end(self) -> None:
+        """The subscription is closed."""
+        self.stop()
+        self._topics.drained.unfollow(self._followed, self)
+
+    def wake(self) -> None:
+        """Read the records again: something has changed."""
+        self._woken.set()
+
+    def describe(self, *, some_keys: bool) -> list[str]:
+        """What holds the shard back, or some of its keys, in words."""
+        if self.undrained is None:
+            return ["waits for the metadata store, which shows whether older shards are consumed"]
+        what = "some keys wait" if some_keys else "waits"
+        return [f"{what} for {self._describe(ancestor)}" for ancestor in list(self.undrained)[:ASKED_MAX]]
+
+    def _describe(self, ancestor: int) -> str:
+        left = self._followed.answers.get(ancestor, NO_ANSWER).backlog_messages
+        return f"shard {ancestor}" + (f" ({left:,} unacknowledged)" if left else "")
+
+    # --- events ---
+
+    def layout_changed(self, layout: TopicRecord) -> None:
+        """A layout from before the cut that created this shard shows no ancestors: it does not count."""
+        is_newer = self._layout is None or layout.layout_epoch >= self._layout.layout_epoch
+        shards = lineage.members(layout).shards
+        if is_newer and self._shard_id in shards:
+            self._layout = layout
+            self._followed.forget_retired(layout.shards)
+            if self.undrained is None:
+                self.evaluate()
+            elif not self.undrained.keys() <= shards.keys():  # Some have retired. A shard gets no new ancestors.
+                self._become({ancestor: left for ancestor, left in self.undrained.items() if ancestor in shards})
+
+    def drained_changed(self, shard_id: int, record: Drained) -> None:
+        if self.undrained is None or self._layout is None or record.seeks != self._cursor.seeks:
+            self.evaluate()
+            return
+        # Most changes are of one ancestor, and a shard may have hundreds.
+        before = self.undrained.get(shard_id, 0)
+        left = lineage.slots_left(record) & lineage.wanted_slots(self._layout, self._shard_id, self.subscription)
+        if left and not before:
+            if lineage.is_older(self._layout, shard_id, self._shard_id):
+                self.evaluate()  # If it is an ancestor, the subscription was sought there.
+        elif left != before:
+            slots = {**self.undrained, shard_id: left}
+            self._become({ancestor: of_it for ancestor, of_it in slots.items() if of_it})
+
+    def evaluate(self) -> None:
+        """Decide from what is known."""
+        if self._layout is not None:
+            seeks, drained = self._cursor.seeks, self._followed.records
+            if not self._has_read:
+                partly = [shard_id for shard_id, one in drained.items() if one.except_slots and one.seeks == seeks]
+                drained = drained | dict.fromkeys(partly, lineage.left_in(lineage.ALL_SLOTS, seeks))
+            self._become(lineage.undrained(self._layout, self._shard_id, self.subscription, seeks, drained))
+
+    def _become(self, undrained: dict[int, int]) -> None:
+        if undrained and self.undrained == {}:
+            self._woken.set()  # An ancestor was sought back. Its owner may have failed before the seek was done.
+        self.undrained = undrained
+        barred = 0
+        for left in undrained.values():
+            barred |= left
+        if barred != self._barred:
+            self._barred = barred
+            self._on_barred(barred)
+
+    # --- the task ---
+
+    async def _run(self) -> None:
+        while True:
+            self._woken.clear()
+            try:
+                pause_s = await self._look()
+            except Exception as error:
+                if refusal_of(error) is None:
+                    log.exception("following older shards failed", shard=self._shard_id)
+                pause_s = RETRY_S
+            with suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._woken.wait()
+
+    async def _look(self) -> float | None:
+        """Returns after how many seconds to look again; None: when something changes."""
+        await self._read()
+        if self.undrained is None:
+            return RETRY_S  # The store has answered with a layout from before the shard was created.
+        if not self.undrained or not self._holds_back():
+            return None
+        await self._ask_owners(list(self.undrained)[:ASKED_MAX])
+        await self._read()
+        return ASK_S if self.undrained else None
+
+    async def _read(self) -> None:
+        self.layout_changed(await self._topics.layout_with(self.subscription.topic, self._shard_id))
+        without = 0
+        for ancestor in sorted(self.undrained or (), key=lambda ancestor: self._read_at.get(ancestor, 0))[:READ_MAX]:
+            self._reads += 1
+            self._read_at[ancestor] = self._reads
+            await self._refresh(ancestor)
+            record = self._followed.records.get(ancestor)
+            without += record is None or record.seeks != self._cursor.seeks
+            if without >= ASKED_MAX:
+                break  # They hold back all their slots, and are asked first.
+        self._has_read = self.undrained is not None
+        self.evaluate()
+
+    async def _refresh(self, ancestor: int) -> None:
+        """Reads its record, unless that is not needed. Raises MetadataUnavailable."""
+        followed = self._followed
+
+        def is_needed() -> bool:
+            record = followed.records.get(ancestor)
+            if record == Drained(self._cursor.seeks):
+                return False
+            return (record is not None and not self._has_read) or not self._is_repeated(ancestor)
+
+        if not is_needed():
+            return
+        async with followed.reading:
+            if is_needed():
+                stored = await self._topics.drained.read(ancestor, followed.subscription_id)
+                if stored is not None:
+                    followed.learn(ancestor, stored)
+                self._note(ancestor)
+
+    def _is_repeated(self, request: Hashable) -> bool:
+        since_s = asyncio.get_running_loop().time() - ASK_S / 2
+        return self._followed.requests.is_of_another(request, self._shard_id, since_s)
+
+    def _note(self, request: Hashable) -> None:
+        self._followed.requests.note(request, self._shard_id, asyncio.get_running_loop().time())
+
+    async def _ask_owners(self, undrained: Sequence[int]) -> None:
+        """The active consumer of the first one is named to the others.
+
+        Parents of a merge may have different active consumers. If none of them acknowledges the last messages, none
+        gets to the end of all parents. All descendants name the same one, or they would pull a shard to and fro.
+        """
+        first, *others = undrained
+        consumer = await self._ask(first, "")
+        await asyncio.gather(*(self._ask(ancestor, consumer) for ancestor in others))
+
+    async def _ask(self, ancestor: int, consumer: str) -> str:
+        """Returns the active consumer there; "" also if no owner answers."""
+        subscription, question = self.subscription, (ancestor, consumer, self._cursor.seeks)
+        if self._is_repeated(question):
+            return self._followed.answers.get(ancestor, NO_ANSWER).consumer
+        self._note(question)
+        try:
+            state = await self._topics.ask_owner(subscription.topic, ancestor, subscription.name, consumer)
+        except Exception as error:
+            if refusal_of(error) is None:
+                raise
+            log.info("the owner of an older shard does not answer", shard=ancestor, problem=str(error))
+            state = self._followed.answers.get(ancestor, NO_ANSWER)._replace(consumer="")
+        self._followed.answers[ancestor] = state
+        return state.consumer

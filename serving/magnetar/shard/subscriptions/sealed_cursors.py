@@ -1,0 +1,92 @@
+"""Records, for the owner of a sealed shard, how far its subscriptions are. Repeated until the store answers.
+
+1. When a subscription has drained the shard, this is recorded at once.
+2. A key-ordered queue also has its slots recorded that are left, so that the shard's descendants deliver all others. It
+   is looked at with growing pauses. So a message that fails for hours costs few writes, and no message costs one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from enum import Enum
+
+import structlog
+
+from magnetar.catalog.errors import refusal_of
+from magnetar.managed_log.errors import LogReleased
+
+RETRY_S = 1.0
+
+UNREAD_S = 0.5
+"""Pause between two looks at a queue before all messages of the shard were looked at."""
+
+SLOTS_FIRST_S = 0.1
+SLOTS_MAX_S = 10.0
+"""Pauses after slots that are left were recorded; each is twice as long as the one before."""
+
+log = structlog.get_logger("magnetar.drained")
+
+
+class DrainProgress(Enum):
+    """How far a subscription is in a sealed shard, and what may follow."""
+
+    SETTLED = "it has drained the shard, or its slots do not matter at present"
+    UNREAD = "some messages were not looked at: the slots that are left are unknown"
+    LEFT = "messages are left in some slots"
+
+
+class DrainedRecorder:
+    """It runs while there is something to record. `record` does it for one subscription: with its second argument also
+    the slots that are left.
+    """
+
+    def __init__(self, shard_id: int, record: Callable[[str, bool], Awaitable[DrainProgress]]) -> None:
+        self._shard_id = shard_id
+        self._record = record
+        self._waiting: dict[str, bool] = {}
+        self._looks: dict[str, asyncio.TimerHandle] = {}
+        self._pauses_s: dict[str, float] = {}
+        self._task: asyncio.Task[None] | None = None
+
+    def note(self, subscription: str, *, with_slots: bool = False) -> None:
+        """It may have drained the shard, or begun to keep the order of keys."""
+        self._waiting[subscription] = with_slots or self._waiting.get(subscription, False)
+        if self._task is None:
+            self._task = asyncio.create_task(self._run(), name=f"drained shard {self._shard_id}")
+
+    def stop(self) -> None:
+        for look in self._looks.values():
+            look.cancel()
+        self._looks.clear()
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    async def _run(self) -> None:
+        while self._waiting:
+            name = next(iter(self._waiting))
+            with_slots = self._waiting.pop(name)
+            try:
+                self._look_again(name, await self._record(name, with_slots))
+            except LogReleased:
+                return  # Its next owner looks again.
+            except Exception as error:
+                if refusal_of(error) is None:
+                    log.exception("recording a drained subscription failed", shard=self._shard_id, subscription=name)
+                self._waiting[name] = with_slots
+                await asyncio.sleep(RETRY_S)
+        self._task = None
+
+    def _look_again(self, name: str, progress: DrainProgress) -> None:
+        if progress is DrainProgress.SETTLED or name in self._looks:
+            return
+        pause_s = UNREAD_S
+        if progress is DrainProgress.LEFT:
+            pause_s = self._pauses_s.get(name, SLOTS_FIRST_S)
+            self._pauses_s[name] = min(2 * pause_s, SLOTS_MAX_S)
+        self._looks[name] = asyncio.get_running_loop().call_later(pause_s, self._look, name)
+
+    def _look(self, name: str) -> None:
+        del self._looks[name]
+        self.note(name, with_slots=True)

@@ -1,0 +1,149 @@
+"""What can be said about a subscription in one shard at a moment: its consumers, and why nothing is delivered."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Protocol
+
+from magnetar.managed_log.cursors.cursor import Cursor
+from magnetar.managed_log.log import ManagedLog
+from magnetar.shard.dispatch.dispatcher import Waiting, WaitReason
+from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
+from magnetar.shard.dispatch.offset_set import CHUNK, ones
+from magnetar.shard.dispatch.queue import QueueDispatch
+from magnetar.shard.dispatch.stream import StreamDispatch
+from magnetar.shard.subscriptions.explain import Obstacle, in_the_way, is_stuck, limited, sentence
+from magnetar.shard.subscriptions.lineage_task import LineageTask
+from magnetar.shard.subscriptions.unacknowledged import Holders
+from magnetar.v1 import admin_pb2
+
+
+class NamedConsumer(Protocol):
+    """A consumer, and the program that it belongs to."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def client(self) -> str: ...
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionFacts:
+    """Use it at once: it looks at the parts of the subscription, which go on.
+
+    problem   why the log cannot be read; empty if it can
+    """
+
+    log: ManagedLog
+    cursor: Cursor
+    core: StreamDispatch | QueueDispatch
+    attached: Mapping[int, NamedConsumer]
+    lineage: LineageTask | None
+    is_sought: bool
+    in_grace_period: bool
+    problem: str
+
+    @property
+    def unacked_messages(self) -> int:
+        """Messages that consumers of a queue have."""
+        return self.core.unacked if isinstance(self.core, QueueDispatch) else 0
+
+    @property
+    def consumers(self) -> list[admin_pb2.ConsumerDescription]:
+        core = self.core
+        return [
+            admin_pb2.ConsumerDescription(
+                consumer=attached.name,
+                shard_id=self.log.shard_id,
+                active=not isinstance(core, StreamDispatch) or core.active == consumer,
+                unacked_messages=len(core.consumers[consumer].pending),
+                credit_messages=max(0, core.consumers[consumer].credits.messages),
+                credit_bytes=max(0, core.consumers[consumer].credits.size_bytes),
+                client=attached.client,
+            )
+            for consumer, attached in self.attached.items()
+        ]
+
+    @property
+    def obstacles(self) -> list[Obstacle]:
+        """Why nothing is delivered right now."""
+        return limited(self._obstacles())
+
+    @property
+    def waiting_for(self) -> list[str]:
+        """The obstacles in words."""
+        return [f"shard {obstacle.shard_id}: {sentence(obstacle)}" for obstacle in self.obstacles]
+
+    @property
+    def standstill(self) -> tuple[int, ...] | None:
+        """The state of a subscription that could deliver and has no reason not to; else None. It should be another one
+        a moment later."""
+        core, cursor, end = self.core, self.cursor, self.log.end_offset
+        is_held = self.is_sought or self.in_grace_period or self.problem
+        if not self.attached or is_held or not core.has_more(end) or not is_stuck(self._in_the_way()):
+            return None
+        return core.cursor_epoch, core.position, self.unacked_messages, cursor.floor, cursor.acked_above
+
+    @property
+    def holders(self) -> Holders:
+        """Which consumers have what."""
+        core = self.core
+        if isinstance(core, StreamDispatch):
+            name, position = self._name(core.active), core.position
+            return lambda start: [] if core.active is None else [(name, ones(min(max(0, position - start), CHUNK)))]
+        held: dict[int, list[tuple[str, int]]] = {}
+        for consumer, state in core.consumers.items():
+            for start, bits in state.pending.pieces():
+                held.setdefault(start, []).append((self._name(consumer), bits))
+        return lambda start: held.get(start, ())
+
+    def _name(self, consumer: int | None) -> str:
+        attached = None if consumer is None else self.attached.get(consumer)
+        return "" if attached is None else attached.name
+
+    def _in_the_way(self) -> list[Waiting]:
+        keeps_order = isinstance(self.core, StreamDispatch | KeyOrderedDispatch)
+        return in_the_way(self.core.explain(self.log.end_offset), self.core.consumers, keeps_order=keeps_order)
+
+    def _obstacles(self) -> Iterator[Obstacle]:
+        """What holds messages back; nothing if everything was delivered and acknowledged."""
+        shard_id = self.log.shard_id
+        if self.cursor.backlog(self.log.end_offset) == 0:
+            return
+        if self.is_sought:
+            yield Obstacle(WaitReason.SEEK.value, shard_id)
+        if self.in_grace_period:
+            yield Obstacle(WaitReason.NEW_OWNER.value, shard_id)
+        if self.problem:
+            yield Obstacle(WaitReason.READ_FAILED.value, shard_id, detail=self.problem)
+        for cause in self._in_the_way():
+            if cause.reason is WaitReason.ANCESTORS and self.lineage is not None:
+                for detail in self.lineage.describe(some_keys=cause.number > 0):
+                    yield Obstacle(cause.reason.value, shard_id, detail=detail)
+            elif cause.reason is WaitReason.NOTHING_TO_READ:
+                yield from self._unacknowledged()
+            elif cause.reason is not WaitReason.STANDBY:
+                yield self._obstacle(cause)
+
+    def _obstacle(self, cause: Waiting) -> Obstacle:
+        slots = cause.reason is WaitReason.DRAINING
+        messages = self._delivered_to(cause.consumer) if slots or not cause.number else cause.number
+        is_delayed = cause.reason is WaitReason.DELAYED
+        until_us = (self.cursor.returned.next_due_us or self.log.time_us()) if is_delayed else 0
+        return Obstacle(cause.reason.value, self.log.shard_id, self._name(cause.consumer), messages, until_us)
+
+    def _unacknowledged(self) -> Iterator[Obstacle]:
+        """Everything was delivered: the consumers that have something."""
+        for consumer, attached in self.attached.items():
+            if messages := self._delivered_to(consumer):
+                yield Obstacle(WaitReason.NOTHING_TO_READ.value, self.log.shard_id, attached.name, messages)
+
+    def _delivered_to(self, consumer: int | None) -> int:
+        """Messages that it got and has not acknowledged; None: all that are not acknowledged."""
+        core = self.core
+        if consumer is None:
+            return self.cursor.backlog(self.log.end_offset)
+        if isinstance(core, StreamDispatch):
+            return self.cursor.backlog(core.position) if core.active == consumer else 0
+        return len(core.consumers[consumer].pending)

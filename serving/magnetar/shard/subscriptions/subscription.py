@@ -1,0 +1,752 @@
+"""One subscription in one shard that this broker serves: its consumers, its dispatcher, its cursor.
+
+Acknowledgements go to the log first (applied in memory at once, durable when the future completes), then to the
+dispatcher. So do messages that consumers give back, if they are counted or delayed. A seek suspends dispatch until it
+is durable; what consumers acknowledge or give back meanwhile is ignored, because it was delivered before it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import NamedTuple, Protocol
+
+from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner, subscription_not_found
+from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.cursors.cursor import AckBeyondEnd, Cursor, CursorNotFound, InvalidAck
+from magnetar.managed_log.cursors.redeliveries import DELAY_MAX_US
+from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
+from magnetar.managed_log.log import ManagedLog
+from magnetar.metadata.model.records import (
+    Anchor,
+    AtOffset,
+    AtOffsets,
+    StartPosition,
+    SubscriptionRecord,
+    SubscriptionType,
+    TopicRecord,
+)
+from magnetar.node.rpc import Refused, invalid_argument, unavailable
+from magnetar.shard.dispatch.dispatcher import Activated, CaughtUp, Deactivated, Deliver, EndReached, Notice
+from magnetar.shard.dispatch.dispatcher_task import DispatchTask
+from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, CreditRefused
+from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
+from magnetar.shard.dispatch.queue import QueueDispatch
+from magnetar.shard.dispatch.redelivery import GivenBack, ReturnCause, ReturnedMessages
+from magnetar.shard.dispatch.slot_assignment import CONSUMERS_MAX
+from magnetar.shard.dispatch.stream import StreamDispatch
+from magnetar.shard.subscriptions.assignment_task import AssignmentTask, SharingPort
+from magnetar.shard.subscriptions.grace_period import GracePeriod
+from magnetar.shard.subscriptions.lineage import ALL_SLOTS
+from magnetar.shard.subscriptions.lineage_task import LineageTask
+from magnetar.shard.subscriptions.stats import SubscriptionFacts
+from magnetar.v1 import common_pb2
+
+CONSUMERS_PER_SUBSCRIPTION_MAX = 10_000
+"""In one shard, including those on standby."""
+
+REUNION_S = 1.0
+"""How long a queue keeps what a lost consumer had, so that it can go on after a broken connection."""
+
+UNITED_AFTER_S = 30.0
+"""How long the active consumer of a sealed shard may keep the last messages unacknowledged before the shard passes to
+another one that needs all parents of a merge."""
+
+Range = tuple[int, int]
+
+
+class ConsumerPort(SharingPort, Protocol):
+    """The consumer's side of a subscription: an open handle on a stream. `end` is called at most once, and last."""
+
+    @property
+    def client(self) -> str: ...
+    @property
+    def opening(self) -> int:
+        """Higher than that of every consumer which asked earlier to be opened."""
+
+    @property
+    def full(self) -> bool:
+        """Its outgoing buffer is full: nothing is delivered until `Subscription.has_room`."""
+
+    def deliver(self, delivery: Deliver) -> None: ...
+    def caught_up(self, offset: int) -> None: ...
+    def activated(self, next_offset: int) -> None: ...
+    def deactivated(self) -> None: ...
+    def end_of_shard(self, offset: int, seeks: int) -> None: ...
+    def sought(self, cursor_epoch: int, seeks: int, positions: int) -> None: ...
+    def end(self, refused: Refused) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Attached:
+    """The answer to a consumer that attached, or sought. `layout_epoch`: of the subscription's record; `seeks` and
+    `positions`: of its cursor."""
+
+    next_offset: int
+    end_offset: int
+    active: bool
+    cursor_epoch: int
+    layout_epoch: int = 0
+    seeks: int = 0
+    subscription_id: int = 0
+    positions: int = 0
+    is_new: bool = False
+    start_offset: int = 0
+
+
+class LostConsumer(NamedTuple):
+    """A consumer of a queue whose connection broke. `timer`: gives it up."""
+
+    consumer: int
+    opening: int
+    timer: asyncio.TimerHandle
+
+
+class Subscription:
+    """See the module. It has a task while consumers are attached.
+
+    grace_ends_at   in the loop's time: consumers of the shard's former owner may be reconnecting. See GracePeriod
+    layout_epoch    of the subscription's record
+    on_returned     called with the cause and number of messages that count as delivered, and were not acknowledged
+    """
+
+    def __init__(
+        self,
+        shard_log: ManagedLog,
+        name: str,
+        type: SubscriptionType,
+        subscription_id: int,
+        grace_ends_at: float = 0.0,
+        on_returned: Callable[[ReturnCause, int], None] = lambda cause, messages: None,
+    ) -> None:
+        self.name = name
+        self.type = type
+        self.subscription_id = subscription_id
+        self._log = shard_log
+        self._cursor: Cursor = shard_log.cursors[name]
+        self._ports: dict[int, ConsumerPort] = {}
+        self._ids: dict[ConsumerPort, int] = {}
+        self._named: dict[str, ConsumerPort] = {}
+        self._next_id = itertools.count()
+        self.layout_epoch = 0
+        self.is_new = False
+        """The last opening has created it."""
+        self._seeks = 0
+        self._lineage: LineageTask | None = None
+        self._on_drained: Callable[[], None] | None = None
+        self._ended: tuple[int, float] | None = None
+        """In a sealed shard: the active consumer that got everything, and when, in the loop's time."""
+        self._grace = GracePeriod(grace_ends_at, self._update_suspended)
+        self._lost: dict[str, LostConsumer] = {}
+        """Consumers of a queue whose connection broke, by name."""
+        self._assignment: AssignmentTask | None = None
+        """Decides which consumer of a stream has the shard."""
+        self._core: StreamDispatch | QueueDispatch
+        if type is SubscriptionType.QUEUE:
+            self._core = self._new_queue(key_ordered=False)
+        else:
+            self._assignment = AssignmentTask(shard_log, self._cursor, self._ports, lambda: self._task.wake())
+            self._core = self._assignment.core
+        self._task = DispatchTask(shard_log, self._core, self._carry_out, self._trimmed, self._pass, self.close, name)
+        self._returned = ReturnedMessages(
+            shard_log,
+            name,
+            self._task,
+            on_returned,
+            has_consumers=lambda: bool(self._ports),
+            is_sought=lambda: self.is_sought,
+        )
+
+    # --- consumers ---
+
+    def attach(
+        self,
+        port: ConsumerPort,
+        *,
+        key_ordered: bool = False,
+        held: Sequence[Range] = (),
+        followed: int | None = None,
+        nacked: Sequence[GivenBack] = (),
+        was_active: bool = False,
+    ) -> Attached:
+        """From now on it gets messages, within its credit. An older consumer with the same name is ended.
+
+        `held`: offsets delivered to it before that it has neither acknowledged nor returned. `nacked`: those that it
+        has given back without an answer; another consumer, or a delay, keeps what it has of them. `followed`: the
+        number of seeks under which this stream consumer took all ancestors of the shard to their ends. `was_active`:
+        it had the shard of a stream until it lost its handle.
+        Raises Refused: CONSUMER_BUSY if others are attached with another order, or are too many; INVALID_ARGUMENT.
+        """
+        assert not key_ordered or self.type is SubscriptionType.QUEUE
+        held = self._checked_held([*held, *(item for given in nacked for item in given.ranges)])
+        if self.is_sought:
+            held = []  # The dispatcher does not know what the cursor has moved to. It starts over after the seek.
+        self._end_older(port)
+        self._admit(key_ordered)
+        former = self._lost.pop(port.name, None)
+        consumer = next(self._next_id) if former is None else former.consumer
+        self._ports[consumer] = port
+        self._ids[port] = consumer
+        if port.name:
+            self._named[port.name] = port
+        if isinstance(self._core, StreamDispatch):
+            self._core.attach(consumer, held, followed)
+        else:
+            if self._cursor.returned.delays:
+                self._core.end_delays_of(held, self._log.time_us())
+            if former is None:
+                self._core.attach(consumer, held)
+            else:
+                former.timer.cancel()
+                self._core.rejoin(consumer, held)
+            for given in nacked:
+                delay_us = min(given.delay_us, DELAY_MAX_US) if self._log.stores_returned else 0
+                self._returned.add(self._core, consumer, replace(given, delay_us=delay_us))
+            self._returned.end_delays()
+            self._returned.watch_suspects()
+        self._core.pause(consumer, port.full)
+        self._grace.arrived(port.name)
+        if self.type is SubscriptionType.QUEUE:
+            self._grace.begin()
+        self._task.start()
+        self._task.wake()
+        if self._lineage is not None and self._keeps_order:
+            self._lineage.start()
+        if self._on_drained is not None and key_ordered:
+            self._on_drained()
+        if self._assignment is not None:
+            if was_active:
+                self._assignment.came_back(port.name)
+            self._assignment.changed()
+        attached = self._attached(active=not isinstance(self._core, StreamDispatch) or self._core.active == consumer)
+        self.is_new = False
+        return attached
+
+    def _attached(self, *, active: bool = True) -> Attached:
+        return Attached(
+            next_offset=self._core.next_offset(),
+            end_offset=self._log.end_offset,
+            active=active,
+            cursor_epoch=self._core.cursor_epoch,
+            layout_epoch=self.layout_epoch,
+            seeks=self._cursor.seeks,
+            subscription_id=self.subscription_id,
+            positions=self.positions,
+            is_new=self.is_new,
+            start_offset=self._log.start_offset,
+        )
+
+    @property
+    def consumers(self) -> list[str]:
+        """Names of the attached consumers, in the order in which they attached: of a stream, the active one first.
+
+        Those that were lost a moment ago may come back, and are the last.
+        """
+        active = self._active_port
+        others = [*(port.name for port in self._ports.values() if port is not active), *self._lost]
+        return others if active is None else [active.name, *others]
+
+    @property
+    def active_consumer(self) -> str:
+        """Name of the active consumer of a stream; empty: there is none, or it has no name."""
+        return "" if self._active_port is None else self._active_port.name
+
+    @property
+    def _active_port(self) -> ConsumerPort | None:
+        core = self._core
+        return self._ports.get(core.active) if isinstance(core, StreamDispatch) and core.active is not None else None
+
+    def expect_consumers(self, names: Iterable[str], until: float) -> None:
+        """The former owner had these; the active one of a stream is first. See GracePeriod."""
+        self._grace.expect([name for name in names if name not in self._named or not name], until)
+
+    async def until_turn(self, consumer: str, *, stands_by: bool = False) -> None:
+        """Waits until this consumer may attach to a stream. See GracePeriod."""
+        if self.type is SubscriptionType.STREAM and not self._ports:
+            await self._grace.until_turn(consumer, lambda: not self._ports, stands_by=stands_by)
+
+    def detach(self, port: ConsumerPort, taken: Sequence[Range] | None = None) -> None:
+        """Its unacknowledged messages go to others. Does nothing if it is not attached.
+
+        `taken`: which of them its user got, and thus count as delivered. None: its connection broke. It has REUNION_S
+        to attach again and go on; after that, all count.
+        """
+        consumer = self._ids.pop(port, None)
+        if consumer is None:
+            return
+        del self._ports[consumer]
+        self._named.pop(port.name, None)
+        core = self._core
+        if isinstance(core, StreamDispatch):
+            core.detach(consumer)
+        elif taken is None and port.name and core.consumers[consumer].pending:
+            core.lose(consumer)
+            timer = asyncio.get_running_loop().call_later(REUNION_S, self._give_up, port.name)
+            self._lost[port.name] = LostConsumer(consumer, port.opening, timer)
+        else:
+            self._remove(core, consumer, taken)
+        if self._assignment is not None:
+            self._assignment.changed()
+        if self._ports:
+            self._task.wake()
+        else:
+            self._task.stop()
+        if self._lineage is not None and self._ports:
+            self._lineage.wake()
+        elif self._lineage is not None:
+            self._lineage.stop()
+
+    def _remove(self, core: QueueDispatch, consumer: int, taken: Sequence[Range] | None) -> None:
+        """What it has goes to others. `taken`: as in `detach`; None: it was lost."""
+        with suppress(CursorNotFound, LogReleased):
+            if taken is None:
+                self._returned.add_lost(core, consumer)
+            else:
+                self._returned.add(core, consumer, GivenBack(taken), ReturnCause.CLOSE)
+        core.detach(consumer)
+        self._returned.end_delays()
+
+    def _give_up(self, name: str) -> None:
+        """The lost consumer does not come back."""
+        lost = self._lost.pop(name)
+        lost.timer.cancel()
+        assert isinstance(self._core, QueueDispatch)
+        self._remove(self._core, lost.consumer, None)
+        self._task.wake()
+
+    def credit(self, port: ConsumerPort, messages: int, size_bytes: int) -> None:
+        """Raises Refused(INVALID_ARGUMENT)."""
+        try:
+            self._core.credit(self._ids[port], messages, size_bytes)
+        except CreditRefused as error:
+            raise invalid_argument(str(error)) from None
+        self._task.wake()
+
+    def stop_delivering(self, port: ConsumerPort) -> None:
+        """Others get what it would have got."""
+        self._core.stop(self._ids[port])
+        self._task.wake()
+
+    def has_room(self, port: ConsumerPort, room: bool) -> None:
+        """Its buffer became full, or has room again."""
+        consumer = self._ids.get(port)
+        if consumer is not None:
+            self._core.pause(consumer, not room)
+            if room and self._core.has_more(self._log.end_offset):
+                self._task.wake()
+
+    def ack(
+        self,
+        port: ConsumerPort | None,
+        floor: int,
+        ranges: Sequence[Range],
+        seeks: int | None = None,
+        positions: int | None = None,
+    ) -> asyncio.Future[None]:
+        """Acknowledges below the floor (streams only) and in the ranges. The shared future is done when it is durable.
+
+        `seeks` and `positions`: of the cursor when the messages were taken. After a later seek it does nothing, as it
+        would undo the seek.
+        Raises Refused: INVALID_ARGUMENT, NOT_OWNER, SUBSCRIPTION_NOT_FOUND; the future raises LogReleased.
+        """
+        if floor and self.type is SubscriptionType.QUEUE:
+            raise invalid_argument(
+                f"a queue has no cumulative acknowledgements: acknowledge ranges subscription=`{self.name}`"
+            )
+        is_old = seeks is not None and seeks < self._cursor.seeks
+        if self._seeks or is_old or (positions is not None and positions < self.positions):
+            floor, ranges = 0, ()
+        with self._log_errors_refused():
+            durable = self._log.ack(self.name, floor=floor, ranges=ranges)
+        consumer = None if port is None else self._ids.get(port)
+        self._core.acked(consumer, [(0, floor), *ranges] if floor else ranges)
+        self._task.wake()
+        self._notice_drained()
+        return durable
+
+    def nack(self, port: ConsumerPort, given: GivenBack, positions: int | None = None) -> asyncio.Future[None]:
+        """Those of these messages that it has are delivered again, when their delay is over and its count is stored.
+
+        `positions`: as for `ack`. The shared future is done when it is. Raises Refused: INVALID_ARGUMENT, and as `ack`.
+        """
+        if not isinstance(self._core, QueueDispatch):
+            raise invalid_argument(f"a stream has no negative acknowledgements subscription=`{self.name}`")
+        for start, end in given.ranges:
+            if not start < end:
+                raise invalid_argument(f"the range is empty start=`{start}` end=`{end}`")
+        if given.delay_us > DELAY_MAX_US:
+            raise invalid_argument(f"messages can be delayed by at most 24 hours delay_us=`{given.delay_us}`")
+        if given.delay_us and not self._log.stores_returned:
+            raise invalid_argument(
+                "messages cannot be delayed while the cluster may go back to an older version: raise its level first "
+                "with `magnetar cluster level --raise`"
+            )
+        if positions is not None and positions < self.positions:
+            given = GivenBack(())  # The seek delivers them again, and they may be under way.
+        consumer = self._ids[port]
+        with self._log_errors_refused():
+            durable = self._returned.add(self._core, consumer, given)
+        self._returned.end_delays()
+        self._task.wake()
+        return durable
+
+    def flushed(self) -> asyncio.Future[None]:
+        """Completes when all earlier acknowledgements are durable. Raises as `ack`."""
+        with self._log_errors_refused():
+            return self._log.ack(self.name)
+
+    # --- position ---
+
+    @property
+    def positions(self) -> int:
+        """How often the cursor was sought, and the log lost its end. Offsets are used again then: otherwise consumers
+        would take new messages for those that they had."""
+        return self._cursor.positions + self._log.record.lost_ends
+
+    async def seek(self, position: StartPosition, seeks: int = 0, by: ConsumerPort | None = None) -> Attached:
+        """Everything from the position on is delivered again. Durable on return. A position outside the log is clamped.
+
+        `seeks`: number of the seek of the whole subscription that this applies; 0 = this shard only. All consumers but
+        the one that asked for it (`by`) are notified: acknowledging what they have buffered would undo it.
+        Raises Refused: NOT_OWNER, SUBSCRIPTION_NOT_FOUND, UNAVAILABLE.
+        """
+        with self._log_errors_refused():
+            # Until this is known, acknowledgements count: the seek may fail.
+            floor = await offset_of(self._log, position)
+            if self._log.cursors.get(self.name) is not self._cursor:
+                raise CursorNotFound(self.name)  # It was deleted meanwhile, and perhaps created again.
+            self._add_seeks(1)
+            try:
+                await self._log.seek(self.name, floor, seeks)
+            finally:
+                # Also if this caller is cancelled: the cursor has moved, and other consumers must follow it.
+                self.restart()
+                for port in self._ids:
+                    if port is not by:
+                        port.sought(self._core.cursor_epoch, self._cursor.seeks, self.positions)
+                self._add_seeks(-1)
+        return self._attached()
+
+    def is_attached(self, port: ConsumerPort) -> bool:
+        return port in self._ids
+
+    def sought_before(self, port: ConsumerPort) -> Attached:
+        """Answers a consumer whose seek the cursor has applied already: what it has is delivered again, as it drops all
+        from before this answer. What others have still counts."""
+        consumer = self._ids.get(port)
+        if port is self._active_port:
+            self.restart()
+        elif consumer is not None and isinstance(self._core, QueueDispatch):
+            self._core.refund(consumer, *port.drop_deliveries())
+            self._core.nack(consumer, 0, self._log.end_offset)
+            self._task.wake()
+        return replace(self._attached(), next_offset=self._cursor.floor)
+
+    def restart(self) -> Attached:
+        """Delivers everything again that is not acknowledged."""
+        self._ended = None
+        for port, consumer in self._ids.items():
+            self._core.refund(consumer, *port.drop_deliveries())
+        if self._lineage is not None:
+            self._lineage.evaluate()
+            self._lineage.wake()
+        self._core.seek(self._cursor.floor)
+        self._task.wake()
+        return self._attached()
+
+    def _add_seeks(self, seeks: int) -> None:
+        self._seeks += seeks
+        self._update_suspended()
+
+    def _update_suspended(self) -> None:
+        self._task.suspended = self._seeks > 0 or self.in_grace_period
+        self._task.wake()
+
+    @property
+    def is_sought(self) -> bool:
+        """A seek is being stored. Meanwhile acknowledgements have no effect."""
+        return self._seeks > 0
+
+    @property
+    def in_grace_period(self) -> bool:
+        """Nothing is delivered, because consumers of the former owner may be reconnecting."""
+        return self._grace.is_running
+
+    def _trimmed(self, trimmed: OffsetTrimmed) -> None:
+        self._core.trimmed(trimmed.start_offset)
+
+    def _pass(self, start: int, end: int) -> None:
+        """No consumer gets these messages, and unacknowledged they would keep the log forever."""
+        self._pass_over([(start, end)])
+
+    def _pass_over(self, ranges: Sequence[Range]) -> None:
+        with suppress(CursorNotFound):
+            self._log.ack(self.name, ranges=ranges)
+            self._core.acked(None, ranges)
+            self._notice_drained()
+
+    def pass_below(self, offset: int, *, spares_pending: bool) -> None:
+        """Nothing below the offset is delivered, except what consumers of a queue have, if that is spared."""
+        if self._seeks:
+            return
+        pending = self._core.pending_below(offset) if spares_pending and isinstance(self._core, QueueDispatch) else ()
+        starts = [self._cursor.floor, *(held + 1 for held in pending)]
+        self._pass_over([(start, end) for start, end in zip(starts, [*pending, offset], strict=True) if start < end])
+        self._task.wake()
+
+    # --- shards before and after a cut, and their shares ---
+
+    def share(self, topics: TopicCatalog, on_move: Callable[[], None]) -> None:
+        """The shards of a stream are spread over its consumers. `on_move` is called when this one moves."""
+        if self._assignment is not None:
+            self._assignment.start(topics, on_move)
+
+    def follow_ancestors(self, topics: TopicCatalog, record: SubscriptionRecord) -> None:
+        """A cut created the shard: from now on what is delivered in order waits until its ancestors are drained."""
+        self._lineage = LineageTask(topics, self._log.shard_id, record, self._cursor, self._bar, self._holds_back)
+        self._core.bar(ALL_SLOTS)
+        layout = topics.known_layout(record.topic)
+        if layout is not None:
+            self._follow_layout(layout)  # All ancestors may have left it.
+
+    def record_changed(self, record: SubscriptionRecord) -> None:
+        """Call it before the cursor applies the record. One that was read from an old state of the store is ignored."""
+        self.layout_epoch = max(self.layout_epoch, record.layout_epoch)
+        if self._lineage is not None and record.seeks >= self._lineage.subscription.seeks:
+            self._lineage.subscription = record
+
+    def layout_changed(self, layout: TopicRecord) -> None:
+        self._follow_layout(layout)
+        if self._assignment is not None:
+            self._assignment.changed()
+
+    def _follow_layout(self, layout: TopicRecord) -> None:
+        """A queue that has never kept the order of keys ignores layouts. It reads no records, so it would keep the
+        slots of all ancestors, as if none were drained."""
+        if self._lineage is not None and (self._keeps_order or self._lineage.is_following):
+            self._lineage.layout_changed(layout)
+
+    def seal(self, on_drained: Callable[[], None]) -> None:
+        """No more messages come. `on_drained` is called when everything is acknowledged, not yet durably, and when a
+        consumer attaches that keeps the order of keys: then single slots count, too."""
+        self._on_drained = on_drained
+        self._task.wake()
+        if self.has_ordered_keys:
+            on_drained()
+        else:
+            self._notice_drained()
+
+    def _notice_drained(self) -> None:
+        if self._on_drained is not None and self._cursor.floor >= self._log.end_offset:
+            self._on_drained()
+
+    @property
+    def has_ordered_keys(self) -> bool:
+        """It is a queue whose consumers get the messages of each key in order."""
+        return bool(self._ports) and isinstance(self._core, KeyOrderedDispatch)
+
+    def slots_left(self) -> int | None:
+        """The slots with unacknowledged messages, as bits; None: some messages were not looked at.
+
+        What is acknowledged in the others may not be durable yet.
+        """
+        return self._core.slots_left(self._log.end_offset) if isinstance(self._core, KeyOrderedDispatch) else None
+
+    def drained(self) -> None:
+        """Everything in the sealed shard is durably acknowledged, and recorded so."""
+        self._core.is_drained = True
+        self._task.wake()
+
+    def unite(self, consumer: str) -> None:
+        """The sealed shard passes to this consumer, if the active one got everything a while ago."""
+        core, port = self._core, self._named.get(consumer)
+        if port is None or self._ended is None or not isinstance(core, StreamDispatch) or core.is_drained:
+            return
+        active, since = self._ended
+        if active == core.active and asyncio.get_running_loop().time() - since >= UNITED_AFTER_S:
+            core.appoint(self._ids[port])
+            self._task.wake()
+
+    def _bar(self, slots: int) -> None:
+        self._core.bar(slots)
+        self._task.wake()
+        if self._assignment is not None:
+            self._assignment.changed()
+
+    @property
+    def _keeps_order(self) -> bool:
+        return isinstance(self._core, StreamDispatch | KeyOrderedDispatch)
+
+    @property
+    def is_barred(self) -> bool:
+        """Its consumers wait until ancestors of the shard are drained."""
+        return bool(self.consumers) and self._holds_back()
+
+    def _holds_back(self) -> bool:
+        """Consumers wait for ancestors: for a stream, none of them has followed."""
+        return self._core.is_barred and (not isinstance(self._core, StreamDispatch) or self._core.active is None)
+
+    # --- end ---
+
+    def close(self, refused: Refused) -> None:
+        """Ends every consumer with this error: the shard was released, or the subscription deleted."""
+        self._task.stop()
+        if self._lineage is not None:
+            self._lineage.end()
+        if self._assignment is not None:
+            self._assignment.stop()
+        self._grace.end()
+        self._returned.stop()
+        lost, self._lost = self._lost, {}
+        for one in lost.values():
+            one.timer.cancel()
+            self._core.detach(one.consumer)
+        self._ids, self._named = {}, {}
+        while self._ports:
+            consumer, port = self._ports.popitem()
+            self._core.detach(consumer)
+            port.end(refused)
+        if isinstance(self._core, KeyOrderedDispatch):
+            # It has tables of all slots, and the garbage collector finds a closed subscription late.
+            self._core = self._task.core = self._new_queue(key_ordered=False, replaced=self._core)
+
+    # --- facts ---
+
+    def facts(self) -> SubscriptionFacts:
+        """What can be said about it at this moment."""
+        return SubscriptionFacts(
+            self._log,
+            self._cursor,
+            self._core,
+            self._ports,
+            self._lineage,
+            is_sought=self.is_sought,
+            in_grace_period=self.in_grace_period,
+            problem=self._task.problem,
+        )
+
+    def wake(self) -> None:
+        """Look again for something to deliver."""
+        self._task.wake()
+
+    # --- parts ---
+
+    def _carry_out(self, effect: Deliver | Notice) -> None:
+        port = self._ports.get(effect.consumer)
+        if port is None:
+            return  # It was lost, and is notified when it comes back.
+        match effect:
+            case Deliver():
+                port.deliver(effect)
+                self._returned.watch_suspects()
+            case CaughtUp():
+                port.caught_up(effect.offset)
+            case Activated():
+                self._ended = None
+                port.activated(effect.next_offset)
+            case Deactivated():
+                self._core.refund(effect.consumer, *port.drop_deliveries())
+                port.deactivated()
+            case EndReached():
+                self._ended = (effect.consumer, asyncio.get_running_loop().time())
+                port.end_of_shard(effect.offset, self._cursor.seeks)
+
+    def _end_older(self, port: ConsumerPort) -> None:
+        """A client that lost its connection may reconnect before the broker notices that the old connection is gone.
+
+        An opening can wait for long, and the newer one pass it: then the older one is refused. Its request can also
+        arrive after the newer one. So the client that is refused may be alive, and opens again.
+        """
+        other = self._named.get(port.name)
+        newest = other or self._lost.get(port.name)
+        if newest is None:
+            return
+        replaced = unavailable(
+            f"a newer connection of this consumer has the shard: open it again consumer=`{port.name}`",
+            retry_after_ms=RETRY_AFTER_MS,
+        )
+        if newest.opening > port.opening:
+            raise replaced
+        if other is not None:
+            self.detach(other)
+            other.end(replaced)
+
+    def _admit(self, key_ordered: bool) -> None:
+        """Raises Refused(CONSUMER_BUSY). The first consumer that attaches decides whether keys are kept in order."""
+        if isinstance(self._core, QueueDispatch) and key_ordered != isinstance(self._core, KeyOrderedDispatch):
+            if self._ports:
+                others = str(not key_ordered).lower()
+                raise _busy(f"other consumers use key_ordered=`{others}`: use the same subscription=`{self.name}`")
+            self._give_up_all()
+            self._core = self._task.core = self._new_queue(key_ordered, replaced=self._core)
+        limit = CONSUMERS_MAX if key_ordered else CONSUMERS_PER_SUBSCRIPTION_MAX
+        if len(self._core.consumers) >= limit:
+            self._give_up_all()
+        if len(self._ports) >= limit:
+            raise _busy(f"too many consumers subscription=`{self.name}` shard=`{self._log.shard_id}` max=`{limit}`")
+
+    def _give_up_all(self) -> None:
+        for name in list(self._lost):
+            self._give_up(name)
+
+    def _new_queue(self, key_ordered: bool, replaced: QueueDispatch | None = None) -> QueueDispatch:
+        """A dispatcher at the cursor's floor."""
+        core: QueueDispatch
+        if key_ordered:
+            core = KeyOrderedDispatch(self._cursor, self._log.record.first_slot, self._log.record.last_slot)
+        else:
+            core = QueueDispatch(self._cursor)
+        if replaced is not None:
+            core.cursor_epoch = replaced.cursor_epoch + 1
+            core.bar(replaced.barred)
+            core.is_drained = replaced.is_drained
+        return core
+
+    def _checked_held(self, held: Sequence[Range]) -> list[Range]:
+        """Those parts of the ranges that are in the log. Raises Refused(INVALID_ARGUMENT)."""
+        low, high = self._log.start_offset, self._log.end_offset
+        ranges = [(max(start, low), min(end, high)) for start, end in held]
+        ranges = [(start, end) for start, end in ranges if start < end]
+        if sum(end - start for start, end in ranges) > CONSUMER_UNACKED_MAX:
+            raise invalid_argument(f"a consumer may hold at most {CONSUMER_UNACKED_MAX} messages of a shard")
+        return ranges
+
+    @contextmanager
+    def _log_errors_refused(self) -> Iterator[None]:
+        """Raises errors of the log as Refused."""
+        try:
+            yield
+        except AckBeyondEnd as error:
+            raise not_owner(
+                self._log.shard_id, why=f"another broker has delivered messages that this one does not have: {error}"
+            ) from None
+        except InvalidAck as error:
+            raise invalid_argument(str(error)) from None
+        except CursorNotFound:
+            raise subscription_not_found(self._log.record.topic, self.name) from None
+        except LogReleased as error:
+            raise not_owner(self._log.shard_id, why=str(error)) from None
+        except ReadFailed as error:
+            raise unavailable(str(error), retry_after_ms=RETRY_AFTER_MS) from None
+
+
+async def offset_of(shard_log: ManagedLog, position: StartPosition) -> int:
+    """The offset of this position at present; it may be outside the log. Raises ReadFailed, LogReleased."""
+    if position is Anchor.EARLIEST:
+        return shard_log.kept_from
+    if position is Anchor.LATEST:
+        return shard_log.end_offset
+    if isinstance(position, AtOffsets):
+        position = position.in_shard(shard_log.shard_id)
+        return shard_log.start_offset if isinstance(position, Anchor) else position.offset
+    if isinstance(position, AtOffset):
+        return position.offset
+    assert not isinstance(position, Anchor)
+    return await shard_log.offset_at(position.time_us)
+
+
+def _busy(message: str) -> Refused:
+    return Refused(common_pb2.ERROR_REASON_CONSUMER_BUSY, message)

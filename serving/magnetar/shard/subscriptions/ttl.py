@@ -1,0 +1,69 @@
+"""Messages that subscriptions lose by a rule of the topic's policy: its TTL, or its quota (`backlog_quota.py`).
+
+They are acknowledged for every subscription, with or without consumers. The TTL spares what consumers of a queue have.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+
+from magnetar.managed_log.errors import ReadFailed
+from magnetar.managed_log.log import ManagedLog
+from magnetar.managed_log.segments.retention import KeepingRules
+from magnetar.shard.metrics import KeepingMetrics
+from magnetar.shard.subscriptions.subscription import Subscription
+
+
+class Expiry:
+    """Drops old messages of one shard. `subscriptions`: those with consumers, now or before; others have only a cursor.
+
+    lost      how many messages each subscription lost here
+    lost_at   the loop's time when this was last the case
+    """
+
+    def __init__(
+        self, shard_log: ManagedLog, subscriptions: Mapping[str, Subscription], metrics: KeepingMetrics
+    ) -> None:
+        self._log = shard_log
+        self._subscriptions = subscriptions
+        self._metrics = metrics
+        self.lost: dict[str, int] = {}
+        self.lost_at = -math.inf
+
+    async def expire(self) -> set[str]:
+        """Returns the subscriptions that lost messages. Raises LogReleased."""
+        rules = self._log.keeping
+        cursors = self._log.cursors.values()
+        floor = min((cursor.floor for cursor in cursors), default=self._log.end_offset)
+        before_us = self._log.age_time_us() - rules.ttl_us
+        if not rules.ttl_us or floor >= self._log.end_offset or self._log.is_younger(floor, before_us):
+            return set()
+        with suppress(ReadFailed):  # The next round tries again.
+            return self.pass_below(await self._log.offset_at(before_us), rules, spares_pending=True)
+        return set()
+
+    def pass_below(self, offset: int, rules: KeepingRules, *, spares_pending: bool) -> set[str]:
+        """Acknowledges what is below the offset for every subscription. Returns those that lost messages.
+
+        `rules`: from which the offset follows. If the policy has changed since, nothing is lost.
+        """
+        if rules != self._log.keeping:
+            return set()
+        late = {name: cursor for name, cursor in self._log.cursors.items() if cursor.floor < offset}
+        lost = {}
+        for name, cursor in late.items():
+            before = cursor.backlog(offset)
+            if name in self._subscriptions:
+                self._subscriptions[name].pass_below(offset, spares_pending=spares_pending)
+            else:
+                self._log.ack(name, floor=offset)
+            if before > cursor.backlog(offset):
+                lost[name] = before - cursor.backlog(offset)
+        self._metrics.expired_messages.inc(sum(lost.values()))
+        for name, messages in lost.items():
+            self.lost[name] = self.lost.get(name, 0) + messages
+            self.lost_at = asyncio.get_running_loop().time()
+        return set(lost)

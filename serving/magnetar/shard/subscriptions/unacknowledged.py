@@ -1,0 +1,96 @@
+"""Which messages a subscription has not acknowledged in a shard, and where each of them is. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from enum import Enum
+from itertools import takewhile
+from typing import NamedTuple
+
+from pyroaring import BitMap64
+
+from magnetar.managed_log.cursors.cursor import Cursor
+from magnetar.shard.dispatch.offset_set import CHUNK, indices, ones
+
+Holders = Callable[[int], Iterable[tuple[str, int]]]
+"""Returns the consumers that have something of the CHUNK messages from an offset on, with bits for these messages."""
+
+
+class DeliveryState(Enum):
+    """Where a message is that is not acknowledged."""
+
+    WAITING = "waiting"
+    PENDING = "pending"
+    DELAYED = "delayed"
+
+
+class Located(NamedTuple):
+    """`consumer`: the one that has it; empty if none has, or if it has no name."""
+
+    offset: int
+    state: DeliveryState
+    consumer: str = ""
+
+
+def located(
+    cursor: Cursor, delayed: BitMap64, holders: Holders, first: int, end: int, wanted: DeliveryState | None = None
+) -> Iterator[list[Located]]:
+    """Those at first <= offset < end, ascending, in groups that are found in microseconds. `wanted`: in this state."""
+    offset = cursor.next_unacked(max(first, cursor.floor))
+    while offset < end:
+        start = offset - offset % CHUNK
+        count = min(CHUNK, end - start)
+        selection = cursor.unacked_selection(start, count)
+        unacked = 0 if selection is None else int.from_bytes(selection, "little") if selection else ones(count)
+        unacked = unacked >> (offset - start) << (offset - start)
+        yield _in_chunk(unacked, _bits(delayed, start, count), holders, start, wanted)
+        offset = cursor.next_unacked(start + count)
+
+
+def _in_chunk(unacked: int, delayed: int, holders: Holders, start: int, wanted: DeliveryState | None) -> list[Located]:
+    delayed &= unacked
+    found: list[Located] = []
+    held = 0
+    for consumer, bits in holders(start):
+        bits &= unacked & ~delayed
+        held |= bits
+        if bits and wanted in (None, DeliveryState.PENDING):
+            found += [Located(start + index, DeliveryState.PENDING, consumer) for index in indices(bits)]
+    if wanted in (None, DeliveryState.DELAYED):
+        found += [Located(start + index, DeliveryState.DELAYED) for index in indices(delayed)]
+    if wanted in (None, DeliveryState.WAITING):
+        waiting = unacked & ~delayed & ~held
+        found += [Located(start + index, DeliveryState.WAITING) for index in indices(waiting)]
+    return sorted(found, key=lambda one: one.offset)
+
+
+def _bits(offsets: BitMap64, start: int, count: int) -> int:
+    among = offsets.range_cardinality(start, start + count)
+    if among in (0, count):
+        return ones(among)
+    found = takewhile(lambda offset: offset < start + count, offsets.iter_equal_or_larger(start))
+    return sum(1 << offset - start for offset in found)
+
+
+def end_of(cursor: Cursor, count: int, end: int) -> int:
+    """The lowest offset below which `count` messages are not acknowledged; `end` if there are fewer."""
+    low, high = cursor.floor, end
+    while low < high:
+        middle = (low + high) // 2
+        if cursor.backlog(middle) < count:
+            low = middle + 1
+        else:
+            high = middle
+    return low
+
+
+def shares(count: int, backlogs: Mapping[int, int]) -> dict[int, int]:
+    """How many of `count` messages come from each shard: in proportion to what it has."""
+    whole = sum(backlogs.values())
+    if count >= whole:
+        return dict(backlogs)
+    found = {shard: count * backlog // whole for shard, backlog in backlogs.items()}
+    by_rest = sorted(backlogs, key=lambda shard: -(count * backlogs[shard] % whole))
+    for shard in by_rest[: count - sum(found.values())]:
+        found[shard] += 1
+    return found

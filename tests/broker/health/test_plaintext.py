@@ -1,0 +1,35 @@
+"""Which servers are not encrypted yet, and who says so."""
+
+from __future__ import annotations
+
+from magnetar.broker.health.plaintext import NAMED_MAX, plain_links, plain_ports
+from magnetar.metadata.model.records import BookieRegistration, BrokerRegistration
+
+
+def broker(name: str, internal: str = "", plain_metadata: bool = True) -> BrokerRegistration:
+    return BrokerRegistration(name, f"{name}:7650", "1", internal_address=internal, plain_metadata=plain_metadata)
+
+
+def test_each_server_is_named_until_all_of_its_connections_are_encrypted() -> None:
+    bookies = [BookieRegistration("k1", "k1:7660", internal_address="k1:7960", plain_metadata=True)]
+    assert plain_links([broker("b1"), broker("b2", "b2:7850", False)], bookies) == [
+        "other servers reach broker b1 in plain text: set tls_dir and internal_listen there",
+        "bookie k1, broker b1: the connection to the metadata store is plain text: set metadata to etcds:// there",
+    ]
+    assert plain_links([broker("b2", "b2:7850", False)], []) == []
+
+
+def test_plain_ports_are_named_of_servers_that_have_others() -> None:
+    only_tls = BookieRegistration("k1", "k1:7960", internal_address="k1:7960")
+    [line] = plain_ports([broker("b1"), broker("b2", "b2:7850")], [only_tls])
+    assert line.startswith("plain ports of broker b2: remove listen")
+    assert plain_ports([broker("b1")], [only_tls]) == []
+
+
+def test_a_cluster_in_one_process_has_no_connections_between_servers() -> None:
+    assert plain_links([broker("broker0")], [BookieRegistration("bookie0", "")]) == []
+
+
+def test_the_line_is_bounded() -> None:
+    [line, _] = plain_links([broker(f"b{number}") for number in range(10, 13 + NAMED_MAX)], [])
+    assert "and 3 more in plain text" in line

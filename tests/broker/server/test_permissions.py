@@ -1,0 +1,154 @@
+"""Every method of every server, called by every kind of caller: exactly those get in that should."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import grpc.aio
+import pytest
+from google.protobuf.message_factory import GetMessageClass
+from prometheus_client import CollectorRegistry
+
+from magnetar.auth.grants import ALL_TOPICS, allowing, refusal
+from magnetar.bookie.service import BookieService
+from magnetar.metadata.model.access_records import Action, GrantRecord
+from magnetar.metadata.server.server import MetadataServer
+from magnetar.node.authorization import Caller, Gate, PortKind, Resource, Rule, enforce
+from magnetar.node.rpc import Service
+from magnetar.node.server import serve
+from magnetar.rpc.channel import error_of
+from magnetar.v1 import common_pb2
+from testing.broker_world import Cluster
+
+NONE, PRODUCE, CONSUME, ADMIN, VIEW, OPERATE = "anonymous", "produce", "consume", "admin", "view", "operate"
+OPERATOR, BROKER, BOOKIE, METADATA = "operator:ann", "broker", "bookie", "metadata"
+CLIENTS = (NONE, PRODUCE, CONSUME, ADMIN, VIEW, OPERATE)
+"""By what they are granted on all topics."""
+CERTIFICATES = (OPERATOR, BROKER, BOOKIE, METADATA)
+
+WHO_MAY: dict[frozenset[str], str] = {
+    frozenset({PRODUCE, CONSUME, ADMIN, OPERATOR, BROKER}): "Resolve WatchLayout WatchTopics",
+    frozenset({PRODUCE, CONSUME, ADMIN, VIEW, OPERATE, OPERATOR}): """
+        DescribeTopic ListTopics ListSubscriptions ClusterLevel
+        ReadSchemas ListSubjects DescribeSubject ConfigureSubject
+        """,
+    frozenset({PRODUCE, ADMIN, OPERATOR, BROKER}): "RegisterProducer Produce RegisterSchema CheckSchema",
+    frozenset({CONSUME, ADMIN, OPERATOR}): """
+        Consume CreateSubscription DescribeSubscription ExplainSubscription SeekSubscription DeleteSubscription
+        PeekSubscription SkipMessages LocateMessage
+        """,
+    frozenset({ADMIN, OPERATOR}): """
+        CreateTopic DeleteTopic SplitShard MergeShards ConfigurePolicy AdminService.ListLedgers DeleteSubject
+        """,
+    frozenset({ADMIN, OPERATE, OPERATOR}): "ChangeGrant ListGrants CheckAccess",
+    frozenset({VIEW, OPERATE, OPERATOR}): """
+        ClusterHealth DescribeTraffic ListBrokers ListBookies ConfigureRepair
+        ListRebalances DescribeRebalance ListRebalanceMoves
+        """,
+    frozenset({*CLIENTS, *CERTIFICATES}): "WhoAmI",
+    frozenset({OPERATE, OPERATOR}): """
+        DrainBroker UndrainBroker DrainBookie UndrainBookie
+        DecommissionBookie PlanRebalance ApplyRebalance RollBackRebalance ChangeRebalance ForgetDisk
+        DescribeLedger VerifyLedger RecoverLedger
+        ConfigureAccess CreateToken ListTokens RevokeToken
+        """,
+    frozenset({OPERATE, OPERATOR, BROKER}): "MoveShard",
+    frozenset({BROKER}): """
+        DescribeShard SettleSubscription ReceiveShard TakeShard AskHandOff ReportLoads ReportUnattended
+        ReportOpenLedgers ReportStorage ReportGroups AddEntries ReadLac
+        """,
+    frozenset({BROKER, BOOKIE}): "ReadEntries",
+    frozenset({BROKER, BOOKIE, OPERATOR}): """
+        BookieService.ListLedgers BookieService.Status Range Put DeleteRange Txn Compact Watch LeaseGrant LeaseRevoke
+        LeaseKeepAlive LeaseTimeToLive LeaseLeases MemberList Alarm Maintenance.Status
+        """,
+}
+
+
+async def authenticate(token: str, caller: Caller) -> Caller:
+    port = PortKind.SERVERS if token in CERTIFICATES else PortKind.CLIENTS
+    return Caller(token, caller.peer, port)
+
+
+def granted(caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
+    """Each client but the anonymous one has one grant, for all topics."""
+    held = [GrantRecord(name, ALL_TOPICS, frozenset({Action(name)})) for name in (caller.principal,) if name != NONE]
+    return None if allowing(held, rule, resource) else refusal(caller.principal, rule, resource)
+
+
+def answering(service: Service) -> Service:
+    """The same methods and rules, with handlers that only let in."""
+
+    async def unary(_request: bytes, _context: Any) -> bytes:
+        return b""
+
+    async def answer(_request: bytes, _stream: Any) -> None: ...
+
+    async def stream(_stream: Any) -> None: ...
+
+    handlers = {
+        method.name: stream if method.client_streaming else answer if method.server_streaming else unary
+        for method in service.descriptor.methods
+    }
+    return Service(service.descriptor, handlers, service.rules)
+
+
+@pytest.fixture
+async def services(tmp_path: Path) -> AsyncIterator[list[Service]]:
+    """Of all roles, as they serve them."""
+    async with Cluster(tmp_path / "cluster") as cluster:
+        broker = await cluster.start_broker()
+        async with await MetadataServer.open(tmp_path / "store", "127.0.0.1:0", CollectorRegistry()) as store:
+            bookie = BookieService("bookie0", "test", None, None).service()  # type: ignore[arg-type]
+            yield [bookie, *broker._services(), *store._services()]
+
+
+def methods(services: list[Service]) -> Iterator[tuple[Any, str]]:
+    for service in services:
+        for method in service.descriptor.methods:
+            names = [name for line in WHO_MAY.values() for name in line.split()]
+            known = f"{service.descriptor.name}.{method.name}"
+            yield method, known if known in names else method.name
+
+
+async def is_let_in(channel: grpc.aio.Channel, method: Any, caller: str) -> bool:
+    request = GetMessageClass(method.input_type)()
+    if "topic" in method.input_type.fields_by_name:
+        request.topic = "a/b/c"
+    path = f"/{method.containing_service.full_name}/{method.name}"
+    metadata = (("authorization", f"Bearer {caller}"),)
+    if method.client_streaming:
+        call = channel.stream_stream(path)(metadata=metadata)
+        await call.done_writing()
+    else:
+        call = channel.unary_stream(path)(request.SerializeToString(), metadata=metadata)
+    try:
+        return await call.read() in (grpc.aio.EOF, b"")
+    except grpc.aio.AioRpcError as error:
+        refusal = error_of(error)
+    if refusal is None or refusal.reason != common_pb2.ERROR_REASON_NOT_AUTHORIZED:
+        pytest.fail(f"{path} answered {refusal}")
+    return False
+
+
+async def test_exactly_these_callers_get_in(services: list[Service]) -> None:
+    expected = {name: set(callers) for callers, line in WHO_MAY.items() for name in line.split()}
+    gate = Gate("test", authenticate, enforce(granted))
+    server = await serve([answering(service) for service in services], "127.0.0.1:0", gate=gate)
+    found: dict[str, set[str]] = {}
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+        for method, name in methods(services):
+            found[name] = {caller for caller in (*CLIENTS, *CERTIFICATES) if await is_let_in(channel, method, caller)}
+    await server.stop(0)
+    assert found == expected
+
+
+def test_calls_that_a_broker_passed_on_come_from_brokers_only() -> None:
+    refused = enforce(granted)
+    for caller in CERTIFICATES:
+        problem = refused(Caller(caller, "", PortKind.SERVERS), Rule.BROKERS, Resource())
+        assert (problem is None) == (caller == BROKER)
+    assert refused(Caller(ADMIN), Rule.BROKERS, Resource()) is not None

@@ -1,0 +1,55 @@
+"""A name that does not exist is answered with the one that was probably meant, whatever the number of names."""
+
+from __future__ import annotations
+
+import pytest
+
+from magnetar.broker.server.similar_names import PAGE_NAMES, SimilarNames, nearest, nearest_topic
+from magnetar.metadata.model.codec import encode_topic
+from magnetar.metadata.model.records import TopicRecord
+from magnetar.metadata.store import Put
+from magnetar.v1 import admin_pb2 as pb
+from testing.broker_world import KEYSPACE, TOPIC, Calls, Cluster, refusal
+
+
+@pytest.mark.parametrize(
+    ("name", "meant"),
+    [("ordrs", "orders"), ("Orders", "orders"), ("order", "orders"), ("oredrs", "orders"), ("xyz", ""), ("or", "")],
+)
+def test_the_nearest_name_is_suggested_only_if_it_is_near(name: str, meant: str) -> None:
+    assert nearest(name, ["orders", "payments", "border-control"]) == meant
+
+
+def test_a_topic_of_the_same_namespace_comes_before_one_of_another() -> None:
+    known = ["web/prod/clicks", "public/default/clicks"]
+    assert nearest_topic("public/default/click", known) == "public/default/clicks"
+    assert nearest_topic("web/prod/click", known) == "web/prod/clicks"
+    assert nearest_topic("public/default/clicks", ["web/prod/clicks"]) == "web/prod/clicks"
+
+
+async def test_calls_with_a_wrong_name_are_told_the_right_one(calls: Calls) -> None:
+    await calls.create_topic("orders")
+    assert (
+        f"did you mean {TOPIC}? topic=`public/default/ordrs`" in (await refusal(calls.describe_topic("ordrs"))).message
+    )
+    assert f"did you mean {TOPIC}?" in (await refusal(calls.resolve("ordrs", create=False))).message
+    assert "choose one of `magnetar topics list`" in (await refusal(calls.describe_topic("payments"))).message
+    create = pb.CreateSubscriptionRequest(topic=TOPIC, subscription="audit")
+    await calls.admin("CreateSubscription", create, pb.CreateSubscriptionResponse)
+    describe = pb.DescribeSubscriptionRequest(topic=TOPIC, subscription="audti")
+    unknown = await refusal(calls.admin("DescribeSubscription", describe, pb.DescribeSubscriptionResponse))
+    assert "did you mean audit?" in unknown.message
+
+
+async def test_few_of_many_names_are_read(cluster: Cluster) -> None:
+    """The wrong name is far behind the first page, and is found by its beginning."""
+    names = [f"public/default/{letter}-sensor-{number:03}" for letter in "abcxyz" for number in range(PAGE_NAMES)]
+    for start in range(0, len(names), 100):
+        puts = [
+            Put(KEYSPACE.topic(name), encode_topic(TopicRecord(name, 1, ()))) for name in names[start : start + 100]
+        ]
+        await cluster.store.txn([], puts)
+    cluster.store.ranges.clear()
+    refused = await SimilarNames(cluster.store, KEYSPACE).not_found("public/default/z-sensor-0007")
+    assert "did you mean public/default/z-sensor-007?" in refused.message
+    assert [limit for _, limit in cluster.store.ranges] == [PAGE_NAMES] * 3

@@ -1,0 +1,33 @@
+"""Positions as people type them."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import pytest
+
+from magnetar.cli.data.produce import _due_time
+from magnetar.cli.framework.command import CommandFailed
+from magnetar.cli.framework.position import parse_position
+
+
+def test_a_time_without_a_zone_is_utc_and_the_command_says_so(capsys: pytest.CaptureFixture[str]) -> None:
+    assert parse_position("2013-01-31T12:00:00", message_ids=False) == datetime(2013, 1, 31, 12, tzinfo=UTC)
+    assert "names no zone: taken as 2013-01-31T12:00:00+00:00" in capsys.readouterr().err
+    parse_position("2013-01-31T12:00:00+01:00", message_ids=False)
+    assert capsys.readouterr().err == ""
+
+
+def test_milliseconds_since_1970_are_no_time() -> None:
+    assert parse_position("20130131", message_ids=False) == datetime(2013, 1, 31, tzinfo=UTC)
+    with pytest.raises(CommandFailed, match="not a position"):
+        parse_position("1767010212345", message_ids=False)
+
+
+def test_a_due_time_is_a_time_or_a_period_and_not_both() -> None:
+    assert _due_time("2013-01-31T12:00:00Z", None) == datetime(2013, 1, 31, 12, tzinfo=UTC)
+    assert _due_time(None, None) is None
+    with pytest.raises(CommandFailed, match="use one of them"):
+        _due_time("2013-01-31T12:00:00Z", 5.0)
+    with pytest.raises(CommandFailed, match="not a time: 'tomorrow'"):
+        _due_time("tomorrow", None)

@@ -1,0 +1,216 @@
+"""Changes that are made on pages, for a real cluster: first the dry run, then the change, once."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from html import unescape
+
+import httpx
+import pytest
+
+from magnetar.broker.broker import Broker
+from magnetar.client import EARLIEST, LATEST, Client, DeadLetter
+from magnetar.console.app import create_app
+from magnetar.console.data.query_cache import Answers
+from magnetar.console.http.permissions import Powers
+from testing.broker_world import Cluster
+from testing.console_text import main_text, text_of
+
+TOPIC = "/topics/public/default/orders"
+MAILER = f"{TOPIC}/subscriptions/mailer"
+HERE = {"Sec-Fetch-Site": "same-origin"}
+
+
+def forms_of(answer: httpx.Response) -> list[dict[str, str]]:
+    """The fields of each form in the main part, as a browser would send them."""
+    main = answer.text.partition("<main")[2]
+    return [
+        {
+            unescape(name): unescape(value)
+            for name, value in re.findall(r'<input type="\w+" name="([^"]*)" value="([^"]*)"', form)
+        }
+        for form in re.findall(r"<form(.*?)</form>", main, re.DOTALL)
+    ]
+
+
+async def change(browser: httpx.AsyncClient, path: str, typed: str = "", **values: str) -> tuple[str, str]:
+    """What the dry run says, and then the change."""
+    page = await browser.get(path)
+    if values:
+        page = await browser.post(path, data={**forms_of(page)[0], **values}, headers=HERE)
+    planned = main_text(page)
+    confirm = {**forms_of(page)[-1], **({"typed": typed} if typed else {})}
+    return planned, main_text(await browser.post(path, data=confirm, headers=HERE))
+
+
+async def publish(client: Client, count: int) -> None:
+    async with client.producer("orders") as producer:
+        await producer.send_many([b"%d" % number for number in range(count)])
+
+
+async def waiting(client: Client) -> int:
+    return (await client.admin.subscriptions.describe("orders", "mailer")).backlog_messages
+
+
+async def test_a_subscription_is_moved_skipped_and_deleted(browser: httpx.AsyncClient, client: Client) -> None:
+    await publish(client, 7)
+    await client.admin.subscriptions.create("orders", "mailer")
+    planned, done = await change(browser, f"{MAILER}/change/move", to="earliest")
+    assert "mailer would go to earliest. " in planned
+    assert "1 7 0 7 messages come again" in planned
+    assert "mailer went to earliest." in done
+    planned, done = await change(browser, f"{MAILER}/change/skip", count="3")
+    assert "mailer would skip 3 messages" in planned
+    assert "mailer has skipped 3 messages" in done
+    assert await waiting(client) == 4
+    assert "1 message comes again" in (await change(browser, f"{MAILER}/change/move", to="1:2"))[0]
+    assert "5 messages left out" in (await change(browser, f"{MAILER}/change/move", to="latest"))[0]
+    planned, done = await change(browser, f"{MAILER}/change/delete")
+    assert "Type mailer to confirm it" in done
+    assert len(await client.admin.subscriptions.list("orders")) == 1
+    planned, done = await change(browser, f"{MAILER}/change/delete", typed="mailer")
+    assert "mailer was deleted" in done
+    assert await client.admin.subscriptions.list("orders") == []
+
+
+async def test_a_change_does_what_its_preview_showed(browser: httpx.AsyncClient, client: Client) -> None:
+    """Others use the topic while a person reads the preview."""
+    await client.admin.topics.create("orders", shards=2)
+    path = f"{TOPIC}/change/split"
+    for key in ("", "user-1"):
+        form = forms_of(await browser.get(path))[0]
+        planned = await browser.post(path, data={**form, "key": key}, headers=HERE)
+        [shard] = re.findall(r"before (\d+)", main_text(planned))
+        assert forms_of(planned)[-1]["shard"] == shard
+        assert f"topics split orders --shard {shard} " in main_text(planned)
+        assert "Done: producers paused" in main_text(await browser.post(path, data=forms_of(planned)[-1], headers=HERE))
+    await client.admin.subscriptions.create("orders", "mailer", start=EARLIEST)
+    await publish(client, 5)
+    path = f"{MAILER}/change/skip"
+    planned = await browser.post(path, data={**forms_of(await browser.get(path))[0], "count": "2"}, headers=HERE)
+    assert await client.admin.subscriptions.skip("orders", "mailer", count=2) == 2
+    late = await browser.post(path, data=forms_of(planned)[-1], headers=HERE)
+    assert "messages were acknowledged since the preview" in main_text(late)
+    assert await waiting(client) == 3
+
+
+async def test_a_test_message_names_who_gets_it_and_creates_no_topic(
+    browser: httpx.AsyncClient, client: Client
+) -> None:
+    assert "does not exist" in (await change(browser, f"{TOPIC}/change/publish", payload="x"))[0]
+    await client.admin.topics.create("orders")
+    await client.admin.subscriptions.create("orders", "mailer")
+    form = await browser.get(f"{TOPIC}/change/publish")
+    assert "consumers now mailer 0" in main_text(form)
+    assert len(forms_of(form)) == 1, "a button under a preview without the text would publish an empty message"
+    planned, done = await change(browser, f"{TOPIC}/change/publish", payload="a\r\n<b>&\u202e", key="k")
+    assert "subscriptions get it subscription consumers now mailer 0" in planned
+    assert "was published in orders" in done
+    async with client.reader("orders", stop=LATEST) as reader:
+        [message] = [message async for message in reader]
+    assert (message.payload.decode(), message.key) == ("a\n<b>&\u202e", "k")
+    assert message.properties == {"published-by": "console"}
+    assert await client.admin.topics.list() == ["public/default/orders"]
+
+
+async def test_shards_are_split_and_merged_and_a_policy_is_set(browser: httpx.AsyncClient, client: Client) -> None:
+    await client.admin.topics.create("orders")
+    planned, done = await change(browser, f"{TOPIC}/change/split", parts="2")
+    assert "before 1 0 to 65535" in planned
+    assert "Done: producers paused for" in done
+    shards = [str(one.shard) for one in (await client.admin.topics.describe("orders")).shards if one.state == "OPEN"]
+    assert len(shards) == 2
+    await change(browser, f"{TOPIC}/change/merge", shards=" ".join(shards))
+    assert len([one for one in (await client.admin.topics.describe("orders")).shards if one.state == "OPEN"]) == 1
+    assert "name two neighbouring shards" in (await change(browser, f"{TOPIC}/change/merge", shards="1"))[0]
+    planned, done = await change(browser, f"{TOPIC}/change/policy", retention="36h", split_above="16MB/s")
+    assert "keep acknowledged messages 36h topic" in planned
+    assert (await client.admin.topics.policy("orders")).retention.total_seconds() == 36 * 3600
+    assert "&#39;soon&#39; is not a period" in (await change(browser, f"{TOPIC}/change/policy", ttl="soon"))[0]
+
+
+async def test_dead_letters_are_published_again(browser: httpx.AsyncClient, client: Client) -> None:
+    await publish(client, 1)
+    letter = DeadLetter(after=1)
+    async with client.queue_consumer("orders", subscription="mailer", start=EARLIEST, dead_letter=letter) as queue:
+        await queue.nack(await queue.receive())
+    [dead] = [name for name in await client.admin.topics.list() if name.endswith(".dead")]
+    assert "Publish dead letters again" in (await browser.get(f"/topics/{dead}")).text
+    planned, done = await change(browser, f"/topics/{dead}/change/redrive", count="5")
+    assert "It would publish 1 dead letter again" in planned
+    assert "orders mailer 1" in done
+    assert await waiting(client) == 1
+
+
+async def test_servers_are_drained_and_load_is_spread(
+    browser: httpx.AsyncClient, client: Client, cluster: Cluster
+) -> None:
+    assert "no other broker" in (await text_of(browser, "/brokers/broker0/change/drain")).lower()
+    await cluster.start_broker("broker1")
+    planned, done = await change(browser, "/brokers/broker1/change/drain")
+    assert "broker1 would hand off 0 shards" in planned
+    assert "broker1 hands off 0 shards" in done
+    assert "End the drain" in (await browser.get("/brokers")).text
+    await change(browser, "/brokers/broker1/change/undrain")
+    assert {one.state for one in await client.admin.brokers.list()} == {"SERVING"}
+    assert (
+        "It is even: there is nothing to move" in (await change(browser, "/cluster/change/rebalance", goal="bytes"))[0]
+    )
+    assert "Spread the load evenly" in (await browser.get("/storage")).text
+
+
+async def test_a_change_counts_once(browser: httpx.AsyncClient, client: Client) -> None:
+    await publish(client, 5)
+    await client.admin.subscriptions.create("orders", "mailer", start=EARLIEST)
+    path = f"{MAILER}/change/skip"
+    page = await browser.post(path, data={**forms_of(await browser.get(path))[0], "count": "1"}, headers=HERE)
+    for expected in ("mailer has skipped 1 message", "This was sent twice, and done once"):
+        assert expected in main_text(await browser.post(path, data=forms_of(page)[-1], headers=HERE))
+    assert await waiting(client) == 4
+
+
+async def test_a_second_click_shows_whether_the_first_one_was_successful(
+    browser: httpx.AsyncClient, client: Client
+) -> None:
+    """A browser shows the answer to the last click alone."""
+    await client.admin.topics.create("orders")
+    path = f"{TOPIC}/change/delete"
+    confirm = {**forms_of(await browser.get(path))[-1], "typed": "orders"}
+    await client.admin.topics.delete("orders")
+    clicks = await asyncio.gather(*(browser.post(path, data=confirm, headers=HERE) for _ in range(2)))
+    assert ["does not exist" in main_text(page) for page in clicks] == [True, True]
+    assert not any("done once" in main_text(page) for page in clicks)
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {},
+        {"Sec-Fetch-Site": "cross-site"},
+        {"Sec-Fetch-Site": "same-site"},
+        {"Origin": "http://evil.example"},
+        {"Origin": "null"},
+        {"Origin": "http://127.0.0.1:7640", "Sec-Fetch-Site": "cross-site"},
+        {"Origin": "http://127.0.0.1:1", "Sec-Fetch-Site": "same-origin"},
+    ],
+    ids=str,
+)
+async def test_other_sites_change_nothing(browser: httpx.AsyncClient, client: Client, headers: dict[str, str]) -> None:
+    await client.admin.topics.create("orders")
+    path = f"{TOPIC}/change/delete"
+    confirm = {**forms_of(await browser.get(path))[-1], "typed": "orders"}
+    assert (await browser.post(path, data=confirm, headers=headers)).status_code == 403
+    stolen = {**confirm, "token": "x"}
+    assert "started again since" in main_text(await browser.post(path, data=stolen, headers=HERE))
+    assert await client.admin.topics.list() == ["public/default/orders"]
+
+
+async def test_a_console_that_only_looks_has_no_changes(client: Client, broker: Broker) -> None:
+    await client.admin.topics.create("orders")
+    transport = httpx.ASGITransport(create_app(client, Answers(30.0), Powers(changes=False)))
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as browser:
+        for path in (TOPIC, "/brokers", "/storage"):
+            assert "/change/" not in (await browser.get(path)).text
+        assert (await browser.get(f"{TOPIC}/change/delete")).status_code == 404
+        assert (await browser.post(f"{TOPIC}/change/delete", headers=HERE)).status_code == 404

@@ -1,0 +1,188 @@
+"""Topics and their settings, as administrators with Kafka's tools create, change and delete them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+from confluent_kafka import KafkaException, Producer
+from confluent_kafka.admin import (
+    AdminClient,
+    AlterConfigOpType,
+    ConfigEntry,
+    ConfigResource,
+    NewPartitions,
+    NewTopic,
+    ResourceType,
+)
+from structlog.testing import capture_logs
+
+from magnetar.catalog.policy import rules_of
+from magnetar.client import connect
+from magnetar.kafka.protocol.apis import ApiKey
+from magnetar.managed_log.segments.retention import KeepingRules
+from magnetar.metadata.store import Delete
+from testing.broker_world import KEYSPACE, PATIENCE_S, eventually
+from testing.kafka_client import RawKafkaClient
+
+HOUR_US = 3_600_000_000
+
+
+@pytest.fixture
+def admin(bootstrap):
+    return AdminClient({"bootstrap.servers": bootstrap})
+
+
+async def outcome(futures):
+    """Of the only part of a request: its value, or the name of the error."""
+    (future,) = futures.values()
+    try:
+        return await asyncio.to_thread(future.result, 20)
+    except KafkaException as error:
+        return error.args[0].name()
+
+
+async def configs(admin, kind, name):
+    described = await asyncio.to_thread(admin.describe_configs, [ConfigResource(kind, name)])
+    return await outcome(described)
+
+
+async def test_a_topic_is_created_described_and_deleted(broker, admin):
+    settings = {"cleanup.policy": "delete", "retention.ms": "3600000"}
+    assert await outcome(admin.create_topics([NewTopic("orders", 4, 3, config=settings)])) is None
+    record = await broker.topics.get("public/default/orders")
+    assert (record.partitions, len(record.shards)) == (4, 4)
+    assert rules_of(record, {}) == KeepingRules(retention_us=HOUR_US, exact_retention=True)
+    found = await configs(admin, ResourceType.TOPIC, "orders")
+    assert {name: one.value for name, one in found.items() if not one.is_default} == settings
+    assert await outcome(admin.create_topics([NewTopic("orders", 4)])) == "TOPIC_ALREADY_EXISTS"
+    assert await outcome(admin.delete_topics(["orders"])) is None
+    assert await outcome(admin.delete_topics(["orders"])) == "UNKNOWN_TOPIC_OR_PART"
+
+
+@pytest.mark.parametrize(
+    ("topic", "error"),
+    [
+        (NewTopic("a", 65), "INVALID_PARTITIONS"),
+        (NewTopic("a", 0), "INVALID_PARTITIONS"),
+        (NewTopic(".a", 1), "TOPIC_EXCEPTION"),
+        (NewTopic("a", 1, config={"retention": "1"}), "INVALID_CONFIG"),
+        (NewTopic("a", 1, config={"retention.ms": "soon"}), "INVALID_CONFIG"),
+        (NewTopic("a", 1, config={"max.message.bytes": "10485760"}), "INVALID_CONFIG"),
+    ],
+)
+async def test_what_cannot_be_created_is_refused(broker, admin, topic, error):
+    assert await outcome(admin.create_topics([topic])) == error
+
+
+@pytest.mark.parametrize(("count", "remedy"), [(8, "create another topic with 8 partitions"), (4, "ask for more")])
+async def test_a_topic_keeps_its_partitions_and_the_refusal_says_what_to_do(broker, admin, count, remedy):
+    await outcome(admin.create_topics([NewTopic("orders", 4)]))
+    (refused,) = admin.create_partitions([NewPartitions("orders", count)]).values()
+    with pytest.raises(KafkaException, match=remedy) as found:
+        await asyncio.to_thread(refused.result, 20)
+    assert found.value.args[0].name() == "INVALID_PARTITIONS"
+
+
+async def test_a_number_of_partitions_may_be_left_out_and_a_creation_only_checked(broker, admin):
+    assert await outcome(admin.create_topics([NewTopic("a")], validate_only=True)) is None
+    assert await outcome(admin.create_topics([NewTopic("a")])) is None
+    assert (await broker.topics.get("public/default/a")).partitions == 1
+
+
+async def test_a_client_that_does_not_wait_has_its_topic_created_and_deleted_all_the_same(broker, admin):
+    """It takes a timeout for success."""
+    assert await outcome(admin.create_topics([NewTopic("a", 1)], operation_timeout=0)) is None
+    assert (await broker.topics.get("public/default/a")).partitions == 1
+    assert await outcome(admin.delete_topics(["a"], operation_timeout=0)) is None
+    assert await broker.topics.find("public/default/a") is None
+
+
+async def test_topics_have_no_partitions_before_all_brokers_know_them(cluster):
+    """An older broker would split their shards, and open none with a subscription that it does not know."""
+    await cluster.store.txn([], [Delete(KEYSPACE.level())])
+    with capture_logs() as logs:
+        broker = await cluster.start_broker(kafka_listen="127.0.0.1:0")
+    [reason] = [line["reason"] for line in logs if line["event"] == "Kafka clients cannot use topics yet"]
+    assert "magnetar cluster level --raise" in reason
+    servers = {"bootstrap.servers": f"127.0.0.1:{broker._kafka.port}"}
+    async with connect(broker.address) as client:
+        await client.admin.topics.create("native")
+
+        def publish(topic: str) -> str | None:
+            errors = []
+            producer = Producer(servers)
+            producer.produce(topic, b"x", on_delivery=lambda error, _: errors.append(error and error.name()))
+            assert producer.flush(PATIENCE_S) == 0
+            return errors[0]
+
+        topics = ("native", "new")
+        assert [await asyncio.to_thread(publish, topic) for topic in topics] == ["TOPIC_EXCEPTION"] * 2
+        assert (await broker.topics.get("public/default/native")).partitions == 0
+        await client.admin.cluster.raise_level()
+        assert [await asyncio.to_thread(publish, topic) for topic in topics] == [None] * 2
+        assert (await broker.topics.get("public/default/native")).partitions == 1
+
+
+async def test_one_setting_is_altered_and_changes_what_is_kept(broker, admin):
+    await outcome(admin.create_topics([NewTopic("a", 1, config={"min.insync.replicas": "2"})]))
+    change = ConfigEntry("retention.ms", "3600000", incremental_operation=AlterConfigOpType.SET)
+    resource = ConfigResource(ResourceType.TOPIC, "a", incremental_configs=[change])
+    assert await outcome(admin.incremental_alter_configs([resource])) is None
+    found = await configs(admin, ResourceType.TOPIC, "a")
+    assert (found["retention.ms"].value, found["min.insync.replicas"].value) == ("3600000", "2")
+    record = (await broker.topics.read("public/default/a")).record
+    assert rules_of(record, {}).retention_us == HOUR_US
+
+
+async def test_a_record_that_is_too_large_for_its_topic_is_refused_until_the_setting_is_altered(
+    broker, bootstrap, admin
+):
+    def publish():
+        """What the client learns of one record."""
+        reported = []
+        producer = Producer({"bootstrap.servers": bootstrap})
+        producer.produce("a", b"x" * 1_000, on_delivery=lambda error, _: reported.append(error and error.name()))
+        producer.flush(20)
+        return reported
+
+    async def alter(value):
+        change = ConfigEntry("max.message.bytes", value, incremental_operation=AlterConfigOpType.SET)
+        resource = ConfigResource(ResourceType.TOPIC, "a", incremental_configs=[change])
+        return await outcome(admin.incremental_alter_configs([resource]))
+
+    await outcome(admin.create_topics([NewTopic("a", 1, config={"max.message.bytes": "1000"})]))
+    assert (await configs(admin, ResourceType.TOPIC, "a"))["max.message.bytes"].value == "1000"
+    assert await asyncio.to_thread(publish) == ["MSG_SIZE_TOO_LARGE"]
+    assert await alter("10485760") == "INVALID_CONFIG"
+    assert await alter("2000") is None
+    await eventually(lambda: broker.topics.known_layout("public/default/a").kafka_settings[0][1] == "2000")
+    assert await asyncio.to_thread(publish) == [None]
+
+
+async def test_older_clients_name_all_settings_that_a_topic_is_to_have(broker, bootstrap, admin):
+    await outcome(admin.create_topics([NewTopic("a", 1, config={"min.insync.replicas": "2", "retention.ms": "1"})]))
+    asked = {"resource_type": 2, "resource_name": "a", "configs": [{"name": "retention.ms", "value": "3600000"}]}
+    async with RawKafkaClient(bootstrap) as client:
+        answer = await client.ask(ApiKey.ALTER_CONFIGS, resources=[asked], validate_only=False)
+    assert [one["error_code"] for one in answer["responses"]] == [0]
+    record = (await broker.topics.read("public/default/a")).record
+    assert record.kafka_settings == (("retention.ms", "3600000"),)
+    assert rules_of(record, {}).retention_us == HOUR_US
+
+
+async def test_settings_of_a_broker_are_shown(broker, admin):
+    found = await configs(admin, ResourceType.BROKER, "1")
+    assert {"default.replication.factor", "num.partitions", "auto.create.topics.enable"} <= found.keys()
+
+
+async def test_what_clients_change_is_in_the_audit_log(cluster, tmp_path):
+    broker = await cluster.start_broker(kafka_listen="127.0.0.1:0", audit_file=str(tmp_path / "audit.log"))
+    wanted = {"num_partitions": 1, "replication_factor": -1, "assignments": [], "configs": []}
+    async with RawKafkaClient(f"127.0.0.1:{broker._kafka.port}") as client:
+        for name, is_planned in (("planned", True), ("no name", False), ("orders", False)):
+            topics = [{"name": name, **wanted}]
+            await client.ask(ApiKey.CREATE_TOPICS, topics=topics, timeout_ms=20_000, validate_only=is_planned)
+    [line] = map(json.loads, (tmp_path / "audit.log").read_text().splitlines())
+    assert (line["method"], line["request"]["name"], line["decision"]) == ("CreateTopics", "orders", "allowed")

@@ -1,0 +1,165 @@
+"""Requests that arrive in bounded memory, whatever clients send."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from magnetar.kafka.network import request_queue as inbox_module
+from magnetar.kafka.network.request_memory import RequestMemory
+from magnetar.kafka.network.request_queue import SMALL_BYTES, WAITING_MAX, RequestInbox
+from testing.broker_world import eventually
+
+LARGE = 4 * SMALL_BYTES
+
+
+class Transport:
+    """Counts as a connection whose client sends on whenever it is read."""
+
+    def __init__(self) -> None:
+        self.reading = True
+        self.is_cut = False
+        self.resumed = asyncio.Event()
+
+    def pause_reading(self) -> None:
+        assert self.reading
+        self.reading = False
+
+    def resume_reading(self) -> None:
+        assert not self.reading
+        self.reading = True
+        self.resumed.set()
+
+    def is_closing(self) -> bool:
+        return self.is_cut
+
+
+def frame(size_bytes: int) -> bytes:
+    return size_bytes.to_bytes(4, "big") + bytes(size_bytes)
+
+
+def new_inbox(memory: RequestMemory, host: str = "", *, is_slow: bool = True) -> tuple[RequestInbox, Transport]:
+    transport = Transport()
+
+    def cut(_why: str) -> None:
+        transport.is_cut = True
+        inbox.close()
+
+    inbox = RequestInbox(transport, memory, cut, host, lambda: is_slow)  # type: ignore[arg-type]
+    return inbox, transport
+
+
+async def test_a_large_request_waits_until_another_one_is_handled() -> None:
+    memory = RequestMemory(LARGE)
+    (first, _), (second, sender) = new_inbox(memory), new_inbox(memory)
+    first.received(frame(LARGE))
+    second.received(frame(LARGE)[:100])
+    assert (memory.prompt.used_bytes, sender.reading) == (LARGE, False)
+    first.handled(first.next())
+    await sender.resumed.wait()
+    second.received(frame(LARGE)[100:])
+    assert memory.prompt.used_bytes == LARGE
+    second.handled(second.next())
+    assert memory.prompt.used_bytes == 0
+
+
+async def test_small_requests_go_on_without_memory() -> None:
+    memory = RequestMemory(1)
+    memory.prompt.take(1)
+    inbox, sender = new_inbox(memory)
+    inbox.received(frame(1_000) * 3)
+    assert (len(inbox.waiting), sender.reading) == (3, True)
+
+
+async def test_a_client_that_leaves_returns_what_it_took() -> None:
+    memory = RequestMemory(10 * LARGE)
+    inbox, _ = new_inbox(memory)
+    inbox.received(frame(LARGE) + frame(LARGE)[:LARGE])
+    assert memory.prompt.used_bytes == LARGE
+    inbox.received(frame(2 * LARGE)[:1])
+    inbox.close()
+    assert memory.prompt.used_bytes == 0
+
+
+async def test_a_connection_is_not_read_while_many_requests_wait() -> None:
+    inbox, sender = new_inbox(RequestMemory(1 << 20))
+    inbox.received(frame(10) * (WAITING_MAX + 1))
+    assert not sender.reading
+    inbox.handled(inbox.next())
+    assert sender.reading
+
+
+@pytest.fixture
+def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every request is slow that does not arrive at once."""
+    monkeypatch.setattr(inbox_module, "PROMPT_S", 0.0)
+
+
+async def test_a_client_that_sends_slowly_leaves_the_room_to_others(hasty: None) -> None:
+    memory = RequestMemory(LARGE // 2)
+    (slow, slow_sender), (other, sender) = new_inbox(memory), new_inbox(memory)
+    slow.received(frame(LARGE)[:100])
+    other.received(frame(LARGE)[:100])
+    assert not sender.reading
+    async with asyncio.timeout(10):
+        await sender.resumed.wait()
+    assert (memory.slow_bytes, slow_sender.reading) == (100, True)
+    slow.received(frame(LARGE)[100:])
+    assert (memory.slow_bytes, len(slow.waiting)) == (0, 1)
+    slow.handled(slow.next())
+    other.close()
+    assert memory.prompt.used_bytes == memory.slow_bytes == 0
+
+
+async def test_slow_requests_have_bounded_memory_and_the_largest_one_ends_first(hasty: None) -> None:
+    memory = RequestMemory(10 * LARGE, slow_bytes_max=LARGE)
+    clients = [new_inbox(memory) for _ in range(3)]
+    for client, _ in clients:
+        client.received(frame(LARGE)[:100])
+    await eventually(lambda: memory.slow_bytes == 300)
+    (first, _), (second, _), (third, _) = clients
+    first.received(bytes(LARGE // 4))
+    second.received(bytes(LARGE // 2))
+    assert not any(sender.is_cut for _, sender in clients)
+    third.received(bytes(LARGE // 4))
+    assert [sender.is_cut for _, sender in clients] == [False, True, False]
+    assert memory.slow_bytes == 200 + LARGE // 2
+
+
+async def test_requests_that_wait_for_a_slow_client_leave_the_room_to_others(hasty: None) -> None:
+    """It does not read its answers, or waits for a rebalance."""
+    memory = RequestMemory(2 * LARGE)
+    (slow, _), (publishing, _) = new_inbox(memory), new_inbox(memory, is_slow=False)
+    slow.received(frame(LARGE) * 2)
+    publishing.received(frame(LARGE))
+    await eventually(lambda: memory.slow_bytes == 2 * LARGE)
+    assert memory.prompt.used_bytes == LARGE
+    slow.received(frame(LARGE))
+    assert (memory.slow_bytes, memory.prompt.used_bytes) == (3 * LARGE, LARGE)
+    for inbox in (slow, slow, slow, publishing):
+        inbox.handled(inbox.next())
+    assert memory.prompt.used_bytes == memory.slow_bytes == 0
+
+
+async def test_the_host_that_keeps_the_most_is_cut_off_and_not_one_with_a_larger_request(hasty: None) -> None:
+    memory = RequestMemory(100 * LARGE, slow_bytes_max=5 * LARGE)
+    greedy = [new_inbox(memory, "greedy") for _ in range(4)]
+    other, sender = new_inbox(memory, "other")
+    for inbox, _ in greedy:
+        inbox.received(frame(LARGE))
+    await eventually(lambda: memory.slow_bytes == 4 * LARGE)
+    other.received(frame(2 * LARGE))
+    await eventually(lambda: any(one.is_cut for _, one in greedy))
+    assert ([one.is_cut for _, one in greedy].count(True), sender.is_cut) == (1, False)
+    assert memory.slow_bytes == 5 * LARGE
+
+
+async def test_a_client_that_alone_keeps_too_much_is_cut_off(hasty: None) -> None:
+    memory = RequestMemory(100 * LARGE, slow_bytes_max=LARGE)
+    inbox, sender = new_inbox(memory)
+    inbox.received(frame(LARGE) * 2 + frame(LARGE)[:LARGE])
+    begun = inbox.next()
+    await eventually(lambda: sender.is_cut)
+    inbox.handled(begun)
+    assert (memory.prompt.used_bytes, memory.slow_bytes, len(inbox.waiting)) == (0, 0, 0)

@@ -1,0 +1,135 @@
+"""Settings of topics, as Kafka clients set and see them."""
+
+from __future__ import annotations
+
+import pytest
+
+from magnetar.catalog.policy import TIME_MAX_US
+from magnetar.kafka.partitions.configs import (
+    InvalidSetting,
+    SettingChange,
+    SettingSource,
+    altered,
+    check_batch_size,
+    checked,
+    is_compacted,
+    keeping_after,
+    keeping_of,
+    shown_topic,
+)
+from magnetar.metadata.model.records import KeepingPolicy
+
+SET, DELETE, APPEND, SUBTRACT = SettingChange
+
+
+OF_KAFKA = """
+cleanup.policy compression.type delete.retention.ms file.delete.delay.ms flush.messages flush.ms
+follower.replication.throttled.replicas index.interval.bytes leader.replication.throttled.replicas
+max.compaction.lag.ms max.message.bytes message.downconversion.enable message.format.version
+message.timestamp.difference.max.ms message.timestamp.type min.cleanable.dirty.ratio min.compaction.lag.ms
+min.insync.replicas preallocate retention.bytes retention.ms segment.bytes segment.index.bytes segment.jitter.ms
+segment.ms unclean.leader.election.enable
+"""
+"""Settings of a topic of Kafka 2.8. Clients fail where one that they know is missing."""
+
+
+def values(settings, applied=None):
+    """What clients see of settings that differ from their defaults."""
+    shown = shown_topic(settings, applied or keeping_of(settings), 5_000_000)
+    assert {one.name for one in shown} == set(OF_KAFKA.split())
+    return {one.name: one.value for one in shown if one.source is not SettingSource.DEFAULT}
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"cleanup.policy": "compact"},
+        {"cleanup.policy": "compact, delete", "retention.ms": "007"},
+        {"retention.ms": "-1", "retention.bytes": "1000000", "min.insync.replicas": "2"},
+        {"preallocate": "TRUE", "min.cleanable.dirty.ratio": "0.01", "compression.type": "zstd"},
+    ],
+)
+def test_clients_see_what_they_have_set_letter_for_letter(settings):
+    assert values(checked(settings.items())) == settings
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "why"),
+    [
+        ("retention", "1", "no setting"),
+        ("retention.ms", "a week", "-1 to"),
+        ("retention.ms", None, "needs a value"),
+        ("retention.ms", "-2", "-1 to"),
+        ("min.cleanable.dirty.ratio", "nan", "0 to 1"),
+        ("cleanup.policy", "keep", "compact or delete"),
+        ("cleanup.policy", "", "compact or delete"),
+        ("preallocate", "yes", "true or false"),
+        ("message.format.version", "x" * 5000, "at most 4096"),
+    ],
+)
+def test_what_means_nothing_is_refused(name, value, why):
+    with pytest.raises(InvalidSetting, match=why):
+        checked([(name, value)])
+
+
+@pytest.mark.parametrize(
+    ("settings", "kept_us", "kept_bytes"),
+    [
+        ({}, None, None),
+        ({"retention.ms": "0", "retention.bytes": "-1"}, 1000, 0),
+        ({"retention.ms": "-1", "retention.bytes": "5"}, TIME_MAX_US, 5),
+        ({"retention.ms": str((1 << 63) - 1)}, TIME_MAX_US, None),
+        ({"cleanup.policy": "compact", "retention.ms": "1", "retention.bytes": "5"}, TIME_MAX_US, 0),
+        ({"cleanup.policy": "delete,compact", "retention.ms": "1"}, 1000, None),
+    ],
+)
+def test_retention_becomes_the_topic_s_policy(settings, kept_us, kept_bytes):
+    assert keeping_of(settings) == KeepingPolicy(kept_us, kept_bytes)
+    assert is_compacted(settings) is (settings.get("cleanup.policy") == "compact")
+
+
+def test_a_policy_that_was_changed_without_kafka_is_shown():
+    settings = {"retention.ms": "5000", "retention.bytes": "5"}
+    assert values(settings, KeepingPolicy(3_600_000_000, 0)) == {"retention.ms": "3600000", "retention.bytes": "-1"}
+    assert values({}, KeepingPolicy(TIME_MAX_US, 7)) == {"retention.ms": "-1", "retention.bytes": "7"}
+    assert values({}, KeepingPolicy(0, 0)) == {}
+
+
+def test_a_client_changes_only_what_it_names_of_the_policy():
+    """An operator keeps 30 days, and a client says again that old messages are deleted."""
+    by_operator = KeepingPolicy(retention_us=30, retention_bytes=5, ttl_us=7)
+    delete, compact = {"cleanup.policy": "delete"}, {"cleanup.policy": "compact"}
+    assert keeping_after(by_operator, {}, delete, delete) == by_operator
+    assert keeping_after(by_operator, delete, compact, compact) == KeepingPolicy(TIME_MAX_US, 0, 7)
+    altered_ms = {"retention.ms": "1"}
+    assert keeping_after(by_operator, altered_ms, altered_ms, altered_ms) == KeepingPolicy(1000, 5, 7)
+    assert keeping_after(by_operator, altered_ms, {}, altered_ms) == KeepingPolicy(None, 5, 7)
+
+
+def test_one_of_several_settings_is_altered():
+    settings = {"retention.ms": "5", "cleanup.policy": "compact"}
+    assert altered(settings, [("retention.ms", SET, "6"), ("preallocate", SET, "true")]) == {
+        "retention.ms": "6",
+        "cleanup.policy": "compact",
+        "preallocate": "true",
+    }
+    assert altered(settings, [("retention.ms", DELETE, None)]) == {"cleanup.policy": "compact"}
+    assert altered(settings, [("cleanup.policy", APPEND, "delete")])["cleanup.policy"] == "compact,delete"
+    assert altered({}, [("cleanup.policy", APPEND, "compact")]) == {"cleanup.policy": "delete,compact"}
+    with pytest.raises(InvalidSetting, match="compact or delete"):
+        altered(settings, [("cleanup.policy", SUBTRACT, "compact")])
+    with pytest.raises(InvalidSetting, match="not a list"):
+        altered(settings, [("retention.ms", APPEND, "1")])
+
+
+def test_the_size_of_a_batch_is_limited_by_the_topic_and_the_broker():
+    """The last one was set before an operator has lowered the limit of the brokers."""
+    limits = [
+        {one.name: one.value for one in shown_topic(settings, KeepingPolicy(), 5_000_000)}["max.message.bytes"]
+        for settings in ({}, {"max.message.bytes": "7"}, {"max.message.bytes": "6000000"})
+    ]
+    assert limits == ["5000000", "7", "5000000"]
+    check_batch_size({"max.message.bytes": "5000012"}, 5_000_000)
+    with pytest.raises(InvalidSetting, match="choose at most 5065536"):
+        check_batch_size({"max.message.bytes": "6000000"}, 5_000_000)

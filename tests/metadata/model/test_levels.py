@@ -1,0 +1,73 @@
+"""The level of a cluster: what it allows, and when it can be raised."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from magnetar.metadata.cluster.feature_level import (
+    ClusterTooNew,
+    feature_obstacle,
+    raise_level,
+    read_level,
+    read_versions,
+)
+from magnetar.metadata.cluster.instance import join_cluster
+from magnetar.metadata.model.codec import encode_broker, encode_counter, encode_text
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import ELASTIC, FEATURES, FIRST_LEVEL, NEWEST_LEVEL, Versions
+from magnetar.metadata.model.records import BrokerRegistration
+from magnetar.metadata.store import Put
+from testing.memory_store import MemoryStore
+
+KEYSPACE = Keyspace("one")
+
+
+@pytest.mark.parametrize(
+    ("versions", "possible", "obstacle"),
+    [
+        (Versions(NEWEST_LEVEL, {"a": FEATURES, "b": FEATURES}), NEWEST_LEVEL, ""),
+        (Versions(FIRST_LEVEL, {"a": FEATURES, "b": FEATURES}), NEWEST_LEVEL, "`magnetar cluster level --raise`"),
+        (Versions(FIRST_LEVEL, {"a": FEATURES, "b": ()}), FIRST_LEVEL, "broker b runs an older version: upgrade it"),
+        (Versions(NEWEST_LEVEL, {"a": [*FEATURES, "x"], "b": (), "c": ()}), NEWEST_LEVEL, "broker b (and 1 more) runs"),
+        (Versions(FIRST_LEVEL, {}), NEWEST_LEVEL, "--raise"),
+    ],
+)
+def test_a_feature_waits_for_every_broker_and_for_the_level(versions: Versions, possible: int, obstacle: str) -> None:
+    assert versions.possible_level == possible
+    found = versions.obstacle(ELASTIC)
+    assert (obstacle in found) if obstacle else not found
+
+
+async def test_a_new_cluster_has_the_newest_level_and_one_of_the_first_release_the_first() -> None:
+    async with MemoryStore() as store:
+        await join_cluster(store, KEYSPACE)
+        assert await read_level(store, KEYSPACE) == NEWEST_LEVEL
+        old = Keyspace("old")
+        await store.txn([], [Put(old.instance(), encode_text("1234"))])
+        assert await join_cluster(store, old) == "1234"
+        assert await read_level(store, old) == FIRST_LEVEL
+
+
+async def test_a_raised_level_is_never_lowered() -> None:
+    async with MemoryStore() as store:
+        await asyncio.gather(*(raise_level(store, KEYSPACE, level) for level in (1, 2, 3, 2, 1)))
+        assert await read_level(store, KEYSPACE) == 3
+
+
+async def test_an_older_version_does_not_join_a_cluster_of_a_higher_level() -> None:
+    async with MemoryStore() as store:
+        await join_cluster(store, KEYSPACE)
+        await store.txn([], [Put(KEYSPACE.level(), encode_counter(NEWEST_LEVEL + 1))])
+        with pytest.raises(ClusterTooNew, match="install a newer version"):
+            await join_cluster(store, KEYSPACE)
+
+
+async def test_the_broker_that_has_to_be_upgraded_is_named() -> None:
+    async with MemoryStore() as store:
+        await join_cluster(store, KEYSPACE)
+        registrations = [BrokerRegistration("new", "h:1", features=FEATURES), BrokerRegistration("old", "h:2")]
+        await store.txn([], [Put(KEYSPACE.broker(r.broker_id), encode_broker(r)) for r in registrations])
+        assert (await read_versions(store, KEYSPACE)).too_old(NEWEST_LEVEL) == ["old"]
+        assert "broker old runs an older version" in await feature_obstacle(store, KEYSPACE, ELASTIC)
