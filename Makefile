@@ -6,11 +6,13 @@ PROTO_VENV := .venv-proto
 OTHER_VENV := .venv-other
 # The tests start hundreds of processes: without stored bytecode each would compile all modules.
 unexport PYTHONDONTWRITEBYTECODE
+# More workers than two cores can run at once, because many tests wait for processes and timeouts.
+PYTEST := $(BIN)/python -m pytest -n 5 --dist worksteal
 PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo screenshots test test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
-.PHONY: check proto proto-check kafka-tables deploy-check clean
+.PHONY: help demo screenshots test test-integration test-system test-all test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
+.PHONY: check tiers-check helm proto proto-check kafka-tables deploy-check clean
 
 help: ## List the recipes
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-17s %s\n", $$1, $$2}'
@@ -21,13 +23,21 @@ demo: $(VENV)/.server ## Publish and read 27,004 real flights, split and merge s
 screenshots: $(VENV)/.dev ## Take the README's picture of the console, with Debian's chromium
 	PYTHONPATH=tests $(BIN)/python tests/screenshots.py
 
-test: $(VENV)/.dev $(BIN)/helm ## All tests but those of clusters under load
-	$(BIN)/python -m pytest -n 5 --dist worksteal  # on two cores, too: many tests wait for processes and timeouts
+test: $(VENV)/.test ## The unit tests of all packages; needs only Python
+	$(PYTEST) --tier unit
 
-test-fast: $(VENV)/.dev ## The tests of brokers, bookies and the client alone
-	$(BIN)/python -m pytest -n 4 --dist worksteal $(addprefix tests/,wire rpc node ledger bookie repair managed_log shard placement broker client)
+test-integration: $(VENV)/.dev ## The slow tests, and those that start processes: the manual, the CLI, etcd, Kafka clients, pipelines
+	$(PYTEST) --tier integration
 
-test-delayed: $(VENV)/.dev $(BIN)/helm ## The tests with random delays, which find those that rely on an order of events: SEED=x; ONLY= selects tests
+test-system: $(VENV)/.dev helm ## The tests that need root, Helm, the git history, or Debian's chromium, postgresql, prometheus and strace
+	$(PYTEST) --tier system
+
+test-all: $(VENV)/.dev helm ## All three tiers of tests
+	$(PYTEST)
+
+test-fast: test
+
+test-delayed: $(VENV)/.dev helm ## The tests with random delays, which find those that rely on an order of events: SEED=x; ONLY= selects tests
 	$(BIN)/python -m pytest -n 10 --dist worksteal -p testing.delays --delays $(or $(SEED),$(shell date +%s)) $(ONLY)
 
 test-other-python: $(VENV)/.dev $(OTHER_VENV)/.ready ## The client's tests on the newest other Python of this machine
@@ -39,7 +49,7 @@ cluster-test: $(VENV)/.dev ## Real processes under load that are killed, paused,
 kafka-clients: $(VENV)/.dev ## Kafka's clients and tools, which are downloaded, against a broker; REAL_KAFKA=1: against Kafka itself
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/kafka/clients)
 
-kubernetes: $(VENV)/.dev $(BIN)/helm $(VENV)/kubernetes/bin/kubectl ## The chart and the commands of its page, with the control plane of Kubernetes, which micromamba downloads
+kubernetes: $(VENV)/.dev helm $(VENV)/kubernetes/bin/kubectl ## The chart and the commands of its page, with the control plane of Kubernetes, which micromamba downloads
 	CI=true $(BIN)/python -m pytest -n 2 tests/cluster/test_kubernetes.py  # CI: a skipped test is a failure
 
 packaging: $(VENV)/.dev $(VENV)/debian/.ready $(VENV)/compose/bin/docker-compose ## The manual's commands for systemd, Docker and Compose, with a Debian that debootstrap downloads
@@ -109,7 +119,10 @@ check: $(VENV)/.dev proto-check deploy-check ## Linters, types, import rules, ge
 	$(BIN)/buf lint
 	$(BIN)/lint-imports
 
-deploy-check: $(VENV)/.dev $(BIN)/helm ## Linters for what is in deploy/
+tiers-check: $(VENV)/.dev ## Check that every test is in exactly one tier
+	PYTHONPATH=tests $(BIN)/python -m testing.tiers
+
+deploy-check: $(VENV)/.dev helm ## Linters for what is in deploy/
 	$(BIN)/hadolint deploy/Dockerfile
 	$(BIN)/yamllint --strict --config-file deploy/yamllint.yaml deploy
 	$(BIN)/check-jsonschema --builtin-schema vendor.compose-spec deploy/compose.yaml
@@ -144,12 +157,19 @@ $(VENV)/.server: pyproject.toml | $(VENV)/bin/python
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[server]'
 	@touch $@
 
-$(VENV)/.dev: pyproject.toml | $(VENV)/bin/python
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[server,dev]'
+$(VENV)/.test: pyproject.toml | $(VENV)/bin/python
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[server,schemas,snappy,test]'
 	@touch $@ $(VENV)/.server
 
-$(BIN)/helm: | $(VENV)/.dev
-	PYTHONPATH=tests $(BIN)/python -m testing.helm install
+$(VENV)/.dev: pyproject.toml | $(VENV)/bin/python
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[server,dev]'
+	@touch $@ $(VENV)/.server $(VENV)/.test
+
+helm: $(if $(shell command -v helm),,$(VENV)/helm/bin/helm) ## Install Helm from conda-forge, unless it is on the PATH
+
+$(VENV)/helm/bin/helm: | $(VENV)/bin/python
+	@command -v micromamba >/dev/null || { echo "Helm is missing: put helm on the PATH, or install micromamba to download it"; exit 1; }
+	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/helm --channel conda-forge kubernetes-helm=4
 
 $(VENV)/kubernetes/bin/kubectl: | $(VENV)/bin/python
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(VENV)/kubernetes --channel conda-forge kubernetes-server=1.34 kubernetes-client=1.34

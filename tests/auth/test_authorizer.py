@@ -125,6 +125,7 @@ def signed(**claims: object) -> str:
     )
 
 
+@pytest.mark.slow
 async def test_a_flood_of_bad_tokens_takes_no_memory_and_keeps_no_one_out(
     store: MemoryStore, view: AccessView, provider: JwtTokens
 ) -> None:

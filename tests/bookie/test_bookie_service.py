@@ -256,6 +256,7 @@ async def test_ready_answers_are_sent_before_a_stream_ends_with_an_error(
     assert (await stream.receive()).error.reason == MALFORMED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["AddEntries", "ReadEntries", "ReadLac"])
 async def test_random_bytes_only_end_their_own_stream(
     channel: grpc.aio.Channel, client: GrpcBookie, writer: Any, method: str
@@ -413,6 +414,7 @@ async def started(directory: Path, port: int) -> tuple[asyncio.subprocess.Proces
     return process, address
 
 
+@pytest.mark.process
 async def test_a_client_survives_the_kill_of_its_bookie_and_reconnects(tmp_path: Path, writer: Any) -> None:
     process, address = await started(tmp_path, 0)
     client = GrpcBookie("bookie0", address)

@@ -42,6 +42,7 @@ async def killed_after(directory: Path, lines: int) -> list[str]:
     return lines_read
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("lines", [1, 400, 3000])
 async def test_every_answered_add_is_there_after_a_kill(tmp_path: Path, lines: int) -> None:
     lines_read = await killed_after(tmp_path, lines)
@@ -74,6 +75,7 @@ async def check_ledger(bookie: Bookie, ledger_id: int, last: int) -> None:
     assert lac.last_entry >= last
 
 
+@pytest.mark.process
 async def test_every_answered_fence_is_there_after_a_kill(tmp_path: Path) -> None:
     process = await asyncio.create_subprocess_exec(*PROCESS, str(tmp_path), "4", "400", stdout=asyncio.subprocess.PIPE)
     assert process.stdout is not None
@@ -160,6 +162,7 @@ def test_the_trace_reader_sees_an_answer_before_its_sync() -> None:
         assert answered_before_synced("\n".join(wrong)) == (1, ["7-0"]), wrong
 
 
+@pytest.mark.system
 def test_no_add_is_answered_before_the_log_that_holds_it_is_synced(tmp_path: Path) -> None:
     strace = shutil.which("strace")
     if strace is None:

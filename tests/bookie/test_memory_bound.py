@@ -8,6 +8,8 @@ import re
 import sys
 from pathlib import Path
 
+import pytest
+
 from magnetar.bookie.storage.rocksdb import MEMTABLE_FULL_MIN, MEMTABLE_SHARE, RocksEntryStore
 
 MIB = 1 << 20
@@ -57,6 +59,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.process
 async def test_memory_stays_near_its_limit_while_eight_times_as_much_is_added(tmp_path: Path) -> None:
     memory_bytes = 16 * MIB
     process = await asyncio.create_subprocess_exec(

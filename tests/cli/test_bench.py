@@ -272,6 +272,7 @@ def test_percentiles_are_exact_to_three_digits() -> None:
     assert latencies.figures_ms()["max"] == pytest.approx(3.6e6, 1e-3)
 
 
+@pytest.mark.slow
 def test_payloads_come_in_groups_with_keys_in_turn() -> None:
     payloads = generated(10, 3, 5000)
     group = payloads.next()

@@ -137,6 +137,7 @@ def test_both_faces_connect_alike() -> None:
     assert arguments(magnetar.client.connect) == arguments(magnetar.client.sync.connect)
 
 
+@pytest.mark.process
 def test_a_program_that_connects_has_nothing_on_stderr_from_grpc() -> None:
     """gRPC names there what it does not know in its settings, and connections that fail."""
     program = """

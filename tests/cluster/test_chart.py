@@ -118,7 +118,7 @@ def pods(tmp_path: Path) -> Iterator[Pods]:
     if os.geteuid():
         pytest.skip("network namespaces need root")
     if not HELM.exists():
-        pytest.skip("Helm is missing: run `make .venv/bin/helm`")
+        pytest.skip("Helm is missing: run `make helm`")
     pods = Pods(tmp_path)
     try:
         yield pods

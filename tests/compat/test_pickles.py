@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 
+import pytest
 from compat import pickles
 
 from testing.released_version import COMPAT_DATA, released_environment
@@ -20,6 +21,7 @@ def test_pickles_of_the_release_load():
     assert pickles.loaded(RECORDED) == DESCRIPTIONS
 
 
+@pytest.mark.system
 def test_the_release_loads_current_pickles(tmp_path):
     current = {name: one for name, one in pickles.written().items() if name in RECORDED}
     ran = subprocess.run(

@@ -25,7 +25,7 @@ from magnetar.rpc.version import VERSION
 from testing.command_tree import command_tree
 from testing.helm import CHART, HELM, VARIANTS, environment, rendered, workloads
 
-pytestmark = pytest.mark.skipif(not HELM.exists(), reason="Helm is missing: run `make .venv/bin/helm`")
+pytestmark = pytest.mark.skipif(not HELM.exists(), reason="Helm is missing: run `make helm`")
 every_variant = pytest.mark.parametrize("variant", VARIANTS)
 
 

@@ -124,8 +124,14 @@ def test_no_block_has_a_language_that_is_not_run() -> None:
     assert {block.language for page in PAGES for block in blocks_of(page)} <= {"sh", "python", "text", ""}
 
 
+def case_of(page: Path) -> object:
+    """The README's example is part of the unit tier."""
+    marks = () if page == ROOT / "README.md" else pytest.mark.process
+    return pytest.param(page, marks=marks, id=str(page.relative_to(ROOT)).removeprefix("docs/"))
+
+
 @pytest.mark.timeout(PAGE_S + 30)
-@pytest.mark.parametrize("page", RUN_HERE, ids=lambda page: str(page.relative_to(ROOT)).removeprefix("docs/"))
+@pytest.mark.parametrize("page", [case_of(page) for page in RUN_HERE])
 def test_a_page_runs_and_prints_what_it_shows(
     page: Path, server: dict[str, str], tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -197,6 +197,7 @@ def test_a_group_without_a_verb_shows_its_help(capfd: pytest.CaptureFixture[str]
     assert err == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shell", "variables"),
     [
@@ -218,6 +219,7 @@ def test_a_shell_is_told_which_words_may_come_next(
     assert "delete" not in out
 
 
+@pytest.mark.process
 def test_help_needs_neither_grpc_nor_a_table() -> None:
     program = (
         "import sys; from magnetar.cli import verbs; code = verbs.run_command_line(['--version']); "
@@ -228,6 +230,7 @@ def test_help_needs_neither_grpc_nor_a_table() -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
+@pytest.mark.process
 def test_help_takes_little_more_than_the_library_that_prints_it() -> None:
     """Processor time of both in turns, the least of three runs: other programs on the machine change both."""
 
@@ -250,6 +253,7 @@ def test_shells_complete_the_command(
     assert "magnetar" in capsys.readouterr().out
 
 
+@pytest.mark.process
 def test_a_new_shell_completes_the_command_once_that_is_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -137,6 +137,7 @@ def test_a_pipeline_writes_its_first_table(
     copied(environment, FILES[kind](tmp_path), tmp_path)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("environment", ["postgres"], indirect=True)
 def test_a_pipeline_writes_its_first_table_in_postgresql(environment: Environment, tmp_path: Path) -> None:
     if PROGRAMS is None:

@@ -7,6 +7,8 @@ import re
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 TESTS = Path(__file__).resolve().parents[1]
 FAULTS = (TESTS / "FAULTS.md").read_text()
 TROUBLES = (TESTS / "kafka/TROUBLES.md").read_text()
@@ -32,6 +34,7 @@ def test_a_case_is_shown_by_a_test_or_says_why_not() -> None:
         assert REFERENCE.search(text) or "Not yet:" in text, number
 
 
+@pytest.mark.slow
 def test_a_test_that_is_named_exists() -> None:
     for reference in sorted(set(REFERENCE.findall(FAULTS + TROUBLES))):
         path, _, name = reference.partition("::")

@@ -13,7 +13,10 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-ROOT = Path(__file__).resolve().parents[2]
+import pytest
+
+from testing.checkout import ROOT, project_files
+
 SOURCE_ROOTS = ("proto", "metadata", "bookies", "serving", "client")
 TOP_LEVEL = {*SOURCE_ROOTS, "tests", "deploy", "docs"}
 IMPURE_IMPORTS = {"asyncio", "grpc", "google", "time", "random", "logging", "structlog", "threading", "socket"}
@@ -80,12 +83,7 @@ def _statements(tree: ast.Module) -> Iterator[ast.AST]:
 
 
 def test_the_top_level_folders_are_the_fixed_ones() -> None:
-    listing = subprocess.run(
-        ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
-        cwd=ROOT, capture_output=True, text=True, check=True,
-    )  # fmt: skip
-    folders = {line.partition("/")[0] for line in listing.stdout.splitlines() if "/" in line}
-    assert {folder for folder in folders if not folder.startswith(".")} == TOP_LEVEL
+    assert {path.relative_to(ROOT).parts[0] for path in project_files() if path.parent != ROOT} == TOP_LEVEL
 
 
 def test_the_namespace_package_has_no_init_file_and_every_subpackage_has_one() -> None:
@@ -110,6 +108,7 @@ def test_every_source_root_has_a_readme() -> None:
         assert (ROOT / folder / "README.md").exists(), folder
 
 
+@pytest.mark.slow
 def test_pure_modules_import_nothing_that_acts() -> None:
     def acts(imported: str) -> bool:
         is_message = imported == "magnetar.v1" or (imported.startswith("magnetar.") and imported.endswith("_pb2"))
@@ -165,6 +164,7 @@ def test_the_wheel_and_the_editable_install_name_the_same_roots() -> None:
     assert hatch["targets"]["wheel"]["packages"] == [f"{root}/magnetar" for root in SOURCE_ROOTS]
 
 
+@pytest.mark.process
 def test_the_client_and_the_command_start_without_what_only_servers_need() -> None:
     program = (
         "import sys; import magnetar.client, magnetar.cli.verbs; magnetar.cli.verbs.build_app(); "

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 from docs.manual import PAGES, ROOT
 
+from testing.checkout import project_files
 from testing.command_tree import command_tree
 
 RECIPES = set(re.findall(r"^([a-z-]+):.*##", (ROOT / "Makefile").read_text(), re.MULTILINE))
@@ -18,8 +18,7 @@ FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 
 def texts() -> list[Path]:
     """All pages of the repository, those beside the code among them."""
-    listing = subprocess.run(["git", "ls-files", "*.md"], cwd=ROOT, capture_output=True, text=True, check=True)
-    return [path for line in listing.stdout.splitlines() if (path := ROOT / line).exists()]
+    return [path for path in project_files() if path.suffix == ".md"]
 
 
 def anchors(path: Path) -> set[str]:

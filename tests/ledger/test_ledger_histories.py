@@ -8,6 +8,7 @@ finishes.
 from __future__ import annotations
 
 import hypothesis.strategies as st
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -160,7 +161,7 @@ class LedgerHistory(RuleBasedStateMachine):
         world.check()
 
 
-TestLedgerHistories = LedgerHistory.TestCase
+TestLedgerHistories = pytest.mark.slow(LedgerHistory.TestCase)
 TestLedgerHistories.settings = settings(
     max_examples=120,
     stateful_step_count=60,

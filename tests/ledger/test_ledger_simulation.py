@@ -143,6 +143,7 @@ class History:
         world.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", range(10))
 def test_nothing_confirmed_is_ever_lost(part: int) -> None:
     for seed in range(part, SEEDS, 10):
@@ -164,6 +165,7 @@ REACHED = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_histories_reach_what_they_are_for() -> None:
     """A simulation that does not reach these events finds no bugs."""
     events = "\n".join(line for seed in range(200) for line in History(seed).run())
@@ -189,6 +191,7 @@ BUGS = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_simulation_finds_planted_bugs(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     module, right, wrong = BUGS[bug]

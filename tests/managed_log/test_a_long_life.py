@@ -151,6 +151,7 @@ class Life:
         await self.cluster.vanish(opened.broker_id)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 async def test_nothing_that_was_answered_is_ever_lost(
     cluster: Cluster, seed: int, monkeypatch: pytest.MonkeyPatch

@@ -181,6 +181,7 @@ async def test_cursors_that_are_lost_are_known_to_be_missing(cluster: Cluster, k
     assert {*successor.log.cursors} == {*known}
 
 
+@pytest.mark.slow
 async def test_nothing_is_deleted_before_missing_cursors_are_there_again(cluster: Cluster) -> None:
     settings = replace(FAST, segment_bytes=2_000)
     owner = await cluster.open(settings=settings)

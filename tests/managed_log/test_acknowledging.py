@@ -276,6 +276,7 @@ async def test_an_ensemble_change_of_unknown_outcome_holds_up_neither_acknowledg
     await cluster.check()
 
 
+@pytest.mark.slow
 async def test_the_state_of_a_million_holes_survives(cluster: Cluster) -> None:
     owner = await with_messages(cluster, 2)
     batch = owner.send(*([b""] * 200_000))

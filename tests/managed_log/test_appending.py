@@ -274,6 +274,7 @@ async def test_a_segment_that_ends_by_age_while_its_successor_is_being_linked_mo
     await cluster.check()
 
 
+@pytest.mark.slow
 async def test_old_segments_move_to_pages_and_are_read_from_there(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -122,6 +122,7 @@ async def test_little_is_read_ahead_where_the_cache_is_small(cluster: Cluster) -
     assert len(owner.cache.get(SHARD_ID, first[-1].end_offset, 1 << 20)) <= len(first)
 
 
+@pytest.mark.slow
 async def test_history_is_whole_whatever_the_sizes_of_its_entries(cluster: Cluster) -> None:
     owner = await cluster.open(settings=SMALL, cache_bytes=64 << 20)
     rng = Random(3)

@@ -59,6 +59,7 @@ async def test_the_next_owner_replays_few_of_many_small_batches_that_share_entri
     assert successor.log.producers_covered_offset >= 500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parts", [1, 6])
 @pytest.mark.parametrize("since", [0, 300], ids=["just stored", "stored before 300 changes"])
 async def test_of_the_cursors_the_next_owner_reads_their_last_snapshot_and_what_changed_since(
@@ -367,6 +368,7 @@ class Workload:
             assert not any(cursor.is_acked(offset) for offset in range(300) if offset not in asked)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crash", [hang, hang_after])
 @pytest.mark.parametrize("at", range(36))
 async def test_a_crash_at_any_transaction_loses_nothing_that_was_answered(

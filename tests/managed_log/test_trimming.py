@@ -249,6 +249,7 @@ async def test_a_takeover_after_trimming_still_has_what_the_producers_table_lack
     assert successor.log.start_offset <= successor.log.producers_covered_offset
 
 
+@pytest.mark.slow
 async def test_long_histories_are_trimmed_in_bounded_transactions_through_their_pages(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -356,6 +357,7 @@ async def test_a_deletion_leaves_no_ledger_that_stale_reads_do_not_show(cluster:
     assert not cluster.store.stale[key]
 
 
+@pytest.mark.slow
 async def test_a_deletion_that_was_cut_off_is_finished_by_the_next_owner(cluster: Cluster) -> None:
     owner = await filled(cluster, 40)
     seen = iter(range(100))

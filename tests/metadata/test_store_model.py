@@ -327,7 +327,7 @@ def test_a_store_in_a_server_keeps_the_rules(served_engine: Any, request: pytest
 
 QUICK = {"deadline": None, "derandomize": True, "database": None, "suppress_health_check": list(HealthCheck)}
 
-TestMemoryModel = MemoryMachine.TestCase
+TestMemoryModel = pytest.mark.slow(MemoryMachine.TestCase)
 TestMemoryModel.settings = settings(max_examples=40, stateful_step_count=40, **QUICK)  # type: ignore[arg-type]
-TestSqliteModel = SqliteMachine.TestCase
+TestSqliteModel = pytest.mark.slow(SqliteMachine.TestCase)
 TestSqliteModel.settings = settings(max_examples=15, stateful_step_count=40, **QUICK)  # type: ignore[arg-type]

@@ -53,6 +53,7 @@ async def test_a_record_that_could_not_be_read_does_not_stop_later_changes(monke
     await follower.close()
 
 
+@pytest.mark.slow
 async def test_a_listing_that_cannot_be_read_is_repeated_ever_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """It may have a hundred thousand records."""
     store, sleep, pauses, enough = MemoryStore(), asyncio.sleep, [], asyncio.Event()

@@ -190,6 +190,7 @@ async def test_a_refused_request_is_not_read() -> None:
     assert passed < 1 << 20
 
 
+@pytest.mark.slow
 async def test_a_compressed_request_may_not_grow_beyond_the_limit(channel: grpc.aio.Channel) -> None:
     """Everyone may check the health."""
     call = channel.unary_unary("/grpc.health.v1.Health/Check")(

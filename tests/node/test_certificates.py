@@ -83,11 +83,13 @@ async def call(authority: Authority, port: int, uri: str) -> bytes:
         return answer
 
 
+@pytest.mark.process
 async def test_a_certificate_says_who_calls(authority: Authority, port: int) -> None:
     assert await call(authority, port, "spiffe://test/bookie") == b"bookie"
     assert await call(authority, port, "spiffe://test/operator/ann") == b"operator:ann"
 
 
+@pytest.mark.process
 async def test_another_cluster_has_no_access_even_with_the_same_ca(authority: Authority, port: int) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call(authority, port, "spiffe://production/broker")

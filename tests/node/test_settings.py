@@ -207,6 +207,7 @@ def test_an_assignment_without_an_equals_sign_is_refused() -> None:
     assert "--set needs key=value" in refusal("broker", "id")
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(sorted(MODELS)), st.dictionaries(st.sampled_from(sorted(BookieSettings.model_fields)), st.text())
 )

@@ -296,6 +296,7 @@ def ledgers(draw: st.DrawFn) -> LedgerRecord:
     return closed_ledger(5, 40, *fragments)
 
 
+@pytest.mark.slow
 @given(record=ledgers(), living=st.sets(st.sampled_from(NAMES)), data=st.data())
 @settings(max_examples=150, derandomize=True, database=None, deadline=None)
 def test_copies_end_with_no_copy_lost_none_doubled_and_nothing_left_that_could_be_moved(

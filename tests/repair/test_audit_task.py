@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
 from structlog.testing import capture_logs
 
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
@@ -95,6 +96,7 @@ async def test_a_bookie_that_starts_is_no_reason_for_a_warning(world: RepairWorl
         await world.until(named, "the log names it")
 
 
+@pytest.mark.slow
 async def test_the_return_of_a_bookie_ends_unfinished_copies(world: RepairWorld) -> None:
     await world.start("abcd")
     await some_ledgers(world)
@@ -201,6 +203,7 @@ async def test_undraining_ends_the_copies_that_are_not_finished(world: RepairWor
     assert await members(world) == {frozenset("abc")}
 
 
+@pytest.mark.slow
 async def test_a_target_that_dies_is_replaced_and_its_claim_removed(world: RepairWorld) -> None:
     await world.start("abcd")
     await some_ledgers(world)
@@ -265,6 +268,7 @@ async def test_while_repair_is_switched_off_no_copy_starts(world: RepairWorld) -
     await world.until(begun, "repair continues")
 
 
+@pytest.mark.slow
 async def test_the_sweep_finds_what_no_change_has_shown(world: RepairWorld) -> None:
     await world.start("abcd")
     await world.put_ledger(closed_ledger(5, 30, (0, ("a", VACANT, "c"))))

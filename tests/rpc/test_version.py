@@ -9,6 +9,8 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
+import pytest
+
 import magnetar.client
 from magnetar.bookie.storage import entry_store
 from magnetar.broker.server import handshake
@@ -54,6 +56,7 @@ def test_the_changelog_begins_with_this_version() -> None:
     assert first[1] == (VERSION.replace(".dev0", " (unreleased)"))
 
 
+@pytest.mark.process
 def test_everything_tells_the_same_version() -> None:
     assert magnetar.client.__version__ == VERSION
     ran = subprocess.run([sys.executable, "-m", "magnetar", "--version"], capture_output=True, text=True)

@@ -43,6 +43,7 @@ def test_names_in_errors_are_no_orders_for_a_terminal() -> None:
         canonical(model(**{field: 5}))
 
 
+@pytest.mark.slow
 def test_a_large_list_of_values_is_compared_in_one_pass() -> None:
     """Here 200 fields have it. Each value with each other one would take hours."""
     values: list[object] = [*range(20_000), *([number] for number in range(10_000)), {"a": 1, "b": 2}]

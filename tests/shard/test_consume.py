@@ -486,6 +486,7 @@ async def test_acknowledgements_are_refused_that_wait_for_a_handle_which_does_no
         assert (await client.answer(6)).error.reason == common_pb2.ERROR_REASON_UNAVAILABLE
 
 
+@pytest.mark.slow
 async def test_a_client_that_does_not_read_blocks_only_itself(
     consume: Consume, publish: Publish, shard: int, broker: Broker
 ) -> None:
@@ -725,6 +726,7 @@ class Handle:
                 self._session._room_changed(False)
 
 
+@pytest.mark.slow
 async def test_of_thousands_of_handles_a_few_look_at_their_shards_when_a_client_has_taken_something() -> None:
     unused: Any = SimpleNamespace(metrics=None)
     session = ConsumeSession(unused, unused)

@@ -49,6 +49,7 @@ def openings(shard_id: int, handles: range) -> list[broker_pb2.OpenSubscription]
     ]
 
 
+@pytest.mark.slow
 async def test_a_refused_call_keeps_no_memory_of_its_request(calls: Calls) -> None:
     junk = b"\xff" * (4 << 20)
     await refusal(calls.raw("AdminService", "DescribeTopic", junk))
@@ -134,6 +135,7 @@ async def test_a_stream_is_not_read_while_many_requests_wait_for_its_handles_to_
         assert (await end).message == "hello may be sent only once"
 
 
+@pytest.mark.slow
 def test_the_cost_of_dropping_deliveries_does_not_depend_on_other_items() -> None:
     recorded = RecordedOutbox()
     handles = 10_000

@@ -65,6 +65,7 @@ async def test_a_malformed_frame_ends_its_stream_with_the_reason(calls: Calls, m
         assert response.FromString(last).error.reason == common_pb2.ERROR_REASON_MALFORMED
 
 
+@pytest.mark.slow
 async def test_random_frames_never_crash_the_server(calls: Calls, produce: Callable[[], ProduceClient]) -> None:
     rng = random.Random(7)
     shard = (await calls.resolve()).shards[0].shard_id

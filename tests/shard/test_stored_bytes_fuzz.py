@@ -64,6 +64,7 @@ def test_read_results_of_a_bookie_have_an_entry_for_each_have(data: bytes) -> No
             assert all((answer.entry is not None) == (answer.outcome is EntryOutcome.HAVE) for answer in answers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [pb.AddEntriesResponse, pb.ReadLacResponse])
 @given(data=st.data())
 def test_other_results_of_a_bookie_are_of_a_known_kind(kind: type, data: st.DataObject) -> None:

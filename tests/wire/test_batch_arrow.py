@@ -101,6 +101,7 @@ def test_the_memory_of_the_batch_lives_as_long_as_its_columns() -> None:
     assert found.column("payload").to_pylist() == COLUMNS.payloads
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None, max_examples=60)
 @given(st.sets(st.integers(0, COUNT - 1)))
 def test_a_selection_holds_the_selected_messages(wanted: set[int]) -> None:

@@ -95,6 +95,7 @@ def changed(data: bytes, at: int, form: str, value: int) -> bytes:
 # --- round trips ---
 
 
+@pytest.mark.slow
 @PROPERTY
 @given(messages(), st.sampled_from(Codec))
 def test_all_columns_come_back(content: Columns, codec: Codec) -> None:
@@ -102,6 +103,7 @@ def test_all_columns_come_back(content: Columns, codec: Codec) -> None:
     assert decode_batch(memoryview(encode(content, codec))) == content
 
 
+@pytest.mark.slow
 @PROPERTY
 @given(messages(), st.data())
 def test_a_selected_body_holds_the_selected_messages_of_each_column(content: Columns, draw: st.DataObject) -> None:
@@ -140,6 +142,7 @@ def test_the_payload_column_is_the_batch_itself() -> None:
     assert body.payload_offsets.tolist() == [0, 3, 3, 8]
 
 
+@pytest.mark.slow
 @PROPERTY
 @given(st.lists(st.integers(0, 65535), min_size=1, max_size=50))
 def test_slots_come_back_with_their_range(slots: list[int]) -> None:
@@ -166,6 +169,7 @@ def test_the_header_says_what_was_encoded() -> None:
     assert batch.count_of(data) == 4
 
 
+@pytest.mark.slow
 @PROPERTY
 @given(messages(), st.sampled_from(Codec), st.integers(-1, 1 << 62), st.none() | st.integers(0, (1 << 64) - 1))
 def test_a_restamped_batch_differs_in_its_place_in_the_chain_only(
@@ -397,6 +401,7 @@ def assemble(blocks: list[tuple[int, bytes]], codec: Codec = Codec.NONE) -> byte
     return reseal(header + directory + b"".join(stored))
 
 
+@pytest.mark.slow
 @PROPERTY
 @given(st.lists(messages(max_size=4), min_size=1, max_size=4), st.sampled_from(Codec))
 def test_several_blocks_are_one_batch(contents: list[Columns], codec: Codec) -> None:
@@ -440,6 +445,7 @@ def test_sealed_damage_is_decoded_or_refused_and_nothing_else(seed: bytes) -> No
         try_to_decode(reseal(damaged[:size] + rng.randbytes(rng.choice([0, rng.randint(0, 4)]))))
 
 
+@pytest.mark.slow
 def test_each_sealed_flip_and_truncation_is_decoded_or_refused_and_nothing_else() -> None:
     for seed in SEEDS:
         for bit in range(12 * 8, len(seed) * 8):
@@ -450,6 +456,7 @@ def test_each_sealed_flip_and_truncation_is_decoded_or_refused_and_nothing_else(
             try_to_decode(reseal(seed[:size]))
 
 
+@pytest.mark.slow
 @PROPERTY
 @given(st.binary(max_size=200), st.booleans())
 def test_random_bytes_are_refused(tail: bytes, sealed: bool) -> None:

@@ -98,6 +98,7 @@ def test_what_a_zstd_frame_claims_is_not_allocated() -> None:
         decompress(Codec.ZSTD, silent, 300)
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None, max_examples=300)
 @given(st.sampled_from(COMPRESSING), st.binary(max_size=60), st.integers(0, 1000))
 def test_random_bytes_are_data_of_exactly_the_size_or_refused(codec: Codec, data: bytes, size: int) -> None:
@@ -105,6 +106,7 @@ def test_random_bytes_are_data_of_exactly_the_size_or_refused(codec: Codec, data
         assert len(decompress(codec, data, size)) == size
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None, max_examples=300)
 @given(st.sampled_from(COMPRESSING), st.data())
 def test_flipped_bits_give_data_of_the_size_or_are_refused(codec: Codec, draw: st.DataObject) -> None:

@@ -50,6 +50,7 @@ def test_the_bytes_of_an_entry_never_change() -> None:
     assert encode_control(9, 7).hex() == "02 01 0000 00000000 0000000000000009 0000000000000007".replace(" ", "")
 
 
+@pytest.mark.slow
 @PROPERTY
 @given(st.integers(0, 1 << 62), st.integers(-(1 << 63), (1 << 63) - 1), st.lists(stored(), min_size=1, max_size=6))
 def test_batches_come_back_with_dense_offsets(

@@ -53,6 +53,7 @@ def for_kafka(body: BatchBody, first_offset: int = 0) -> list[tuple[int, KafkaRe
     return read_records(b"".join(records_of_body(body, first_offset, TIME_MS)))
 
 
+@pytest.mark.slow
 @PROPERTY
 @given(records_of_kafka, st.sampled_from(RecordsCodec))
 def test_native_consumers_read_what_kafka_clients_sent(records: list[KafkaRecord], codec: RecordsCodec) -> None:
@@ -66,6 +67,7 @@ def test_native_consumers_read_what_kafka_clients_sent(records: list[KafkaRecord
     assert [{name: property_bytes(value) for name, value in pairs.items()} for pairs in found] == sent
 
 
+@pytest.mark.slow
 @PROPERTY
 @given(records_of_kafka)
 def test_records_that_crossed_to_columns_and_back_are_the_same(records: list[KafkaRecord]) -> None:
@@ -176,6 +178,7 @@ def bombs() -> dict[RecordsCodec, bytes]:
     }
 
 
+@pytest.mark.slow
 def test_records_that_grow_beyond_the_limit_are_refused() -> None:
     for codec, data in bombs().items():
         records = seal_records([data], count=1, first_offset=0, attributes=codec, first_timestamp=0, max_timestamp=0)

@@ -24,6 +24,7 @@ def test_the_lowest_bit_is_first() -> None:
     assert selection.from_indices(10, [0, 3, 9]) == bytes([0b0000_1001, 0b0000_0010])
 
 
+@pytest.mark.slow
 @PROPERTY
 @given(chosen())
 def test_indices_come_back_ascending(case: tuple[int, set[int], set[int]]) -> None:
@@ -35,6 +36,7 @@ def test_indices_come_back_ascending(case: tuple[int, set[int], set[int]]) -> No
     assert list(selection.to_mask(encoded, count)) == [index in wanted for index in range(count)]
 
 
+@pytest.mark.slow
 @PROPERTY
 @given(chosen())
 def test_an_intersection_is_that_of_the_sets(case: tuple[int, set[int], set[int]]) -> None:
@@ -43,6 +45,7 @@ def test_an_intersection_is_that_of_the_sets(case: tuple[int, set[int], set[int]
     assert both == selection.from_indices(count, first & second)
 
 
+@pytest.mark.slow
 @PROPERTY
 @given(st.integers(1, 100), st.lists(st.tuples(st.integers(0, 100), st.integers(0, 100)), max_size=5))
 def test_ranges_are_half_open_and_stay_in_the_batch(count: int, pairs: list[tuple[int, int]]) -> None:

@@ -43,6 +43,7 @@ def test_a_file_that_cannot_be_written_does_not_delay_the_end(tmp_path: Path) ->
         check_no_failure(tmp_path / "none" / "failed")
 
 
+@pytest.mark.slow
 async def test_only_an_error_that_may_be_of_the_disk_keeps_a_bookie_down(bookies: BookieMaker) -> None:
     """Another one would keep a healthy bookie from coming back after a reboot."""
     bookie = await bookies.start()

@@ -280,6 +280,7 @@ async def test_a_directory_in_use_is_refused_and_free_again_after_the_holder(boo
     assert again.identity == first.identity
 
 
+@pytest.mark.process
 def test_a_lock_is_held_against_other_processes_and_dies_with_its_holder(tmp_path: Path) -> None:
     code = (
         "import sys; from pathlib import Path; from magnetar.bookie.storage.directory import DirectoryLock; "

@@ -49,6 +49,7 @@ async def test_flushes_are_idle_until_memtables_of_any_store_pile_up(tmp_path: P
     assert psutil.Process().ionice().ioclass == AS_ALL
 
 
+@pytest.mark.slow
 async def test_flushes_are_urgent_when_memtables_pile_up_and_while_the_store_closes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

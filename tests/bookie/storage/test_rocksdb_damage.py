@@ -155,6 +155,7 @@ def place_of(directory: Path, entry: bytes) -> tuple[Path, int]:
     raise AssertionError("no log has it")
 
 
+@pytest.mark.slow
 async def test_old_contents_of_a_recycled_log_are_not_recovered(recycled: Path, writer: Any) -> None:
     log, position = place_of(recycled, writer(7).entry(GROUPS - 1, PAYLOAD))
     assert log.stat().st_size > position + 500_000, "older records follow"
@@ -162,6 +163,7 @@ async def test_old_contents_of_a_recycled_log_are_not_recovered(recycled: Path, 
     assert await opens_as(recycled) == "whole"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("harm", ["flipped", "zeroed", "truncated"])
 @pytest.mark.parametrize("entry_id", [0, 1, 17, GROUPS // 2, GROUPS - 1])
 async def test_damage_of_a_recycled_log_is_detected(recycled: Path, writer: Any, entry_id: int, harm: str) -> None:
@@ -178,6 +180,7 @@ async def test_damage_of_a_recycled_log_is_detected(recycled: Path, writer: Any,
     assert await opens_as(recycled) in ("refused", "incomplete")
 
 
+@pytest.mark.slow
 async def test_a_torn_group_in_a_recycled_log_is_dropped_and_the_store_is_complete(recycled: Path, writer: Any) -> None:
     """The power fails while a group is written that was never synced: the side file does not have its number yet."""
     log, position = place_of(recycled, writer(7).entry(GROUPS - 1, PAYLOAD))
@@ -309,6 +312,7 @@ async def damaged_answers(directory: Path, writer: Any) -> tuple[int, list[bytes
     return sum(isinstance(value, Damaged) for value in values), values
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("percent", range(1, 100, 9))
 async def test_a_flipped_bit_of_a_blob_file_reads_as_damaged_never_as_absent(
     crashed: Path, writer: Any, percent: int
@@ -445,6 +449,7 @@ async def committed_until_it_fails(store: RocksEntryStore, entries: Sequence[byt
     raise AssertionError("it never failed")
 
 
+@pytest.mark.slow
 async def test_the_space_of_deleted_ledgers_is_freed_and_others_lose_nothing(tmp_path: Path, writer: Any) -> None:
     directory = tmp_path / "store"
     store = await open_store(directory)
@@ -466,6 +471,7 @@ async def test_the_space_of_deleted_ledgers_is_freed_and_others_lose_nothing(tmp
     assert sum(path.stat().st_size for path in (directory / "rocksdb").glob("*.blob")) < 2 * 60 * 8192
 
 
+@pytest.mark.slow
 async def test_the_space_of_ledgers_deleted_together_is_freed_without_rewriting(tmp_path: Path, writer: Any) -> None:
     directory = tmp_path / "store"
     store = await RocksEntryStore.open(directory, 1 << 30)

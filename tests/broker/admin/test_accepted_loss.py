@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+import pytest
+
 from magnetar.bookie.admission import Remove
 from magnetar.broker.broker import Broker
 from magnetar.client import EARLIEST
@@ -89,6 +91,7 @@ async def test_a_topic_goes_on_after_the_lasting_loss_of_two_disks(cluster: Clus
         assert await consumer.offsets(3, batch_size=1, handle=3) == [0, 2, 3]
 
 
+@pytest.mark.slow
 async def test_consumers_that_had_the_lost_messages_get_new_ones_with_the_same_offsets(cluster: Cluster) -> None:
     """They go on while an operator accepts the loss. What they had must not pass for the new messages."""
     broker = await cluster.start_broker()
@@ -117,6 +120,7 @@ async def test_consumers_that_had_the_lost_messages_get_new_ones_with_the_same_o
                     found.add((await consumer.receive(timeout=PATIENCE_S)).payload)
 
 
+@pytest.mark.slow
 async def test_a_topic_goes_on_whose_open_ledgers_were_deleted_after_the_backup_of_the_metadata(
     cluster: Cluster, connect: Connect
 ) -> None:

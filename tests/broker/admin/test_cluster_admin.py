@@ -54,6 +54,7 @@ async def describe(calls: Calls, name: str = "audit") -> pb.SubscriptionDescript
     return (await calls.admin("DescribeSubscription", request, pb.DescribeSubscriptionResponse)).subscription
 
 
+@pytest.mark.slow
 async def test_every_broker_describes_the_whole_topic_and_its_subscriptions(topic: Topic) -> None:
     async with ConsumeClient(topic.calls["c"]) as consumer:
         await consumer.open(topic.shards["c"], name="audit", messages=2)
@@ -75,6 +76,7 @@ async def test_every_broker_describes_the_whole_topic_and_its_subscriptions(topi
             assert (summary.backlog_messages, summary.consumers) == (MESSAGES * 3, 1)
 
 
+@pytest.mark.slow
 async def test_a_seek_at_any_broker_moves_the_subscription_in_all_shards_or_in_one(topic: Topic) -> None:
     request = pb.SeekSubscriptionRequest(topic=TOPIC, subscription="audit")
     request.position.offset = 3
@@ -96,6 +98,7 @@ async def test_a_seek_at_any_broker_moves_the_subscription_in_all_shards_or_in_o
         assert (await describe(calls)).backlog_messages == 9
 
 
+@pytest.mark.slow
 async def test_a_subscription_created_at_any_broker_misses_nothing_that_is_published_afterwards_anywhere(
     topic: Topic, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -141,6 +141,7 @@ async def test_a_token_allows_what_its_name_was_granted(operator: Person) -> Non
     assert await operator.topics() == ["a/b/c", "b/b/c"]
 
 
+@pytest.mark.slow
 async def test_a_list_of_few_topics_does_not_read_all_others(operator: Person, cluster: Cluster) -> None:
     """Else each client could keep the metadata store busy."""
     await operator.create("a/b/first")

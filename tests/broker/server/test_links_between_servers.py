@@ -75,6 +75,7 @@ async def test_shards_move_between_brokers_with_and_without_tls(
     assert calls[0].route(brokers[1].address) == brokers[1].address
 
 
+@pytest.mark.slow
 async def test_brokers_without_a_plain_port_serve_clients_and_publish_what_is_due(
     cluster: Cluster, certificate: ServerCertificate, tmp_path: Path
 ) -> None:

@@ -134,6 +134,7 @@ async def is_let_in(channel: grpc.aio.Channel, method: Any, caller: str) -> bool
     return False
 
 
+@pytest.mark.slow
 async def test_exactly_these_callers_get_in(services: list[Service]) -> None:
     expected = {name: set(callers) for callers, line in WHO_MAY.items() for name in line.split()}
     gate = Gate("test", authenticate, enforce(granted))

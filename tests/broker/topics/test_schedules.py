@@ -236,6 +236,7 @@ async def test_a_message_whose_schedule_cannot_be_opened_fails_when_its_producer
             await sending
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_split", [False, True])
 async def test_a_new_owner_publishes_a_list_again_that_the_old_one_has_published(
     cluster: Cluster,
@@ -421,6 +422,7 @@ async def test_a_refused_message_is_not_lost_when_a_later_one_is_stored_and_the_
     assert [len((await reader.receive()).payload) for _ in range(3)] == [1, 1, 200_000]
 
 
+@pytest.mark.slow
 async def test_a_schedule_refuses_more_than_it_can_remember(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scheduler_task, "SCHEDULED_MAX", 1)
     async with connect(broker.address, timeout=1.5) as client, client.producer("orders") as producer:
@@ -429,6 +431,7 @@ async def test_a_schedule_refuses_more_than_it_can_remember(broker: Broker, monk
             await producer.send(b"2", deliver_after=timedelta(hours=1))
 
 
+@pytest.mark.slow
 async def test_a_broker_that_has_too_many_delayed_messages_takes_a_few_more_in_each_schedule(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -631,6 +634,7 @@ async def test_times_that_cannot_be_and_clusters_that_are_too_old_are_refused(cl
         await producer.send(b"1", deliver_after=timedelta(1))
 
 
+@pytest.mark.slow
 async def test_a_schedule_goes_on_when_it_is_split_and_when_its_broker_stops(
     cluster: Cluster, broker: Broker, client: Client, reader: Reader
 ) -> None:

@@ -112,6 +112,7 @@ async def test_a_stream_gets_every_key_in_order_however_late_it_acknowledges(
     assert by_key(messages) == in_order(0)
 
 
+@pytest.mark.slow
 async def test_queues_and_readers_get_every_message_once(client: Client, topic: CutTopic) -> None:
     async with (
         client.queue_consumer(TOPIC, subscription="q", start=EARLIEST) as queue,
@@ -169,6 +170,7 @@ async def test_a_seek_delivers_all_shards_again_in_order(client: Client, topic: 
         assert by_key(await take(consumer, EACH)) == in_order(TOTAL, TOTAL + EACH)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key_ordered", [False, True], ids=["stream", "queue"])
 async def test_a_seek_while_shards_are_cut_begins_again_in_all_of_them(
     client: Client, topic: CutTopic, key_ordered: bool

@@ -119,6 +119,7 @@ async def check_stored(client: Client) -> None:
         assert numbers == list(range(int(key[1:]), EACH, KEYS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [crash, stop])
 async def test_brokers_leave_while_producers_and_consumers_are_at_work(
     cluster: Cluster, client: Client, how: Callable[[Cluster, Broker], Coroutine[Any, Any, None]]
@@ -140,6 +141,7 @@ async def test_brokers_leave_while_producers_and_consumers_are_at_work(
         assert len(messages) == EACH * len(PRODUCERS)
 
 
+@pytest.mark.slow
 async def test_shards_split_and_merge_while_producers_and_consumers_are_at_work(
     brokers: list[Broker], client: Client, connect: Callable[[Broker], Calls]
 ) -> None:
@@ -167,6 +169,7 @@ async def test_shards_split_and_merge_while_producers_and_consumers_are_at_work(
         assert len(messages) == EACH * len(PRODUCERS)
 
 
+@pytest.mark.slow
 async def test_a_planned_stop_costs_clients_no_lease_and_no_timeout(cluster: Cluster, client: Client) -> None:
     async with client.producer(TOPIC) as producer:
         await producer.send(b"0")

@@ -6,6 +6,8 @@ import asyncio
 from collections import defaultdict
 from contextlib import AsyncExitStack
 
+import pytest
+
 from magnetar.broker.broker import Broker
 from magnetar.client import EARLIEST, Backoff, Client, DeadLetter, Message, QueueConsumer, connect
 from testing.broker_world import PATIENCE_S, Cluster
@@ -39,6 +41,7 @@ def worker(client: Client, *, by_priority: bool) -> QueueConsumer:
     )
 
 
+@pytest.mark.slow
 async def test_keys_keep_their_order_and_each_message_that_fails_becomes_one_dead_letter(
     cluster: Cluster, broker: Broker
 ) -> None:

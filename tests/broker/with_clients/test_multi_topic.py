@@ -126,6 +126,7 @@ async def test_urgent_messages_that_only_another_consumer_can_get_hold_up_no_oth
             assert await received(queue, 1) == [("mails", b"newsletter")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefetch", [2, 1000])
 async def test_few_urgent_messages_beside_a_backlog_of_another_consumer_hold_up_no_others(
     client: Client, prefetch: int

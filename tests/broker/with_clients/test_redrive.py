@@ -58,6 +58,7 @@ async def received(client: Client, subscription: str, count: int) -> list[Messag
     return found
 
 
+@pytest.mark.slow
 async def test_only_the_subscription_that_failed_gets_them_as_they_were(client: Client) -> None:
     await fail(client, b"1", b"2", b"3")
     await client.admin.subscriptions.create("jobs", "other", type="queue")
@@ -81,6 +82,7 @@ async def test_only_the_subscription_that_failed_gets_them_as_they_were(client: 
         ]
 
 
+@pytest.mark.slow
 async def test_one_that_was_published_before_the_call_was_interrupted_is_stored_once(client: Client) -> None:
     await fail(client, b"1", b"2")
     await client.admin.topics.redrive(DEAD)
@@ -89,6 +91,7 @@ async def test_one_that_was_published_before_the_call_was_interrupted_is_stored_
     await received(client, "q", 2)
 
 
+@pytest.mark.slow
 async def test_they_survive_the_owners_of_both_topics(cluster: Cluster, broker: Broker) -> None:
     second = await cluster.start_broker("broker2")
     async with connect(f"{broker.address},{second.address}", timeout=PATIENCE_S) as client:

@@ -104,6 +104,7 @@ class Group:
         self.handled[message.key].append(number)
 
 
+@pytest.mark.slow
 async def test_members_that_come_and_go_handle_every_message_once_and_in_order(
     cluster: Cluster, client: Client
 ) -> None:
@@ -130,6 +131,7 @@ async def test_members_that_come_and_go_handle_every_message_once_and_in_order(
     assert 2 * len(released) == len(group.events), "leaving the block releases all"
 
 
+@pytest.mark.slow
 async def test_keys_keep_their_order_when_shards_are_cut_while_members_come_and_go(client: Client) -> None:
     """Also those of messages that a member had and did not acknowledge when its shard moved or was sealed."""
     handled: dict[object, list[int]] = defaultdict(list)
@@ -270,6 +272,7 @@ async def test_an_old_client_keeps_its_shards_until_it_ends(cluster: Cluster, cl
             await eventually(lambda: are_even(cluster, 2))
 
 
+@pytest.mark.slow
 def test_a_blocking_member_is_told_in_its_own_thread(tmp_path: Any) -> None:
     from testing.forked_standalone import standalone
 

@@ -55,6 +55,7 @@ async def test_readers_and_new_subscriptions_begin_at_or_behind_a_message(client
         assert (await stream.receive()).payload == b"3"
 
 
+@pytest.mark.slow
 async def test_a_checkpoint_from_before_a_split_is_complete(client: Client) -> None:
     sent = await publish(client, "log", 4)
     await client.admin.subscriptions.create("log", "keeps", start=EARLIEST)

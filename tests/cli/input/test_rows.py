@@ -98,6 +98,7 @@ def test_input_that_ends_inside_quotes_is_an_error() -> None:
         read(b'a,b\n1,"open\nand more\n', Format.csv)
 
 
+@pytest.mark.slow
 def test_an_unclosed_quote_is_found_before_it_takes_all_memory() -> None:
     rows = TextInput(Reading(Format.csv))
     list(rows.feed(b'a\n"'))
@@ -112,6 +113,7 @@ def test_a_line_without_an_end_is_found_before_it_takes_all_memory() -> None:
         feed_twice_the_limit(rows, b"x" * (1 << 20))
 
 
+@pytest.mark.slow
 def test_a_huge_row_comes_whole_from_small_pieces() -> None:
     quoted = b'1,"' + b'line ""x"",\r\n' * 300_000 + b'"'
     rows = TextInput(Reading(Format.csv, "id"))
@@ -151,6 +153,7 @@ texts = st.text(alphabet='a",\n\r-é', max_size=6)
 tables = st.lists(st.lists(texts, min_size=2, max_size=2), max_size=6)
 
 
+@pytest.mark.slow
 @given(tables, st.sampled_from(["\n", "\r\n"]), st.booleans(), st.lists(st.integers(min_value=0), max_size=8))
 def test_csv_is_read_as_it_was_written_however_its_bytes_are_cut(
     table: list[list[str]], line_end: str, quote_all: bool, cuts: list[int]

@@ -465,6 +465,7 @@ async def test_an_acknowledgement_without_an_answer_fails_after_the_timeout_with
         cluster.on_ack = lambda: Fate.STORE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("kind", ["stream", "queue"])
 async def test_under_random_failures_every_message_is_seen_once_and_ends_acknowledged(

@@ -350,6 +350,7 @@ async def test_who_takes_a_queue_in_batches_has_more_than_one_message_here(
         await cluster.until(lambda: len(session.pending) == 100)
 
 
+@pytest.mark.slow
 async def test_a_stream_reads_on_however_much_there_is(client: Client, shard: Shard) -> None:
     async with client.producer("clicks", batching=Batching(max_messages=100)) as producer:
         await producer.send_many([bytes(20_000)] * 5000)

@@ -483,6 +483,7 @@ async def test_a_reader_of_what_is_new_needs_no_sealed_shard(
         assert numbers(await take(reader, 1)) == [30]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("drained", [True, False])
 async def test_a_lost_shard_is_reported_only_if_the_subscription_still_needs_it(
     cluster: ScriptedCluster,

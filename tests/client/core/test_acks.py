@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -75,6 +76,7 @@ def test_unanswered_acknowledgements_are_known_in_every_state() -> None:
     assert shard.unanswered() == [(1, 3), (5, 7)]
 
 
+@pytest.mark.slow
 @given(st.sets(st.integers(0, 60)))
 def test_ranges_are_the_same_offsets(offsets: set[int]) -> None:
     ranges = ranges_of(list(offsets))
@@ -83,6 +85,7 @@ def test_ranges_are_the_same_offsets(offsets: set[int]) -> None:
     assert merged(ranges_of([offset])[0] for offset in offsets) == ranges
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 19), st.integers(0, 20)), max_size=30))
 def test_a_hold_knows_what_is_held(steps: list[tuple[bool, int, int]]) -> None:
     hold, held = Hold(100, 20), set[int]()

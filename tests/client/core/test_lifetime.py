@@ -423,6 +423,7 @@ def in_a_child(*uses):
 """
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("parent", [ASYNCHRONOUS_PARENT, BLOCKING_PARENT], ids=["asynchronous", "blocking"])
 async def test_a_forked_child_can_connect_if_its_parent_had_closed_every_client(
     broker: ScriptedBroker, parent: str
@@ -469,6 +470,7 @@ else:
 """
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(("lives_s", "printed"), [("0.05", ["False"]), ("60", ["True", "ClientClosed"])])
 def test_a_fork_waits_for_threads_of_grpc_that_are_ending(lives_s: str, printed: list[str]) -> None:
     """In the child gRPC would wait for them without end. If they live on, gRPC is in use."""

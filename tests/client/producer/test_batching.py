@@ -142,6 +142,7 @@ messages = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(messages, st.booleans())
 def test_dividing_keeps_every_message_its_slot_and_its_cost(
     given_messages: list[tuple[bytes, bytes | None, int]], encode_first: bool

@@ -306,6 +306,7 @@ async def test_the_window_bounds_what_is_under_way(cluster: ScriptedCluster, cli
     assert unanswered[-1] > 10_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 async def test_every_message_is_stored_once_and_each_key_in_order_under_random_failures(
     cluster: ScriptedCluster, seed: int

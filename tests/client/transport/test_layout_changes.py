@@ -28,6 +28,7 @@ def in_order(cluster: ScriptedCluster, shards: list[Shard]) -> dict[bytes, list[
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [0, 5, 30])
 @pytest.mark.parametrize("answered", [True, False])
 async def test_each_message_is_stored_once_and_keys_stay_in_order_through_a_split(

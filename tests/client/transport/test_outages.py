@@ -15,6 +15,7 @@ from testing.scripted_broker import ScriptedCluster, Shard, error
 from testing.timeouts import outages_reported_after
 
 
+@pytest.mark.slow
 async def test_iteration_goes_on_after_an_outage_and_keeps_acknowledgements(
     cluster: ScriptedCluster, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:

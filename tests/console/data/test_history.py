@@ -8,6 +8,8 @@ from math import isnan
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
+
 from magnetar.client import ClusterTraffic, CutPart, PastCut, SubscriptionBehind, TopicDescription, TopicTraffic
 from magnetar.console.data.history import CLUSTER, COARSE, FINE, HOURS, SERIES_MAX, TREND_POINTS, TrafficHistory
 from magnetar.console.data.saved_history import BYTES_MAX, FILE, decoded, encoded, read_history, write_history
@@ -52,6 +54,7 @@ def test_memory_is_bounded_and_the_cluster_stays() -> None:
     assert known(history.series(CLUSTER, 0.0, FINE)[0]) == [1.0]
 
 
+@pytest.mark.slow
 def test_a_restart_keeps_five_weeks_also_of_ten_thousand_topics(tmp_path: Path) -> None:
     history = TrafficHistory()
     start_s = 1000.0 * HOURS.step_s

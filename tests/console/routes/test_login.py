@@ -191,6 +191,7 @@ def test_wrong_tokens_are_refused_and_then_no_longer_tried(browser: httpx.Client
     assert log_in(browser, tokens["eve"]).url.path == "/"
 
 
+@pytest.mark.system
 @pytest.mark.skipif(not CHROMIUM, reason="Debian's chromium is not installed")
 def test_a_person_logs_in_is_refused_what_the_token_may_not_do_and_logs_out(
     console: str, tokens: dict[str, str]

@@ -66,6 +66,7 @@ async def test_a_search_forwards_goes_on_in_shards_that_were_split_since(
     assert sorted(ids_on(answer) + ids_on(newer)) == sorted(map(str, sent))
 
 
+@pytest.mark.slow
 async def test_a_download_has_what_the_search_finds_whole(browser: httpx.AsyncClient, client: Client) -> None:
     await client.admin.topics.create("orders", shards=2)
     ids = await publish(client, 120)
@@ -219,6 +220,7 @@ async def test_few_downloads_are_under_way(client: Client) -> None:
         assert (await browser.get(path)).status_code == 200
 
 
+@pytest.mark.slow
 async def test_searches_have_limits(
     browser: httpx.AsyncClient, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -135,6 +135,7 @@ async def test_every_answer_forbids_foreign_scripts_and_frames(browser: httpx.As
     assert (await browser.post("/")).status_code == 405
 
 
+@pytest.mark.slow
 async def test_traffic_and_what_keeps_the_space_are_shown_with_their_past(client: Client, broker: Broker) -> None:
     answers, history = Answers(PATIENCE_S), TrafficHistory()
     transport = httpx.ASGITransport(create_app(client, answers, history=history))

@@ -209,6 +209,7 @@ async def drains(writer: asyncio.StreamWriter) -> bool:
     return False
 
 
+@pytest.mark.slow
 async def test_a_client_that_floods_waits() -> None:
     """A broker reads no more than it can handle soon."""
     begun: list[int] = []
@@ -296,6 +297,7 @@ async def test_long_requests_that_take_too_long_end_and_others_get_their_turns(m
         assert (await answer(reader))[0] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encrypted", [False, True])
 async def test_answers_that_clients_do_not_read_are_counted(encrypted: bool, tmp_path: Path) -> None:
     """They are in the broker's memory as long as the client stands still."""

@@ -45,6 +45,7 @@ REQUESTS = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", REQUESTS, ids=lambda key: key.name.lower())
 async def test_others_are_served_while_a_client_names_many(client, key):
     turns = 0

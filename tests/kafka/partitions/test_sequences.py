@@ -321,6 +321,7 @@ class FaultyRun:
             self.opening = 0
 
 
+@pytest.mark.slow
 def test_faults_lose_and_double_no_record_and_keep_the_order() -> None:
     records = 0
     for seed in range(200):

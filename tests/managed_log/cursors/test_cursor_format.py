@@ -176,17 +176,20 @@ pieces = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(changed=st.lists(changes, max_size=10))
 def test_changes_come_back(changed: list[CursorChange]) -> None:
     assert decoded(*encode_changes(changed)) == changed
 
 
+@pytest.mark.slow
 @given(piece=st.lists(pieces, max_size=3), chunks=st.lists(st.binary(max_size=9), max_size=3), covered=numbers)
 def test_snapshot_parts_come_back(piece: list[CursorPiece], chunks: list[bytes], covered: int) -> None:
     part = SnapshotPart(5, 1, 2, tuple(piece), tuple(chunks), covered)
     assert decoded(encode_part(part)) == [part]
 
 
+@pytest.mark.slow
 def test_more_messages_than_one_range_may_have_are_acknowledged_together() -> None:
     """As when an operator skips the backlog of a busy shard."""
     table, end = CursorTable(), RANGE_MESSAGES_MAX + 7
@@ -198,6 +201,7 @@ def test_more_messages_than_one_range_may_have_are_acknowledged_together() -> No
     assert replay.table.cursor("s").floor == end
 
 
+@pytest.mark.slow
 def test_many_changes_become_deltas_of_bounded_size() -> None:
     changed: list[CursorChange] = [
         CursorAcked("s", 0, tuple((i, i + 1) for i in range(n, n + 30_000, 2))) for n in range(1, 900_000, 30_000)

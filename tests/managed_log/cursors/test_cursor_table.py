@@ -160,9 +160,10 @@ class Cursors(RuleBasedStateMachine):
 
 
 Cursors.TestCase.settings = settings(max_examples=60, stateful_step_count=25, deadline=None)
-TestCursors = Cursors.TestCase
+TestCursors = pytest.mark.slow(Cursors.TestCase)
 
 
+@pytest.mark.slow
 @given(first=st.integers(0, END), count=st.integers(1, 30), floor=st.integers(0, END), acked=ranges)
 def test_the_selection_of_a_batch_holds_what_is_not_acknowledged(
     first: int, count: int, floor: int, acked: list[tuple[int, int]]
@@ -178,6 +179,7 @@ def test_the_selection_of_a_batch_holds_what_is_not_acknowledged(
     assert (found == selection.ALL) == (len(wanted) == count)
 
 
+@pytest.mark.slow
 @given(chosen=st.sets(st.integers(0, 19), min_size=1, max_size=19), acked=ranges)
 def test_of_a_stored_selection_only_its_own_messages_have_offsets(
     chosen: set[int], acked: list[tuple[int, int]]
@@ -236,6 +238,7 @@ def test_acknowledgements_that_wait_together_are_stored_as_one_change() -> None:
     assert (400, 403) in change.ranges
 
 
+@pytest.mark.slow
 def test_large_states_come_in_parts_of_bounded_size_and_are_united(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cursors, "PART_BYTES_MAX", 16_384)
     monkeypatch.setattr(returned_messages, "PART_MESSAGES_MAX", 500)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import ItemsView, Iterator
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from pyroaring import BitMap64
@@ -20,6 +21,7 @@ from magnetar.managed_log.cursors.redeliveries import (
 OFFSETS = st.sets(st.integers(0, 40), max_size=8)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.booleans(), OFFSETS, st.integers(0, 40)), max_size=30))
 def test_deliveries_are_counted_for_each_message(steps: list[tuple[bool, set[int], int]]) -> None:
     returned, model = Returned(), dict[int, int]()

@@ -91,6 +91,7 @@ def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 steps = st.lists(st.one_of(st.tuples(st.just("add"), st.integers(1, 9)), st.tuples(st.just("trim"), st.integers(1, 6))))
 
 
+@pytest.mark.slow
 @given(steps=steps, looks=st.lists(st.integers(0, 400), max_size=20))
 def test_every_offset_and_time_is_found_where_a_plain_list_finds_it(
     steps: list[tuple[str, int]], looks: list[int]

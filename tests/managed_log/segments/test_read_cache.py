@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -73,6 +74,7 @@ def test_evicted_entries_free_their_memory_at_once() -> None:
     assert sys.getrefcount(payload) == before
 
 
+@pytest.mark.slow
 @given(
     steps=st.lists(st.tuples(st.booleans(), st.integers(1, 3), st.integers(0, 40), st.integers(1, 200)), max_size=120),
     forgotten=st.integers(1, 3),

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from metadata.conftest import ETCD, Etcd
+from metadata.conftest import Etcd, etcd_program
 from prometheus_client import CollectorRegistry
 
 from magnetar.metadata.backends.etcd import EtcdMetadata
@@ -68,6 +68,7 @@ async def test_a_server_of_another_cluster_is_refused_by_the_store(
         await EtcdMetadata.open(f"etcds://{server.address}", open_s=1.0, times=IMPATIENT, tls=other.channel_tls)
 
 
+@pytest.mark.process
 async def test_etcd_that_demands_certificates(authority: KeyPair, broker: ServerCertificate, tmp_path: Path) -> None:
     client, peer = free_ports(2)
     folder = write_certificate(tmp_path / "etcd", authority, "127.0.0.1", role="metadata")
@@ -80,6 +81,7 @@ async def test_etcd_that_demands_certificates(authority: KeyPair, broker: Server
         etcd.kill()
 
 
+@pytest.mark.process
 async def test_etcd_with_users_knows_a_server_by_its_certificate(
     authority: KeyPair, broker: ServerCertificate, tmp_path: Path
 ) -> None:
@@ -91,7 +93,7 @@ async def test_etcd_with_users_knows_a_server_by_its_certificate(
 
     def etcdctl(*words: str) -> None:
         files = [f"--cacert={root / 'ca.crt'}", f"--cert={root / 'tls.crt'}", f"--key={root / 'tls.key'}"]
-        subprocess.run([ETCD.with_name("etcdctl"), f"--endpoints={etcd.address}", *files, *words], check=True)
+        subprocess.run([etcd_program().with_name("etcdctl"), f"--endpoints={etcd.address}", *files, *words], check=True)
 
     try:
         assert etcd.wait_listening()

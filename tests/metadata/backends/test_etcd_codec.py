@@ -205,6 +205,7 @@ def believe(kind: Any, data: bytes) -> Any:
         return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", list(ANSWERS), ids=lambda kind: kind.DESCRIPTOR.name)
 @given(data=st.data())
 @settings(max_examples=150)

@@ -104,6 +104,7 @@ def test_one_that_served_for_long_is_tried_again_soon() -> None:
     assert pause_after_failures(EndpointChoice(["a:1"], random.Random(1)), 20, STEADY_S) < 0.1
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(["fail", "serve"]), st.floats(0, 10)), max_size=40), st.integers(1, 4))
 def test_there_is_always_an_endpoint_within_the_longest_pause(steps: list[tuple[str, float]], count: int) -> None:
     choice = EndpointChoice([f"h{i}:1" for i in range(count)], random.Random(1))

@@ -352,6 +352,7 @@ MESSAGES = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(data=MESSAGES)
 @settings(max_examples=30, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_whatever_bytes_a_server_sends_there_is_no_wrong_answer(data: bytes, fake_runner: Any) -> None:

@@ -71,6 +71,7 @@ def test_keepalives_are_due_three_times_in_a_term() -> None:
     assert term.pause_s(103.0) == 0
 
 
+@pytest.mark.slow
 @given(
     st.floats(1, 100),
     st.lists(st.tuples(st.floats(0, 20), st.floats(0, 5), st.floats(0, 5), st.sampled_from([0.9, 1.0]))),

@@ -38,6 +38,7 @@ async def use_up_reserve(store: SqliteStore) -> None:
         await store.txn([], [Put(f"{number}", VALUE)])
 
 
+@pytest.mark.system
 async def test_a_store_opens_on_a_full_disk_and_accepts_changes_until_its_reserve_is_used_up(
     disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -72,6 +72,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.process
 async def test_what_was_answered_survives_a_killed_process(path: Path) -> None:
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", WRITE_AND_DIE, str(path))
     assert await process.wait() == -signal.SIGKILL
@@ -79,6 +80,7 @@ async def test_what_was_answered_survives_a_killed_process(path: Path) -> None:
         assert [item.key for item in (await store.range("")).items] == [f"{i:02}" for i in range(20)]
 
 
+@pytest.mark.process
 async def test_what_a_killed_process_left_in_the_log_is_durable_before_it_is_read(path: Path) -> None:
     """Its last sync may be missing, and a power loss would undo those commits. The database has them all before
     that."""
@@ -407,6 +409,7 @@ def test_a_file_beside_the_database_shows_whether_a_quota_is_full(path: Path, mo
     assert not list(path.parent.glob("*.probe"))
 
 
+@pytest.mark.slow
 async def test_a_fault_in_the_thread_fails_the_store_and_it_still_closes(path: Path) -> None:
     def fault(tables: Tables) -> None:
         raise RuntimeError("a fault of the program")

@@ -69,6 +69,7 @@ def check(tables: Tables, model: Model, span: Span) -> None:
     assert later == [r for r in expected if r.number > first]
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(actions=st.lists(steps, max_size=25), span=spans, sweep=st.integers(1, 3))
 def test_every_revision_that_is_not_compacted_reads_as_it_was(

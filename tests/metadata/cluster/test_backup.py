@@ -184,6 +184,7 @@ async def test_a_backup_that_is_restored_again_repeats_no_number_of_the_first_ti
     assert mark.ledgers_below == second[0], "bookies keep the ledgers from between the restores, too"
 
 
+@pytest.mark.slow
 async def test_a_backup_is_that_of_one_revision(stores: list[EtcdMetadata], tmp_path: Path) -> None:
     """Each transaction puts the same number into the first and the last record."""
     store = stores[0]

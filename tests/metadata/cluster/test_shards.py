@@ -824,6 +824,7 @@ async def test_updates_are_computed_one_after_the_other(world: World, ann: Owner
 # Everything at once.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(150))
 async def test_no_interleaving_loses_or_repeats_a_change_or_lets_two_owners_share_an_epoch(
     keyspace: Keyspace, faulty: Any, seed: int

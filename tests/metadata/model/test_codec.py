@@ -247,6 +247,7 @@ def test_every_codec_is_in_this_test() -> None:
     assert len(kinds) == len(set(CODECS) - {"page", "moves", "counter", "text"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CODECS)
 @given(data=st.data())
 @settings(max_examples=60, derandomize=True, database=None, deadline=None)

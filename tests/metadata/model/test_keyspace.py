@@ -112,6 +112,7 @@ def test_a_parser_returns_what_the_builder_was_given_and_no_other_parser_accepts
         Keyspace("c2").parse(key)
 
 
+@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=50, derandomize=True, database=None, deadline=None)
 def test_different_keys_never_collide(data: st.DataObject) -> None:

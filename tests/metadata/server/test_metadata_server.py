@@ -255,6 +255,7 @@ async def test_after_a_failure_of_the_database_every_request_is_refused_with_the
     assert "failed: restart the process" in problem
 
 
+@pytest.mark.slow
 async def test_history_is_compacted_automatically_and_its_space_is_freed(tmp_path: Path) -> None:
     server = await open_at(tmp_path, retention=Retention(revisions_max=10))
     async with grpc.aio.insecure_channel(server.address) as channel:

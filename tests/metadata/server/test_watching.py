@@ -218,6 +218,7 @@ async def test_a_watch_of_a_future_revision_waits_for_it(watcher: Watcher, put: 
     assert await watcher.events(2) == [(revision + 3, b"a", b"2"), (revision + 4, b"a", b"3")]
 
 
+@pytest.mark.slow
 async def test_watches_from_any_revision_deliver_everything_once_during_writes(
     channel: grpc.aio.Channel, ask: Ask, put: Any, small_window: None
 ) -> None:
@@ -235,6 +236,7 @@ async def test_watches_from_any_revision_deliver_everything_once_during_writes(
         watcher.call.cancel()
 
 
+@pytest.mark.slow
 async def test_a_client_that_does_not_read_delays_no_other_and_loses_nothing(
     channel: grpc.aio.Channel, server: MetadataServer, put: Any, small_window: None
 ) -> None:
@@ -264,6 +266,7 @@ async def test_a_watch_of_compacted_revisions_is_cancelled_with_the_oldest_one_l
     assert [event[0] for event in await watcher.events(2)] == revisions[3:]
 
 
+@pytest.mark.slow
 async def test_a_slow_watch_that_is_overtaken_by_a_compaction_is_cancelled_not_silently_shortened(
     channel: grpc.aio.Channel, ask: Ask, put: Any, small_window: None
 ) -> None:
@@ -374,6 +377,7 @@ async def narrow_watcher(server: MetadataServer) -> AsyncIterator[Watcher]:
         yield Watcher(channel)
 
 
+@pytest.mark.slow
 async def test_requests_of_a_client_that_reads_no_answers_are_not_read(
     server: MetadataServer, narrow_watcher: Watcher, put: Any
 ) -> None:

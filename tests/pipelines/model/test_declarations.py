@@ -192,6 +192,7 @@ def test_two_paths_to_one_table_are_refused(pipeline, tmp_path, monkeypatch):
             pipeline.each("e", to=other, name="fifth")
 
 
+@pytest.mark.slow
 def test_the_name_of_the_column_that_numbers_rows_is_refused(pipeline):
     for query in (
         "SELECT _magnetar_index FROM clicks",
@@ -202,6 +203,7 @@ def test_the_name_of_the_column_that_numbers_rows_is_refused(pipeline):
             pipeline.sql(query, to="out")
 
 
+@pytest.mark.slow
 def test_a_result_that_no_topic_takes_fails_before_it_is_committed(pipeline):
     """Else every later start would fail to publish it."""
     pipeline.each("clicks", to="out", key="key", name="grow")(lambda row: {"key": "x" * row["size"]})
@@ -213,6 +215,7 @@ def test_a_result_that_no_topic_takes_fails_before_it_is_committed(pipeline):
         run(queried, {"clicks": [{"size": 3 << 20}]})
 
 
+@pytest.mark.slow
 def test_names_that_are_too_long_for_a_dead_letter_topic_are_refused(pipeline):
     """Else the first dead letter would be committed, and no start could publish it."""
     pipeline.sql("SELECT * FROM " + "x" * 237, to="out")  # `.alerts.dead` has 12 characters, and a topic 249.

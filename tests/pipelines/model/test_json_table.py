@@ -62,6 +62,7 @@ def test_rows_that_fit_are_read_at_once():
     check_equal(payloads)
 
 
+@pytest.mark.slow
 def test_one_doubtful_payload_among_many_changes_nothing_for_the_others():
     for doubtful in DOUBTFUL:
         check_equal([PLAIN] * (ROWS_MIN + 1) + [doubtful] + [PLAIN] * ROWS_MIN)

@@ -148,6 +148,7 @@ def test_of_several_protobuf_messages_that_may_be_written_none_decides():
     assert types_in(Schema.protobuf("message A { optional int32 a = 1; } message B { optional string b = 1; }")) == {}
 
 
+@pytest.mark.slow
 def test_a_schema_that_contains_itself_many_times_ends(monkeypatch):
     monkeypatch.setattr(schema_columns, "PARTS_MAX", 500)
     branches = {str(n): {"$ref": "#"} for n in range(50)}
@@ -175,6 +176,7 @@ def sales():
     return pipeline
 
 
+@pytest.mark.process
 async def test_a_query_runs_before_the_first_message_and_gives_up_rows_that_do_not_fit(server):
     first = [
         {"name": "id", "type": "long"},
@@ -217,6 +219,7 @@ async def test_a_query_runs_before_the_first_message_and_gives_up_rows_that_do_n
         assert (await find_pipeline_columns(client, changed)).results == {"sales-out": {"coupon": "VARCHAR"}}
 
 
+@pytest.mark.process
 async def test_a_query_reads_protobuf(server):
     async with connect(server, timeout=PATIENCE_S) as client:
         shop = await client.admin.schemas.register("shop-value", Schema.protobuf(SHOP))

@@ -49,12 +49,12 @@ def table_of(request, folder, key=None):
     return FILES[request.param](folder, key)
 
 
-@pytest.fixture(params=[*FILES, "postgres"])
+@pytest.fixture(params=[*FILES, pytest.param("postgres", marks=pytest.mark.system)])
 def target(request, tmp_path):
     return table_of(request, tmp_path)
 
 
-@pytest.fixture(params=["duckdb", "delta", "iceberg", "postgres"])
+@pytest.fixture(params=["duckdb", "delta", "iceberg", pytest.param("postgres", marks=pytest.mark.system)])
 def keyed(request, tmp_path):
     return table_of(request, tmp_path, "id")
 

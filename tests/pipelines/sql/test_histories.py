@@ -57,6 +57,7 @@ def totals(results):
     return sorted(((row["symbol"], row["total"]) for row in results), key=str)
 
 
+@pytest.mark.slow
 def test_the_result_is_that_of_one_query_over_all_rows():
     rows = market(1)
     assert totals(run(valued(), rows)["values"]) == expected(rows)
@@ -94,6 +95,7 @@ class Start:
         return found
 
 
+@pytest.mark.slow
 def test_the_next_start_knows_the_versions_that_windows_can_ask_for(monkeypatch):
     """Their topic may have deleted them."""
     monkeypatch.setattr(table_versions, "GARBAGE_VERSIONS_MIN", 20)
@@ -111,6 +113,7 @@ def test_the_next_start_knows_the_versions_that_windows_can_ask_for(monkeypatch)
     assert totals(found) == expected(rows)
 
 
+@pytest.mark.slow
 def test_after_a_reset_windows_see_what_came_after_they_had_closed():
     """Also if the topic of the table has deleted it meanwhile."""
     prices = [
@@ -129,6 +132,7 @@ def test_after_a_reset_windows_see_what_came_after_they_had_closed():
     assert totals(again.close(1e9)) == [("A", 7), ("B", 7)]
 
 
+@pytest.mark.slow
 def test_rows_of_a_table_that_come_again_change_nothing():
     """After a restart, until they are acknowledged."""
     rows, state = market(3), PipelineState()
@@ -139,6 +143,7 @@ def test_rows_of_a_table_that_come_again_change_nothing():
     assert {space: dict(state.rows(space)) for space in state.spaces} == stored
 
 
+@pytest.mark.slow
 def test_a_row_of_a_table_that_is_published_again_is_still_there_for_earlier_windows():
     """Connectors repeat rows after a crash, and the table is read to its end before the first trade."""
     price, newer = {"symbol": "A", "quoted_at": 5, "price": 7}, {"symbol": "B", "quoted_at": 600, "price": 1}
@@ -147,6 +152,7 @@ def test_a_row_of_a_table_that_is_published_again_is_still_there_for_earlier_win
         assert totals(run(valued(), {"prices": prices, "trades": trades})["values"]) == [("A", 7)]
 
 
+@pytest.mark.slow
 def test_a_table_may_be_published_in_any_order():
     """Such as that of its keys, and a query finds the price that each trade had."""
     rows = market(5)
@@ -154,6 +160,7 @@ def test_a_table_may_be_published_in_any_order():
     assert totals(run(valued(), {**rows, "prices": prices})["values"]) == expected(rows)
 
 
+@pytest.mark.slow
 def test_a_step_that_is_added_later_knows_the_newest_row_of_each_key():
     """The table was read before, and its topic does not send these rows again."""
     rows, state = market(4), PipelineState()

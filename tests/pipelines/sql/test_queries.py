@@ -38,6 +38,7 @@ def results(pipeline, query, clicks=CLICKS, **options):
     return run(pipeline, {topic: some for topic, some in rows.items() if f"public/default/{topic}" in pipeline.topics})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "expected"),
     [
@@ -125,6 +126,7 @@ def test_a_name_that_a_query_defines_hides_the_topic_from_then_on():
     assert tables_in("WITH b AS (SELECT 1) FROM B") == []
 
 
+@pytest.mark.slow
 def test_a_column_that_is_not_there_is_named_with_its_remedy(pipeline):
     with pytest.raises(InvalidArgument, match=r"clicks has no column coupon; .* columns=\{\"coupon\": \"VARCHAR\"\}"):
         results(pipeline, "SELECT coupon FROM clicks")
@@ -133,6 +135,7 @@ def test_a_column_that_is_not_there_is_named_with_its_remedy(pipeline):
     assert results(declared, "SELECT coupon FROM clicks", CLICKS[:1]) == {"found": [{"coupon": None}]}
 
 
+@pytest.mark.slow
 def test_a_misspelt_column_and_one_with_values_of_several_kinds_are_explained(pipeline):
     with pytest.raises(InvalidArgument, match=r"clicks has no column pagee; .*; similar columns: page"):
         results(pipeline, "SELECT pagee FROM clicks")
@@ -141,6 +144,7 @@ def test_a_misspelt_column_and_one_with_values_of_several_kinds_are_explained(pi
         results(other, "SELECT cost * 2 AS double FROM clicks", [{"cost": 1}, {"cost": "dear"}])
 
 
+@pytest.mark.slow
 def test_two_result_columns_of_one_name_and_a_missing_key_are_refused(pipeline):
     with pytest.raises(InvalidArgument, match="two columns of the results are named user_id"):
         results(pipeline, "SELECT * FROM clicks c JOIN users u ON c.user_id = u.user_id")
@@ -157,6 +161,7 @@ def test_an_error_names_the_row_that_causes_it(pipeline):
         results(pipeline, "SELECT page::BIGINT AS page FROM clicks", [{"page": "7"}, {"page": "b"}, {"page": "c"}])
 
 
+@pytest.mark.slow
 def test_declarations_say_where_a_topic_is_and_come_first(pipeline):
     pipeline.stream("acme/web/page-views", columns={"page": "VARCHAR"})
     pipeline.sql("SELECT page FROM page_views", to="pages")
@@ -243,6 +248,7 @@ def test_the_first_value_decides_about_a_column_that_had_nulls_alone(value, type
     assert (len(table), dead, columns.widened_by(table).types) == (2, [], {"a": type})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [None, "1 minute"])
 def test_queries_compare_text_in_a_column_that_had_nulls_alone(monkeypatch, every):
     """Of a stream, and of a table, whose columns are known before the first value comes."""
@@ -289,6 +295,7 @@ def test_times_are_iso_8601_or_unix_time_by_their_size():
     assert dead == [(0, 't has type TIMESTAMP, and this value does not fit: "1767012345000"')]
 
 
+@pytest.mark.slow
 def test_a_declaration_that_fits_few_rows_ends_the_run(pipeline):
     pipeline.stream("clicks", time="page")
     with pytest.raises(InvalidArgument, match=r'3 of 3 rows do not fit, for example: page has type TIMESTAMP, .*: "a"'):
@@ -302,6 +309,7 @@ def test_a_declaration_that_fits_few_rows_ends_the_run(pipeline):
 # --- restarts ---
 
 
+@pytest.mark.slow
 def test_columns_and_tables_are_in_the_state_and_new_columns_are_added():
     def handle(topic, *rows):
         return queries.handle(topic, [InputRow(row, "k", publish_time_us=1) for row in rows])
@@ -328,6 +336,7 @@ def test_columns_and_tables_are_in_the_state_and_new_columns_are_added():
         assert handle("public/default/clicks", b'{"a": 1}').results == [("public/default/found", [])]
 
 
+@pytest.mark.slow
 def test_a_time_that_is_declared_later_counts_from_the_next_start_on():
     def start(**stream):
         pipeline = Pipeline("p")
@@ -350,6 +359,7 @@ def test_a_time_that_is_declared_later_counts_from_the_next_start_on():
     assert json.loads(found.payload) == {"window_start": "1970-01-01T00:01:00Z", "t": "1970-01-01T00:01:30Z"}
 
 
+@pytest.mark.slow
 def test_a_table_that_gets_another_key_has_each_row_once():
     def handle(topic, key, row):
         return queries.handle(f"public/default/{topic}", [InputRow(json.dumps(row).encode(), key, publish_time_us=1)])
@@ -371,6 +381,7 @@ def test_a_table_that_gets_another_key_has_each_row_once():
     assert sorted(state.rows("table/public/default/users")) == ["0", "1", "2"]
 
 
+@pytest.mark.slow
 def test_no_decimal_is_rounded():
     def found(amount, column):
         pipeline = Pipeline("p")
@@ -384,6 +395,7 @@ def test_no_decimal_is_rounded():
     assert found("90071992547409.93", "amount::VARCHAR") == [{"amount": "90071992547409.93"}]
 
 
+@pytest.mark.slow
 def test_rows_may_have_the_names_that_other_programs_add():
     """Elasticsearch and the streams of Spark and dlt do."""
     row = {"id": 1, **{f"_{name}": f"{name}" for name in ("index", "time", "key", "after", "pane", "window", "shard")}}
@@ -398,6 +410,7 @@ def test_rows_may_have_the_names_that_other_programs_add():
     assert found["items-sold"] == [{**row, "at": "1970-01-01T00:00:00Z"}]
 
 
+@pytest.mark.slow
 def test_a_table_has_the_keys_of_its_messages_or_names_their_column():
     pipeline = Pipeline("p")
     pipeline.table("items")
@@ -425,6 +438,7 @@ def test_a_size_that_no_query_can_use_is_refused_with_its_remedy(pipeline, memor
         Queries(pipeline, PipelineState(), ResultColumns(PipelineState(), {}), memory)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("memory", "at_once"), [("2MB", 300), ("1MB", 1)])
 def test_a_table_without_room_ends_the_run_with_the_remedy(pipeline, memory, at_once):
     pipeline.sql("FROM clicks JOIN users USING (user_id)", to="found")
@@ -507,6 +521,7 @@ COUNTED = "SELECT epoch(window_start) AS start, count(*) AS n FROM orders GROUP 
 PAID = "SELECT epoch(window_start) AS start, count(*) AS n FROM orders o JOIN payments p ON o.t = p.t GROUP BY ALL"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_a_step_that_is_added_later_begins_with_a_window_that_is_whole_in_all_shards(is_restarted):
     """The one that is ahead has had its earlier rows before."""
@@ -523,6 +538,7 @@ def test_a_step_that_is_added_later_begins_with_a_window_that_is_whole_in_all_sh
     assert of.close(now_s=1e9) == [(360, 3)]
 
 
+@pytest.mark.slow
 def test_a_step_that_has_begun_drops_no_window_when_a_shard_has_its_first_row():
     """Which had no backlog when the step was added."""
     of = Joined()
@@ -536,6 +552,7 @@ def test_a_step_that_has_begun_drops_no_window_when_a_shard_has_its_first_row():
     assert of.close(now_s=1e9) == [(120, 2), (180, 1)]
 
 
+@pytest.mark.slow
 def test_rows_of_a_topic_that_a_query_reads_later_are_no_dead_letters_if_their_windows_have_closed():
     of = Joined()
     of.start(COUNTED, {"orders": [0]})
@@ -579,6 +596,7 @@ def test_rows_that_fit_no_window_are_not_read_again():
     assert {shard: row.offset for shard, row in step.needed(topic).items()} == {0: 5, 1: 9}
 
 
+@pytest.mark.slow
 def test_times_that_no_calendar_has_are_dead_letters_and_end_no_run():
     pipeline = Pipeline("p")
     pipeline.stream("clicks", time="seen")
@@ -598,6 +616,7 @@ def test_windows_begin_in_the_year_1_at_the_earliest():
     assert len(results["clicks.p.dead"]) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("windows", [{}, {"every": "1 minute"}])
 def test_a_result_that_is_no_number_ends_the_run_with_its_remedy(windows):
     """Like the correlation of values that are all the same."""
@@ -608,6 +627,7 @@ def test_a_result_that_is_no_number_ends_the_run_with_its_remedy(windows):
         run(pipeline, {"clicks": CLICKS})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bad", [{"text": "x"}, {"text": "1e400"}, {"text": "2", "name": "a\0b"}])
 def test_a_row_that_fails_in_a_query_is_a_dead_letter_if_the_step_says_so(bad, tmp_path):
     rows, target = [{"text": "1", "name": "a"}, bad, {"text": "3", "name": "c"}], DuckDB(tmp_path / "x.duckdb", "x")

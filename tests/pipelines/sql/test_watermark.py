@@ -301,6 +301,7 @@ def check_orders(kind, seeds=range(60)):
             assert reading.run() == log.expected(size, time), f"seed {seed}"
 
 
+@pytest.mark.slow
 def test_any_order_of_arrival_gives_the_same_windows():
     check_orders(StepWatermarks)
 

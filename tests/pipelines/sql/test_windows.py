@@ -129,6 +129,7 @@ QUERIES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", QUERIES)
 def test_many_windows_at_once_give_what_each_gives_alone(connection, monkeypatch, query):
     found = []
@@ -197,6 +198,7 @@ def test_too_many_open_rows_end_the_run(connection, monkeypatch):
             add(windows, some, offset=group * 10_000)
 
 
+@pytest.mark.slow
 def test_rows_are_forgotten_when_their_windows_have_closed(connection, monkeypatch):
     monkeypatch.setattr(window_buffer, "GARBAGE_ROWS_MIN", 100)
     windows = open_windows(connection, "SELECT count(*) AS n FROM clicks")
@@ -217,6 +219,7 @@ def test_windows_that_close_without_room_end_the_run_with_the_remedy(connection)
         close(windows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [[(0, "p1", 1)], []])
 def test_rows_around_windows_are_forgotten_while_the_other_stream_is_silent(connection, monkeypatch, first):
     monkeypatch.setattr(window_buffer, "GARBAGE_ROWS_MIN", 100)
@@ -232,6 +235,7 @@ def test_rows_around_windows_are_forgotten_while_the_other_stream_is_silent(conn
         assert stored <= 300
 
 
+@pytest.mark.slow
 def test_a_stream_around_the_windows_gives_each_pair_once(connection):
     """Also where a window ends between the two rows. The result is that of one query over all rows."""
     query = """
@@ -265,6 +269,7 @@ def versions(rows):
     return table.append_column(KEY, table["page"])
 
 
+@pytest.mark.slow
 def test_a_query_sees_a_table_as_it_was_at_a_time(connection, monkeypatch):
     """The result is that of one query over all rows, and versions that no window asks for are forgotten."""
     monkeypatch.setattr(table_versions, "GARBAGE_VERSIONS_MIN", 10)

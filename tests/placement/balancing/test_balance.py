@@ -54,6 +54,7 @@ def test_a_quiet_cluster_and_a_single_broker_move_nothing() -> None:
     assert Balancer().plan([], 0.0) == []
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.floats(0.01, 100.0, allow_nan=False), max_size=8), min_size=2, max_size=5))
 def test_every_move_brings_two_brokers_closer_together_and_moves_end(loads: list[list[float]]) -> None:
     placed = {f"b{i}": {i * 100 + n: load for n, load in enumerate(one)} for i, one in enumerate(loads)}

@@ -66,6 +66,7 @@ def slow(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
     return monkeypatch
 
 
+@pytest.mark.slow
 async def test_brokers_that_joined_get_their_part_and_a_rollback_returns_it(cluster_of_three: Rebalanced) -> None:
     rebalance = cluster_of_three.rebalance
     plan = await rebalance.plan(goal="brokers")
@@ -119,6 +120,7 @@ async def test_two_operations_do_not_move_one_shard(cluster_of_three: Rebalanced
     assert "another rebalancing moves them" in " ".join((await rebalance.plan(goal="brokers")).notes)
 
 
+@pytest.mark.slow
 async def test_a_pause_holds_a_resume_goes_on_and_a_cancellation_ends(
     cluster_of_three: Rebalanced, slow: pytest.MonkeyPatch
 ) -> None:
@@ -141,6 +143,7 @@ async def test_a_pause_holds_a_resume_goes_on_and_a_cancellation_ends(
     assert (await cluster_of_three.numbers())["a"] == SHARDS
 
 
+@pytest.mark.slow
 async def test_the_next_elected_broker_continues_the_operation(
     cluster_of_three: Rebalanced, slow: pytest.MonkeyPatch
 ) -> None:

@@ -111,6 +111,7 @@ CLUSTERS = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(CLUSTERS)
 def test_every_plan_evens_out_loads_and_ends(owned: dict[str, list[float]]) -> None:
     before = snapshot(owned)
@@ -129,6 +130,7 @@ def test_every_plan_evens_out_loads_and_ends(owned: dict[str, list[float]]) -> N
     assert plan(before).moves == ()
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from("abcdef"), st.integers(0, 60), min_size=1))
 def test_numbers_of_quiet_shards_end_within_one_of_the_average_once_they_move(owned: dict[str, int]) -> None:
     before = snapshot({name: [0.0] * count for name, count in owned.items()})

@@ -663,6 +663,7 @@ async def test_a_watch_at_a_stopping_broker_ends_before_its_shards_do(
     await stopping
 
 
+@pytest.mark.slow
 async def test_sweeps_go_on_after_a_damaged_topic_and_a_failed_sweep(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

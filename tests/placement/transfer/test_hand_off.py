@@ -270,6 +270,7 @@ async def test_the_active_consumer_of_a_stream_stays_the_active_one(pair: Pair) 
             assert not (await opening).active
 
 
+@pytest.mark.slow
 async def test_a_subscription_without_consumers_delivers_at_once(pair: Pair) -> None:
     async with ConsumeClient(pair.connect(pair.a)) as client:
         await client.open(pair.shard, name="jobs", kind=QUEUE, consumer="gone")
@@ -297,6 +298,7 @@ def replace_call(
     monkeypatch.setattr(broker.peers, "call", replaced)
 
 
+@pytest.mark.slow
 async def test_a_target_whose_session_ended_gets_no_shard_and_the_source_goes_on_serving(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -456,6 +458,7 @@ async def publish_anywhere(pair: Pair, sequence: int) -> None:
                         return
 
 
+@pytest.mark.slow
 async def test_a_hand_off_that_is_cancelled_at_any_point_loses_nothing(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -498,6 +501,7 @@ async def test_a_shard_moves_although_its_new_owner_answered_too_late_at_first(
     assert pair.b.served.get(pair.shard) is not None
 
 
+@pytest.mark.slow
 async def test_a_refused_move_names_its_reason(pair: Pair) -> None:
     calls = pair.connect(pair.a)
     for request, words in (
@@ -510,6 +514,7 @@ async def test_a_refused_move_names_its_reason(pair: Pair) -> None:
     assert (await pair.move(pair.a)).from_broker_id == "a"
 
 
+@pytest.mark.slow
 async def test_a_move_calls_other_brokers_and_never_the_broker_that_makes_it(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -547,6 +552,7 @@ async def states(calls: Calls) -> dict[str, tuple[str, int]]:
     return {b.broker_id: (admin_pb2.BrokerState.Name(b.state)[13:], b.shards) for b in response.brokers}
 
 
+@pytest.mark.slow
 async def test_a_drained_broker_hands_off_all_shards_and_accepts_none_until_it_is_undrained(pair: Pair) -> None:
     a, b, calls = pair.a, pair.b, pair.connect(pair.b)
     planned = await drain(calls, "a", dry_run=True)
@@ -602,6 +608,7 @@ async def test_two_drained_brokers_do_not_hand_off_to_each_other(pair: Pair) -> 
     assert a.ownership.successor(pair.shard) is not None, "a stopping broker still hands off its shards"
 
 
+@pytest.mark.slow
 async def test_a_drained_broker_is_still_drained_after_a_restart(pair: Pair) -> None:
     await drain(pair.connect(pair.b), "a")
     await eventually(lambda: len(pair.b.served) == SHARDS)
@@ -615,6 +622,7 @@ async def test_a_drained_broker_is_still_drained_after_a_restart(pair: Pair) -> 
 # --- balancing ---
 
 
+@pytest.mark.slow
 async def test_the_elected_broker_moves_a_busy_shard_and_a_failed_move_is_no_error(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -676,6 +684,7 @@ async def test_a_broker_has_more_time_to_stop_with_more_open_shards_unless_a_lim
     assert pair.a.stop_s() == 3.0
 
 
+@pytest.mark.slow
 async def test_a_shard_without_an_owner_can_be_moved(pair: Pair) -> None:
     shard = await pair.a.shard(TOPIC, pair.shard)
     await shard.close()
@@ -686,6 +695,7 @@ async def test_a_shard_without_an_owner_can_be_moved(pair: Pair) -> None:
     assert (await pair.record()).owner == pair.b.ownership.session
 
 
+@pytest.mark.slow
 async def test_an_owner_that_does_not_answer_is_fenced_by_a_move(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     a, b = pair.a, pair.b
     monkeypatch.setattr(incoming, "SILENCE_S", 0.05)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -307,6 +308,7 @@ def test_the_measured_rate_is_that_of_the_last_seconds() -> None:
 EVENTS = st.sampled_from(["step", "step", "step", "copy", "claim", "crash", "trim", "pause", "resume", "lose", "back"])
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(st.lists(st.tuples(EVENTS, st.integers(1, 12)), max_size=60), st.booleans())
 def test_whatever_happens_an_operation_ends_with_an_outcome_for_each_move(

@@ -123,6 +123,7 @@ async def test_an_empty_bookie_is_filled_and_nothing_is_left_to_plan(cluster: Re
     await cluster.world.until(lambda: cluster.world.registry.get_sample_value(remaining) == 0, "nothing remains")
 
 
+@pytest.mark.slow
 async def test_another_process_continues_where_a_killed_one_stopped(cluster: Rebalanced) -> None:
     async with throttled(cluster):
         await cluster.until_done(1)
@@ -147,6 +148,7 @@ async def test_a_process_that_lost_its_election_changes_nothing(cluster: Rebalan
     assert not await cluster.world.tasks()
 
 
+@pytest.mark.slow
 async def test_a_paused_operation_finishes_claimed_copies_and_can_be_resumed(cluster: Rebalanced) -> None:
     async with throttled(cluster):
         await cluster.until_done(1)
@@ -162,6 +164,7 @@ async def test_a_paused_operation_finishes_claimed_copies_and_can_be_resumed(clu
         await cluster.check_all_complete()
 
 
+@pytest.mark.slow
 async def test_what_was_done_before_a_cancellation_can_be_rolled_back(cluster: Rebalanced) -> None:
     async with throttled(cluster):
         await cluster.until_done(1)
@@ -197,6 +200,7 @@ async def test_a_trimmed_ledger_is_skipped_and_the_others_are_moved(cluster: Reb
     assert (skipped.ledger_id, skipped.reason) == (trimmed, "the ledger was trimmed or deleted")
 
 
+@pytest.mark.slow
 async def test_a_source_that_dies_is_survived_by_the_other_copies(cluster: Rebalanced) -> None:
     async with throttled(cluster):
         await cluster.until_done(1)
@@ -205,6 +209,7 @@ async def test_a_source_that_dies_is_survived_by_the_other_copies(cluster: Rebal
         assert (await cluster.until_ended()).moves_done == 6
 
 
+@pytest.mark.slow
 async def test_a_target_that_is_away_makes_it_wait_and_say_so(cluster: Rebalanced) -> None:
     async with throttled(cluster):
         await cluster.until_done(1)
@@ -317,6 +322,7 @@ async def test_the_newest_operation_is_the_last_one_created_whatever_clocks_say(
     assert (await cluster.orders.current()).operation.operation_id == "rebalance-2"
 
 
+@pytest.mark.slow
 async def test_without_an_id_the_running_operation_is_shown(cluster: Rebalanced) -> None:
     orders = cluster.orders
     plan = await orders.plan(Goal.BYTES)

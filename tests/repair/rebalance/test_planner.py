@@ -405,6 +405,7 @@ def racks_of(record: LedgerRecord, bookies: Mapping[str, BookieRegistration]) ->
     return [len({bookies[b].rack for b in fragment.bookies if b in bookies}) for fragment in record.fragments]
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(clusters(), st.sampled_from(Goal), st.none() | st.integers(0, 10 << 30))
 def test_every_plan_keeps_what_plans_keep(start: LedgerSnapshot, goal: Goal, max_bytes: int | None) -> None:
@@ -426,6 +427,7 @@ def test_every_plan_keeps_what_plans_keep(start: LedgerSnapshot, goal: Goal, max
     assert objections(start, found.moves, REVISION) == []
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(clusters(), st.sampled_from(Goal))
 def test_each_move_brings_the_cluster_nearer_to_even_by_what_it_moves(start: LedgerSnapshot, goal: Goal) -> None:
@@ -454,6 +456,7 @@ def test_each_move_brings_the_cluster_nearer_to_even_by_what_it_moves(start: Led
     assert loads == {share.bookie_id: share.after for share in found.shares}
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(clusters(), st.sampled_from(Goal))
 def test_planning_again_and_again_comes_to_an_end_with_all_racks_gained_that_can_be(
@@ -481,6 +484,7 @@ def could_gain(cluster: LedgerSnapshot, record: LedgerRecord) -> bool:
     )
 
 
+@pytest.mark.slow
 def test_twenty_thousand_ledgers_are_planned_in_seconds() -> None:
     names = [f"bookie{n}" for n in range(12)]
     ledgers = [ledger(n, [names[(n + k) % 9] for k in range(3)], length=(1 + n % 64) << 20) for n in range(1, 20_001)]

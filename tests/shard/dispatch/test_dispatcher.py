@@ -471,6 +471,7 @@ def test_messages_of_a_lost_consumer_go_before_later_ones() -> None:
         assert ofslot == sorted(ofslot)
 
 
+@pytest.mark.slow
 def test_a_slow_consumer_blocks_others_only_at_the_look_ahead_limit() -> None:
     log = Log([[0, 60_000] * 500 for _ in range(30)])
     core = attached(KeyOrderedDispatch(log.cursor), 1, 2)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from array import array
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -516,9 +517,9 @@ class StreamMachine(RuleBasedStateMachine):
 
 SETTINGS = settings(max_examples=60, stateful_step_count=60, deadline=None)
 
-TestQueue = QueueMachine.TestCase
+TestQueue = pytest.mark.slow(QueueMachine.TestCase)
 TestQueue.settings = SETTINGS
-TestKeyOrdered = KeyOrderedMachine.TestCase
+TestKeyOrdered = pytest.mark.slow(KeyOrderedMachine.TestCase)
 TestKeyOrdered.settings = SETTINGS
 TestStream = StreamMachine.TestCase
 TestStream.settings = SETTINGS

@@ -1,3 +1,4 @@
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -19,6 +20,7 @@ def test_lowest_keeps_exactly_the_lowest_bits(bits: int, count: int) -> None:
     assert first_bit(chosen) == (indices(bits)[0] if bits and count else -1)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sampled_from(["add", "remove", "add_range", "remove_range", "take"]), OFFSETS, BITS, LENGTHS))
 )
@@ -50,6 +52,7 @@ def test_an_offset_set_behaves_as_a_set(steps: list[tuple[str, int, int, int]]) 
     assert all(offset in offsets for offset in model)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(OFFSETS, LENGTHS), max_size=8))
 def test_ranges_become_pieces_of_a_chunk_each(spans: list[tuple[int, int]]) -> None:
     pieces = list(pieces_of([(start, start + length) for start, length in spans]))

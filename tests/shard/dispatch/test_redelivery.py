@@ -40,6 +40,7 @@ async def counts(delivery: Awaitable[broker_pb2.Delivery]) -> dict[int, int]:
     return dict(zip(numbers[::2], numbers[1::2], strict=True))
 
 
+@pytest.mark.slow
 async def test_counts_and_delays_survive_the_owner(
     cluster: Cluster, consume: Consume, shard: int, connect: Callable[[Broker], Calls]
 ) -> None:

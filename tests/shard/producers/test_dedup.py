@@ -359,5 +359,5 @@ class TableAgainstModel(RuleBasedStateMachine):
         self.driver.table.check()
 
 
-TestTableAgainstModel = TableAgainstModel.TestCase
+TestTableAgainstModel = pytest.mark.slow(TableAgainstModel.TestCase)
 TestTableAgainstModel.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)

@@ -58,6 +58,7 @@ class Shard:
         return found[0] if found else (stored.sequence, stored.epoch)
 
 
+@pytest.mark.slow
 @given(history=steps)
 @settings(deadline=None)
 def test_each_slot_has_the_highest_sequence_of_all_ancestors_through_any_cuts(

@@ -194,6 +194,7 @@ def test_every_message_is_published_once_and_in_time_through_takeovers(seed: int
     assert not BitMap64(world.cursor.returned.delayed)
 
 
+@pytest.mark.slow
 def test_a_hundred_thousand_messages_take_little_memory_and_none_is_early_late_or_lost() -> None:
     count, rng, world = 100_000, random.Random(1), World(entry=1_000)
     world.send(*(60 * SECOND_US + at // 100 * 7 * SECOND_US for at in range(count)))
@@ -232,6 +233,7 @@ def allocated_bytes() -> int:
     return info.used + info.mapped
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("over_us", "bytes_max"), [(30 * DAY_US, 10), (3600 * SECOND_US, 15)], ids=["month", "hour"])
 def test_a_million_waiting_messages_take_a_few_bytes_each(over_us: int, bytes_max: int) -> None:
     """Those of the next ten minutes take more: each tenth of a second has a bitmap."""

@@ -167,6 +167,7 @@ async def test_an_unacknowledged_message_holds_back_only_its_own_slot_in_later_s
     assert await topic.drained(parent) == Drained()
 
 
+@pytest.mark.slow
 async def test_slots_that_are_left_stay_known_when_the_sealed_shard_changes_owners(
     topic: CutTopic, parent: int, client: ConsumeClient, connect: Callable[[Broker], Calls]
 ) -> None:
@@ -722,6 +723,7 @@ async def test_a_shard_whose_ancestors_are_known_as_drained_does_not_wait_for_re
     assert await client.offsets(10, handle=high) == list(range(10, 20))
 
 
+@pytest.mark.slow
 async def test_shards_that_wait_for_the_same_ancestors_do_not_repeat_each_others_requests(
     topic: CutTopic, parent: int, client: ConsumeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,0 +1,115 @@
+"""A pytest plugin that divides the tests into tiers by what they need. `--tier NAME` runs one tier.
+
+| Tier | Markers | Needs |
+|---|---|---|
+| `unit` | none | Python with the extras `server`, `schemas`, `snappy` and `test` |
+| `integration` | `process`, `slow` | the extra `dev` |
+| `system` | `system` | Debian packages, Helm, the git history, or root |
+
+A test gets its markers from decorators, from its fixtures and from its file. A marker cannot prevent an import, so the
+unit tier does not collect the files in `FILES` at all. Without `--tier`, all tiers run.
+
+`python -m testing.tiers` checks that every test is in exactly one tier.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections import Counter
+from fnmatch import fnmatch
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).resolve().parents[1]
+TIERS = ("unit", "integration", "system")
+
+FILES = {
+    "system": ("deploy/*", "console/test_in_a_browser.py", "pipelines/sinks/test_full_sinks.py"),
+    "process": (
+        "cli/servers/test_roles.py",
+        "cli/servers/test_standalone.py",
+        "client/test_testing.py",
+        "compat/test_data_of_*",
+        "compat/test_public_api.py",
+        "console/routes/test_login.py",
+        "end_to_end/*",
+        "kafka/clients/*",
+        "kafka/groups/test_group_clients.py",
+        "kafka/groups/test_lag.py",
+        "kafka/handlers/test_positions.py",
+        "kafka/handlers/test_topics.py",
+        "kafka/partitions/test_producers.py",
+        "kafka/test_both_clients.py",
+        "kafka/test_faults.py",
+        "kafka/test_retention.py",
+        "kafka/test_schema_registry.py",
+        "kafka/test_security.py",
+        "layout/test_extras.py",
+        "pipelines/runtime/test_programs.py",
+        "pipelines/runtime/test_results_in_tables.py",
+        "pipelines/runtime/test_running.py",
+        "pipelines/sinks/*",
+        "pipelines/test_dlt.py",
+        "pipelines/test_flights.py",
+        "simulation/test_pipelines.py",
+        "simulation/test_seeds.py",
+    ),
+}
+"""For each marker, the files in which all tests have it."""
+
+FIXTURES = {
+    "system": {"chromium", "few_inodes", "postgres", "released"},
+    "process": {"etcd", "etcd_cluster", "magnetar", "metadata_server", "process", "served_engine"},
+}
+"""For each marker, the fixtures that give it to a test."""
+
+
+def markers_of_file(path: Path) -> set[str]:
+    name = path.relative_to(TESTS).as_posix() if path.is_relative_to(TESTS) else ""
+    return {marker for marker, patterns in FILES.items() if any(fnmatch(name, pattern) for pattern in patterns)}
+
+
+def tier_of(item: pytest.Item) -> str:
+    markers = {marker.name for marker in item.iter_markers()}
+    return "system" if "system" in markers else "integration" if markers & {"process", "slow"} else "unit"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--tier", choices=TIERS, help="run only the tests of this tier")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    is_test = collection_path.name.startswith("test_")
+    return True if config.getoption("tier") == "unit" and is_test and markers_of_file(collection_path) else None
+
+
+@pytest.hookimpl(tryfirst=True)  # Before `-m` selects by these markers.
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    by_file = {path: markers_of_file(path) for path in {item.path for item in items}}
+    for item in items:
+        by_fixture = {marker for marker, names in FIXTURES.items() if not names.isdisjoint(item.fixturenames)}
+        for marker in by_file[item.path] | by_fixture:
+            item.add_marker(marker)
+    if tier := config.getoption("tier"):
+        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
+        items[:] = [item for item in items if tier_of(item) == tier]
+
+
+def collected(*options: str) -> Counter[str]:
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", *options]
+    listing = subprocess.run(command, cwd=TESTS.parent, stdout=subprocess.PIPE, text=True, check=True).stdout
+    return Counter(line for line in listing.splitlines() if line.startswith("tests/") and "::" in line)
+
+
+def check() -> None:
+    everything, tiers = collected(), {tier: collected("--tier", tier) for tier in TIERS}
+    in_tiers = sum(tiers.values(), Counter())
+    if not everything or in_tiers != everything:
+        sys.exit(f"tests in no tier: {[*everything - in_tiers]}; tests in several tiers: {[*in_tiers - everything]}")
+    print(", ".join(f"{tests.total()} {tier} tests" for tier, tests in tiers.items()))
+
+
+if __name__ == "__main__":
+    check()
