@@ -23,7 +23,7 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import Delete, Put
 from magnetar.node.audit import AuditLog
 from magnetar.node.authorization import Caller, PortKind, Resource, Rule
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.node.tokens import JwtRules
 from magnetar.node.tokens_task import JwtTokens
 from magnetar.v1 import access_pb2 as pb
@@ -61,7 +61,7 @@ async def create(store: MemoryStore, name: str) -> tuple[str, str]:
 
 
 async def refusal(view: AccessView, token: str, caller: Caller = CALLER) -> common_pb2.ErrorReason:
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(RpcError) as refused:
         await view.authenticate(token, caller)
     return refused.value.reason
 

@@ -16,7 +16,7 @@ from magnetar.bookie.storage.rocksdb import RocksEntryStore
 from magnetar.ledger.transport.bookie_rpc import AddGroup, LacQuery, ReadGroup
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.authorization import Gate
+from magnetar.node.authorization import Authorizer
 from magnetar.node.server import PortCertificate
 from magnetar.node.settings import BookieSettings
 from magnetar.wire.envelope import encode
@@ -148,7 +148,7 @@ class BookieMaker:
         gauge: Callable[[], DiskUsage] | None = None,
         memory_bytes: int = 32 * MIB,
         data_dir: Path | None = None,
-        gate: Gate | None = None,
+        gate: Authorizer | None = None,
         certificate: PortCertificate | None = None,
     ) -> Bookie:
         """`certificate`: instead of its plain port it has one for servers."""

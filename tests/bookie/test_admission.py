@@ -9,17 +9,17 @@ import pytest
 
 from magnetar.bookie.admission import (
     Add,
+    AdmissionResult,
     Conditions,
     Done,
     Fence,
     Forget,
     Item,
-    Judgement,
     ReadConditions,
     Remove,
-    judge,
-    judge_lac,
-    judge_read,
+    admit,
+    admit_lac_read,
+    admit_read,
     needed_lookups,
     verified,
 )
@@ -42,9 +42,9 @@ AT_FLOOR = Conditions(floor=7)
 COLLECTING = Conditions(collecting={7})
 
 
-def verdict_of(item: Item, state: LedgerStatus, conditions: Conditions, **stored: Any) -> tuple[Any, Judgement]:
-    judgement = judge([item], {7: state}, stored.get("stored", {}), conditions)
-    return judgement.verdicts[0], judgement
+def verdict_of(item: Item, state: LedgerStatus, conditions: Conditions, **stored: Any) -> tuple[Any, AdmissionResult]:
+    admission = admit([item], {7: state}, stored.get("stored", {}), conditions)
+    return admission.verdicts[0], admission
 
 
 @pytest.mark.parametrize(
@@ -76,28 +76,28 @@ def test_an_add_is_judged_by_the_ledgers_mark_and_the_bookies_conditions(
 ) -> None:
     for is_recovery, expected in ((False, ordinary), (True, recovery)):
         item = check_add(writer(7).add(0, epoch=epoch, recovery=is_recovery))
-        verdict, judgement = verdict_of(item, LedgerStatus(mark), conditions)
+        verdict, admission = verdict_of(item, LedgerStatus(mark), conditions)
         assert verdict.status is AddStatus[expected], (is_recovery, verdict)
-        assert bool(judgement.writes.entries) == (expected == "OK")
-        assert judgement.needs_sync == (expected == "OK")
+        assert bool(admission.writes.entries) == (expected == "OK")
+        assert admission.needs_sync == (expected == "OK")
 
 
 def test_the_first_add_writes_the_mark_with_token_and_epoch(writer: Any) -> None:
-    verdict, judgement = verdict_of(check_add(writer(7, 4).add(0, 1)), UNTOUCHED, Conditions())
+    verdict, admission = verdict_of(check_add(writer(7, 4).add(0, 1)), UNTOUCHED, Conditions())
     mark = LedgerMark(TOKEN, 4, stored=True)
     assert verdict == AddResult(AddStatus.OK)
-    assert judgement.writes.marks == {7: mark}
-    assert judgement.writes.entries == [(7, 0, writer(7).entry(0)), (7, 1, writer(7).entry(1))]
-    assert judgement.states == {7: LedgerStatus(mark, 1, 0)}
+    assert admission.writes.marks == {7: mark}
+    assert admission.writes.entries == [(7, 0, writer(7).entry(0)), (7, 1, writer(7).entry(1))]
+    assert admission.states == {7: LedgerStatus(mark, 1, 0)}
 
 
 def test_an_append_to_a_known_ledger_writes_no_mark_and_looks_nothing_up(writer: Any) -> None:
     item = check_add(writer(7, 3).add(5, 6))
     state = LedgerStatus(OPEN, 4, 3)
     assert needed_lookups([item], {7: state}) == []
-    _, judgement = verdict_of(item, state, Conditions())
-    assert judgement.writes.marks == {}
-    assert judgement.states[7].last_entry == 6
+    _, admission = verdict_of(item, state, Conditions())
+    assert admission.writes.marks == {}
+    assert admission.states[7].last_entry == 6
 
 
 def test_only_ids_that_are_not_new_are_looked_up(writer: Any) -> None:
@@ -108,47 +108,47 @@ def test_only_ids_that_are_not_new_are_looked_up(writer: Any) -> None:
 
 def test_the_same_bytes_again_are_ok_with_this_groups_fsync_and_not_written_twice(writer: Any) -> None:
     item = check_add(writer(7, 3).add(4))
-    verdict, judgement = verdict_of(item, LedgerStatus(OPEN, 4, 3), Conditions(), stored={(7, 4): writer(7).entry(4)})
+    verdict, admission = verdict_of(item, LedgerStatus(OPEN, 4, 3), Conditions(), stored={(7, 4): writer(7).entry(4)})
     assert verdict.status is AddStatus.OK
-    assert judgement.needs_sync
-    assert judgement.writes.entries == []
+    assert admission.needs_sync
+    assert admission.writes.entries == []
 
 
 def test_different_bytes_under_a_stored_id_are_a_conflict_that_names_both_checksums(writer: Any) -> None:
     sent, known = writer(7).entry(4, b"sent"), writer(7).entry(4, b"known")
     item = check_add(writer(7, 3).add(4, 5, payload=b"sent", recovery=True))
-    verdict, judgement = verdict_of(item, LedgerStatus(OPEN, 4, 3), Conditions(), stored={(7, 4): known})
+    verdict, admission = verdict_of(item, LedgerStatus(OPEN, 4, 3), Conditions(), stored={(7, 4): known})
     assert verdict.status is AddStatus.CONFLICT
     assert f"stored_crc32c=`{known[36:40].hex()}` sent_crc32c=`{sent[36:40].hex()}`" in verdict.message
-    assert judgement.writes.entries == []
-    assert not judgement.needs_sync
+    assert admission.writes.entries == []
+    assert not admission.needs_sync
 
 
 def test_a_conflict_within_one_group_is_seen_without_the_store(writer: Any) -> None:
     items = [check_add(writer(7, 3).add(0, payload=payload)) for payload in (b"first", b"other", b"first")]
-    judgement = judge(items, {7: UNTOUCHED}, {}, Conditions())
-    assert [verdict.status.name for verdict in judgement.verdicts if isinstance(verdict, AddResult)] == [
+    admission = admit(items, {7: UNTOUCHED}, {}, Conditions())
+    assert [verdict.status.name for verdict in admission.verdicts if isinstance(verdict, AddResult)] == [
         "OK",
         "CONFLICT",
         "OK",
     ]
-    assert judgement.writes.entries == [(7, 0, writer(7).entry(0, b"first"))]
+    assert admission.writes.entries == [(7, 0, writer(7).entry(0, b"first"))]
 
 
 def test_a_hole_below_the_last_entry_is_filled(writer: Any) -> None:
     item = check_add(writer(7, 3).add(2))
-    verdict, judgement = verdict_of(item, LedgerStatus(OPEN, 4, 3), Conditions(), stored={(7, 2): None})
+    verdict, admission = verdict_of(item, LedgerStatus(OPEN, 4, 3), Conditions(), stored={(7, 2): None})
     assert verdict.status is AddStatus.OK
-    assert judgement.states[7] == LedgerStatus(OPEN, 4, 3)
+    assert admission.states[7] == LedgerStatus(OPEN, 4, 3)
 
 
 @pytest.mark.parametrize("damage", [Damaged("torn"), b"not an envelope", encode(8, 4, 3, 1, b"x")])
 def test_a_damaged_entry_is_healed_by_recovery_and_stops_an_ordinary_add(damage: Any, writer: Any) -> None:
     for recovery, expected in ((True, AddStatus.OK), (False, AddStatus.IO_ERROR)):
         item = check_add(writer(7, 3).add(4, recovery=recovery))
-        verdict, judgement = verdict_of(item, LedgerStatus(OPEN, 4, 3), Conditions(), stored={(7, 4): damage})
+        verdict, admission = verdict_of(item, LedgerStatus(OPEN, 4, 3), Conditions(), stored={(7, 4): damage})
         assert verdict.status is expected
-        assert len(judgement.writes.entries) == int(recovery)
+        assert len(admission.writes.entries) == int(recovery)
 
 
 def test_an_add_after_a_fence_in_its_group_is_refused_and_one_before_it_is_not(writer: Any) -> None:
@@ -158,14 +158,14 @@ def test_an_add_after_a_fence_in_its_group_is_refused_and_one_before_it_is_not(w
         check_add(writer(7, 3).add(1)),
         check_add(writer(7, 4).add(1, recovery=True)),
     ]
-    judgement = judge(items, {7: UNTOUCHED}, {}, Conditions())
-    assert [getattr(verdict, "status", verdict) for verdict in judgement.verdicts] == [
+    admission = admit(items, {7: UNTOUCHED}, {}, Conditions())
+    assert [getattr(verdict, "status", verdict) for verdict in admission.verdicts] == [
         AddStatus.OK,
         Done(),
         AddStatus.FENCED,
         AddStatus.OK,
     ]
-    assert judgement.writes.marks[7] == LedgerMark(TOKEN, 4, fenced=True, stored=True)
+    assert admission.writes.marks[7] == LedgerMark(TOKEN, 4, fenced=True, stored=True)
 
 
 @pytest.mark.parametrize(
@@ -181,30 +181,30 @@ def test_an_add_after_a_fence_in_its_group_is_refused_and_one_before_it_is_not(w
     ],
 )
 def test_a_fence_is_judged_by_token_and_epoch(mark: Any, epoch: int, token: bytes, refused: bool, after: Any) -> None:
-    verdict, judgement = verdict_of(Fence(7, epoch, token), LedgerStatus(mark), Conditions())
+    verdict, admission = verdict_of(Fence(7, epoch, token), LedgerStatus(mark), Conditions())
     assert bool(verdict.refusal) == refused
-    assert judgement.states[7].mark == after
-    assert judgement.needs_sync == (not refused)
+    assert admission.states[7].mark == after
+    assert admission.needs_sync == (not refused)
 
 
 def test_a_repeated_fence_needs_no_fsync() -> None:
-    verdict, judgement = verdict_of(Fence(7, 3, TOKEN), LedgerStatus(FENCED), Conditions())
+    verdict, admission = verdict_of(Fence(7, 3, TOKEN), LedgerStatus(FENCED), Conditions())
     assert verdict == Done()
-    assert not judgement.needs_sync
+    assert not admission.needs_sync
 
 
 def test_removing_leaves_a_tombstone_that_remembers_fence_epoch_and_token() -> None:
-    verdict, judgement = verdict_of(Remove(7, 99), LedgerStatus(FENCED, 4, 3), COLLECTING)
+    verdict, admission = verdict_of(Remove(7, 99), LedgerStatus(FENCED, 4, 3), COLLECTING)
     tombstone = LedgerMark(TOKEN, 3, fenced=True, deleted_us=99)
     assert verdict == Done()
-    assert judgement.writes.deleted == [7]
-    assert judgement.states == {7: LedgerStatus(tombstone, NO_ENTRY, NO_ENTRY)}
+    assert admission.writes.deleted == [7]
+    assert admission.states == {7: LedgerStatus(tombstone, NO_ENTRY, NO_ENTRY)}
 
 
 def test_only_a_tombstone_is_forgotten() -> None:
     for mark, forgotten in ((DELETED, True), (OPEN, False), (replace(DELETED, stored=True), False), (None, False)):
-        verdict, judgement = verdict_of(Forget(7), LedgerStatus(mark), Conditions())
-        assert (judgement.writes.forgotten == [7]) == forgotten
+        verdict, admission = verdict_of(Forget(7), LedgerStatus(mark), Conditions())
+        assert (admission.writes.forgotten == [7]) == forgotten
         assert bool(verdict.refusal) != forgotten
 
 
@@ -228,9 +228,9 @@ HAVE, NOT, UNKNOWN = EntryOutcome.HAVE, EntryOutcome.PROVABLY_NOT, EntryOutcome.
 def test_an_entry_is_denied_only_if_nothing_can_be_missing(
     mark: Any, conditions: ReadConditions, token: bytes, present: EntryOutcome, absent: EntryOutcome, writer: Any
 ) -> None:
-    assert judge_read(token, [writer(7).entry(0)], mark, conditions).answers[0].outcome is present
-    assert judge_read(token, [None], mark, conditions).answers[0].outcome is absent
-    assert judge_read(token, [Damaged("torn")], mark, conditions).answers[0].outcome is UNKNOWN
+    assert admit_read(token, [writer(7).entry(0)], mark, conditions).responses[0].outcome is present
+    assert admit_read(token, [None], mark, conditions).responses[0].outcome is absent
+    assert admit_read(token, [Damaged("torn")], mark, conditions).responses[0].outcome is UNKNOWN
 
 
 @pytest.mark.parametrize("flip", range(0, 47, 3))
@@ -257,7 +257,7 @@ def test_an_entry_with_any_byte_changed_is_damaged(flip: int, writer: Any) -> No
 def test_a_lac_is_stated_only_where_nothing_can_be_missing(
     state: LedgerStatus, conditions: ReadConditions, outcome: EntryOutcome, lac: int, last: int
 ) -> None:
-    result = judge_lac(TOKEN, state, conditions)
+    result = admit_lac_read(TOKEN, state, conditions)
     assert (result.outcome, result.lac, result.last_entry) == (outcome, lac, last)
     assert result.fenced == (isinstance(state.mark, LedgerMark) and state.mark.fenced)
 

@@ -19,14 +19,14 @@ from magnetar.ledger.transport.bookie_rpc import AddResult, AddStatus, EntryOutc
 from magnetar.ledger.transport.bookie_wire import (
     FRAME_BYTES_MAX,
     GROUPS_PER_FRAME_MAX,
-    UnexpectedAnswer,
+    UnexpectedResponse,
     frame_of_adds,
     frame_of_lac_queries,
     frame_of_reads,
     read_result_from_message,
 )
 from magnetar.ledger.transport.grpc_bookie import ITEMS_PER_FRAME_MAX, GrpcBookie
-from magnetar.node.authorization import Caller, Gate, Resource, Rule
+from magnetar.node.authorization import Authorizer, Caller, Resource, Rule
 from magnetar.v1 import bookie_pb2 as pb
 from magnetar.v1 import common_pb2
 from magnetar.wire.envelope import HEADER_SIZE
@@ -72,7 +72,7 @@ class RawStream:
         data: Any = await self._call.read()
         return None if data is grpc.aio.EOF else self._response.FromString(data)
 
-    async def greet(self) -> Any:
+    async def handshake(self) -> Any:
         await self.send(pb.AddEntriesRequest(hello=HELLO).SerializeToString())
         return (await self.receive()).hello
 
@@ -90,8 +90,8 @@ async def test_entries_are_returned_as_the_same_bytes(client: GrpcBookie, writer
     ledger = writer(7)
     assert await client.add(ledger.add(0, 1, payload=b"x" * 70_000)) == AddResult(AddStatus.OK)
     read = await client.read(ledger.read(0, 2))
-    assert [answer.outcome.name for answer in read.answers] == ["HAVE", "HAVE", "PROVABLY_NOT"]
-    assert [answer.entry for answer in read.answers[:2]] == [ledger.entry(e, b"x" * 70_000) for e in (0, 1)]
+    assert [response.outcome.name for response in read.responses] == ["HAVE", "HAVE", "PROVABLY_NOT"]
+    assert [response.entry for response in read.responses[:2]] == [ledger.entry(e, b"x" * 70_000) for e in (0, 1)]
     lac = await client.read_lac(ledger.lac())
     assert (lac.outcome, lac.lac, lac.last_entry, lac.fenced, lac.epoch) == (EntryOutcome.HAVE, 0, 1, False, 1)
 
@@ -104,7 +104,7 @@ async def test_every_refusal_arrives_with_its_status(client: GrpcBookie, writer:
     assert (await client.add(ledger.add(1)._replace(token=b"other"))).status is AddStatus.WRONG_TOKEN
     assert (await client.add(ledger.add(1)._replace(entries=(b"junk",)))).status is AddStatus.MALFORMED
     fenced = await client.read(ledger.read(1, 1, fence=True, epoch=4))
-    assert fenced.answers[0].outcome is EntryOutcome.PROVABLY_NOT
+    assert fenced.responses[0].outcome is EntryOutcome.PROVABLY_NOT
     assert (await client.add(ledger.add(1))).status is AddStatus.FENCED
     assert (await client.read_lac(ledger.lac())).fenced
     wrong = await client.read_lac(replace(ledger.lac(), token=b"other"))
@@ -115,16 +115,16 @@ async def test_the_largest_entry_has_a_frame_of_its_own(client: GrpcBookie, writ
     big = b"x" * (5 << 20)
     assert (await client.add(writer(7).add(0, payload=big))).status is AddStatus.OK
     read = await client.read(writer(7).read(0, 0))
-    assert read.answers[0].entry == writer(7).entry(0, big)
+    assert read.responses[0].entry == writer(7).entry(0, big)
 
 
 async def test_an_answer_has_at_most_a_frame_of_entries_and_at_least_one(client: GrpcBookie, writer: Any) -> None:
     for entry_id in range(5):
         await client.add(writer(7).add(entry_id, payload=b"x" * 300_000))
     read = await client.read(replace(writer(7).read(0, 4), max_bytes=1 << 30))
-    assert len(read.answers) == 3
+    assert len(read.responses) == 3
     read = await client.read(replace(writer(7).read(0, 4), max_bytes=0))
-    assert len(read.answers) == 1
+    assert len(read.responses) == 1
 
 
 async def test_headers_are_returned_only_for_entries_that_verify(client: GrpcBookie, writer: Any) -> None:
@@ -132,9 +132,9 @@ async def test_headers_are_returned_only_for_entries_that_verify(client: GrpcBoo
     assert (await client.add(ledger.add(0, 1, payload=b"x" * 10_000))).status is AddStatus.OK
     whole = await client.read(ledger.read(0, 2))
     headers = await client.read(replace(ledger.read(0, 2), headers_only=True))
-    assert [answer.outcome for answer in headers.answers] == [answer.outcome for answer in whole.answers]
-    assert [answer.entry for answer in headers.answers] == [
-        None if answer.entry is None else answer.entry[:HEADER_SIZE] for answer in whole.answers
+    assert [response.outcome for response in headers.responses] == [response.outcome for response in whole.responses]
+    assert [response.entry for response in headers.responses] == [
+        None if response.entry is None else response.entry[:HEADER_SIZE] for response in whole.responses
     ]
 
 
@@ -152,8 +152,8 @@ async def test_waiting_calls_and_answers_share_frames(
         return send()
 
     monkeypatch.setattr(client._adds, "_next_frame", counting)
-    answers = await asyncio.gather(*(client.add(writer(i).add(0)) for i in range(2, 502)))
-    assert {answer.status for answer in answers} == {AddStatus.OK}
+    responses = await asyncio.gather(*(client.add(writer(i).add(0)) for i in range(2, 502)))
+    assert {response.status for response in responses} == {AddStatus.OK}
     assert frames["sent"] <= 500 / ITEMS_PER_FRAME_MAX + 2
 
 
@@ -182,7 +182,7 @@ async def test_adds_of_a_ledger_are_judged_in_the_order_of_their_calls(
 
 async def test_the_first_frame_is_a_hello_and_the_answer_names_the_bookie(channel: grpc.aio.Channel) -> None:
     stream = RawStream(channel, "AddEntries")
-    reply = await stream.greet()
+    reply = await stream.handshake()
     assert (reply.protocol, reply.node_id, reply.cluster) == (2, "bookie0", "magnetar")
     assert reply.max_frame_bytes == FRAME_BYTES_MAX
     await stream.end()
@@ -208,8 +208,8 @@ async def test_frames_that_break_the_rules_end_their_stream_and_no_other(
     channel: grpc.aio.Channel, client: GrpcBookie, writer: Any
 ) -> None:
     add = an_add(writer)
-    greeting_and_add = pb.AddEntriesRequest(hello=HELLO)
-    greeting_and_add.MergeFrom(add)
+    handshake_and_add = pb.AddEntriesRequest(hello=HELLO)
+    handshake_and_add.MergeFrom(add)
     without_epoch = an_add(writer)
     without_epoch.ClearField("epochs")
     too_many = pb.AddEntriesRequest(ledger_ids=range(1, GROUPS_PER_FRAME_MAX + 2))
@@ -218,7 +218,7 @@ async def test_frames_that_break_the_rules_end_their_stream_and_no_other(
     hello = pb.AddEntriesRequest(hello=HELLO).SerializeToString()
     cases = [
         ([add.SerializeToString()], VIOLATION),
-        ([greeting_and_add.SerializeToString()], VIOLATION),
+        ([handshake_and_add.SerializeToString()], VIOLATION),
         ([b"\xff\xff\xff"], MALFORMED),
         ([b""], VIOLATION),
         ([hello, hello], VIOLATION),
@@ -229,15 +229,15 @@ async def test_frames_that_break_the_rules_end_their_stream_and_no_other(
         ([hello, without_entry.SerializeToString()], MALFORMED),
     ]
     bystander = RawStream(channel, "AddEntries")
-    await bystander.greet()
+    await bystander.handshake()
     for frames, reason in cases:
         stream = RawStream(channel, "AddEntries")
         for frame in frames:
             await stream.send(frame)
-        answer = await stream.receive()
-        if answer.HasField("hello"):
-            answer = await stream.receive()
-        assert answer.error.reason == reason, frames
+        response = await stream.receive()
+        if response.HasField("hello"):
+            response = await stream.receive()
+        assert response.error.reason == reason, frames
         assert await stream.receive() is None
     await bystander.send(add.SerializeToString())
     assert (await bystander.receive()).stored == [1]
@@ -249,7 +249,7 @@ async def test_ready_answers_are_sent_before_a_stream_ends_with_an_error(
     channel: grpc.aio.Channel, writer: Any
 ) -> None:
     stream = RawStream(channel, "AddEntries")
-    await stream.greet()
+    await stream.handshake()
     await stream.send(an_add(writer, 17).SerializeToString())
     assert (await stream.receive()).stored == [17]
     await stream.send(b"\xff")
@@ -275,25 +275,25 @@ async def test_random_bytes_only_end_their_own_stream(
                 frame[rng.randrange(len(frame))] = rng.randrange(256)
         stream = RawStream(channel, method)
         if rng.random() < 0.9:
-            await stream.greet()
+            await stream.handshake()
         await stream.send(bytes(frame))
         await stream.end()
-        while (answer := await stream.receive()) is not None:
-            assert answer.HasField("error") or answer.results or answer.stored
+        while (response := await stream.receive()) is not None:
+            assert response.HasField("error") or response.results or response.stored
     read = await client.read(writer(7).read(0, 0))
-    assert read.answers[0].entry == writer(7).entry(0)
+    assert read.responses[0].entry == writer(7).entry(0)
 
 
 async def test_a_group_without_a_token_is_refused_and_its_neighbours_are_stored(
     channel: grpc.aio.Channel, writer: Any
 ) -> None:
     stream = RawStream(channel, "AddEntries")
-    await stream.greet()
+    await stream.handshake()
     adds = [writer(7).add(0), writer(8).add(0)._replace(token=b""), writer(9).add(0)]
     await stream.send(frame_of_adds(4, adds))
-    answer = await stream.receive()
-    assert answer.stored == [4, 6]
-    assert [(result.request_id, result.status) for result in answer.results] == [(5, pb.ADD_STATUS_MALFORMED)]
+    response = await stream.receive()
+    assert response.stored == [4, 6]
+    assert [(result.request_id, result.status) for result in response.results] == [(5, pb.ADD_STATUS_MALFORMED)]
     stream.cancel()
 
 
@@ -329,7 +329,7 @@ async def test_a_call_without_an_answer_in_time_ends_without_one(bookie: Any, he
         """On a busy machine a call may take longer than this client waits."""
         async with asyncio.timeout(30):
             while (status := (await client.add(writer(7).add(entry))).status) is not AddStatus.OK:
-                assert status is AddStatus.NO_ANSWER
+                assert status is AddStatus.NO_RESPONSE
 
     await store(0)
     held_disk.hold()
@@ -338,8 +338,8 @@ async def test_a_call_without_an_answer_in_time_ends_without_one(bookie: Any, he
         client.read(writer(8).read(0, 0, fence=True)),
         client.read_lac(writer(9).lac(fence=True)),
     )
-    assert add.status is AddStatus.NO_ANSWER
-    assert fence.answers[0].outcome is EntryOutcome.UNKNOWN
+    assert add.status is AddStatus.NO_RESPONSE
+    assert fence.responses[0].outcome is EntryOutcome.UNKNOWN
     assert lac.outcome is EntryOutcome.UNKNOWN
     held_disk.release()
     await store(1)
@@ -349,12 +349,12 @@ async def test_a_call_without_an_answer_in_time_ends_without_one(bookie: Any, he
 async def test_an_unreachable_bookie_answers_at_once_with_no_answer(writer: Any) -> None:
     client = GrpcBookie("unknown", "127.0.0.1:1", timeout_s=20)
     async with asyncio.timeout(10):
-        assert (await client.add(writer(7).add(0))).status is AddStatus.NO_ANSWER
+        assert (await client.add(writer(7).add(0))).status is AddStatus.NO_RESPONSE
         read = await client.read(writer(7).read(0, 9))
-        assert [answer.outcome for answer in read.answers] == [EntryOutcome.UNKNOWN]
+        assert [response.outcome for response in read.responses] == [EntryOutcome.UNKNOWN]
         assert (await client.read_lac(writer(7).lac())).outcome is EntryOutcome.UNKNOWN
     await client.close()
-    assert (await client.add(writer(7).add(0))).status is AddStatus.NO_ANSWER
+    assert (await client.add(writer(7).add(0))).status is AddStatus.NO_RESPONSE
 
 
 @pytest.mark.parametrize(("bookie_id", "cluster"), [("bookie1", "magnetar"), ("bookie0", "another")])
@@ -363,10 +363,10 @@ async def test_another_bookie_at_the_address_gets_no_entries(
 ) -> None:
     client = GrpcBookie(bookie_id, bookie.address, cluster=cluster)
     result = await client.add(writer(7).add(0))
-    assert result.status is AddStatus.NO_ANSWER
+    assert result.status is AddStatus.NO_RESPONSE
     assert "another bookie answers at this address: id=`bookie0` cluster=`magnetar`" in result.message
     read = await client.read(writer(7).read(0, 0))
-    assert [answer.outcome for answer in read.answers] == [EntryOutcome.UNKNOWN]
+    assert [response.outcome for response in read.responses] == [EntryOutcome.UNKNOWN]
     await client.close()
     client = GrpcBookie("bookie0", bookie.address, cluster="magnetar")
     assert (await client.add(writer(7).add(0))).status is AddStatus.OK
@@ -380,8 +380,8 @@ async def test_closing_a_client_completes_waiting_calls(bookie: Any, held_disk: 
     await held_disk.syncing.wait()
     late = client.add(writer(7).add(1))
     await client.close()
-    assert (await add).status is AddStatus.NO_ANSWER
-    assert (await late).status is AddStatus.NO_ANSWER
+    assert (await add).status is AddStatus.NO_RESPONSE
+    assert (await late).status is AddStatus.NO_RESPONSE
 
 
 async def test_calls_that_wait_for_a_bookie_are_limited_and_answered_busy_beyond(
@@ -423,16 +423,16 @@ async def test_a_client_survives_the_kill_of_its_bookie_and_reconnects(tmp_path:
     process.send_signal(signal.SIGKILL)
     results = {e: await add for e, add in adds.items()}
     acked = {e for e, result in results.items() if result.status is AddStatus.OK}
-    assert {result.status for result in results.values()} <= {AddStatus.OK, AddStatus.NO_ANSWER, AddStatus.BUSY}
+    assert {result.status for result in results.values()} <= {AddStatus.OK, AddStatus.NO_RESPONSE, AddStatus.BUSY}
     await process.wait()
-    assert (await client.add(writer(7).add(5000))).status is AddStatus.NO_ANSWER
+    assert (await client.add(writer(7).add(5000))).status is AddStatus.NO_RESPONSE
     process, _ = await started(tmp_path, int(address.rpartition(":")[2]))
     async with asyncio.timeout(15):
         while (await client.add(writer(7).add(5001))).status is not AddStatus.OK:
             pass
     for e in acked:
         read = await client.read(writer(7).read(e, e))
-        assert read.answers[0].entry == writer(7).entry(e, b"x" * 2000), (e, read.message)
+        assert read.responses[0].entry == writer(7).entry(e, b"x" * 2000), (e, read.message)
     process.kill()
     await process.wait()
     await client.close()
@@ -460,13 +460,13 @@ async def test_the_service_lists_ledgers_and_reports_the_status(
 @pytest.mark.parametrize("outcomes", [[], [1], [1, 2], [1, 1, 1]])
 def test_an_answer_that_contradicts_itself_counts_as_unknown(outcomes: list[Any]) -> None:
     message = pb.ReadResult(outcomes=outcomes, entries=[b"a", b"b"] if len(outcomes) != 1 else [])
-    with pytest.raises(UnexpectedAnswer):
+    with pytest.raises(UnexpectedResponse):
         read_result_from_message(message)
 
 
 def test_an_outcome_of_a_later_version_counts_as_unknown() -> None:
     result = read_result_from_message(pb.ReadResult(outcomes=[9, 0, 2]))  # type: ignore[list-item]
-    assert [answer.outcome.name for answer in result.answers] == ["UNKNOWN", "UNKNOWN", "PROVABLY_NOT"]
+    assert [response.outcome.name for response in result.responses] == ["UNKNOWN", "UNKNOWN", "PROVABLY_NOT"]
 
 
 async def test_small_adds_gather_while_two_frames_are_unanswered(
@@ -501,10 +501,10 @@ async def test_a_caller_that_is_no_broker_reads_but_does_not_fence(bookies: Any)
     def authorize(_caller: Caller, rule: Rule, _resource: Resource | None) -> str | None:
         return "only brokers" if rule is Rule.BROKERS else None
 
-    bookie = await bookies.start(serve=True, gate=Gate("test", authenticate, authorize))
+    bookie = await bookies.start(serve=True, gate=Authorizer("test", authenticate, authorize))
     async with grpc.aio.insecure_channel(bookie.address) as channel:
         stream = RawStream(channel, "ReadEntries")
-        await stream.greet()
+        await stream.handshake()
         await stream.send(pb.ReadEntriesRequest(groups=[pb.ReadGroup(request_id=1, ledger_id=7)]).SerializeToString())
         assert not (await stream.receive()).HasField("error")
         fence = pb.ReadGroup(request_id=2, ledger_id=7, epoch=9, fence=True)

@@ -2,7 +2,7 @@
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
-from magnetar.bookie.admission import Done, Judgement
+from magnetar.bookie.admission import AdmissionResult, Done
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.storage.entry_store import GroupWrites
 from magnetar.ledger.transport.bookie_rpc import STORED, AddResult, AddStatus
@@ -19,8 +19,10 @@ def test_the_text_is_that_of_counters_gauges_and_histograms():
     ours, theirs = CollectorRegistry(), CollectorRegistry()
     counts = BookieMetrics(ours, "b").commits
     fenced = AddResult(AddStatus.FENCED, "why")
-    counts.count_group(Judgement([STORED, fenced, Done(), fenced], GroupWrites([(1, 0, b"abc"), (1, 1, b"de")])), 9)
-    counts.count_group(Judgement([STORED] * 5000), 7)
+    counts.count_group(
+        AdmissionResult([STORED, fenced, Done(), fenced], GroupWrites([(1, 0, b"abc"), (1, 1, b"de")])), 9
+    )
+    counts.count_group(AdmissionResult([STORED] * 5000), 7)
 
     def family(kind, name, text, *labels, **options):
         return kind(f"magnetar_bookie_{name}", text, ("bookie", *labels), registry=theirs, **options)
@@ -45,5 +47,5 @@ def test_the_text_is_that_of_counters_gauges_and_histograms():
 def test_bookies_count_apart_and_one_that_starts_again_continues():
     registry = CollectorRegistry()
     for bookie_id in "aba":
-        BookieMetrics(registry, bookie_id).commits.count_group(Judgement([STORED]), 0)
+        BookieMetrics(registry, bookie_id).commits.count_group(AdmissionResult([STORED]), 0)
     assert [registry.get_sample_value("magnetar_bookie_groups_total", {"bookie": name}) for name in "ab"] == [2, 1]

@@ -106,8 +106,8 @@ async def test_a_fence_holds_whenever_an_add_comes(
         for _ in range(turns):
             await asyncio.sleep(0)
         status = (await local.add(old.add(1))).status
-        [answer] = (await read).answers
-        assert (status, answer.outcome) in (
+        [response] = (await read).responses
+        assert (status, response.outcome) in (
             (AddStatus.OK, EntryOutcome.HAVE),
             (AddStatus.FENCED, EntryOutcome.PROVABLY_NOT),
         )
@@ -158,7 +158,7 @@ async def test_a_stall_on_the_loop_that_outlasts_the_lease_loses_nothing(
 
     disk.meanwhile.append(stall)
     assert (await local.add(writer(8).add(0))).status is AddStatus.OK
-    assert [answer.outcome for answer in (await fences[0]).answers] == [EntryOutcome.HAVE]
+    assert [response.outcome for response in (await fences[0]).responses] == [EntryOutcome.HAVE]
     assert (await local.add(writer(8).add(1))).status is AddStatus.FENCED
     assert [thread == threading.get_ident() for thread in disk.threads] == [True, False]
     async with asyncio.timeout(60.0):

@@ -66,11 +66,11 @@ async def check_ledger(bookie: Bookie, ledger_id: int, last: int) -> None:
     for first in range(0, last + 1, READ_IN_ONE):
         end = min(last, first + READ_IN_ONE - 1)
         result = await bookie.local().read(ReadGroup(ledger_id, 1, token, first, end))
-        assert len(result.answers) == end - first + 1
-        for number, answer in enumerate(result.answers, first):
-            assert answer.outcome is EntryOutcome.HAVE, (ledger_id, number, result.message)
-            assert answer.entry is not None
-            assert bytes(payload(answer.entry)).startswith(b"marker-%d-%d-" % (ledger_id, number))
+        assert len(result.responses) == end - first + 1
+        for number, response in enumerate(result.responses, first):
+            assert response.outcome is EntryOutcome.HAVE, (ledger_id, number, result.message)
+            assert response.entry is not None
+            assert bytes(payload(response.entry)).startswith(b"marker-%d-%d-" % (ledger_id, number))
     lac = await bookie.local().read_lac(LacQuery(ledger_id, 1, token))
     assert lac.last_entry >= last
 
@@ -95,8 +95,8 @@ async def test_every_answered_fence_is_there_after_a_kill(tmp_path: Path) -> Non
         for ledger_id in fenced:
             token = b"token-%010d" % ledger_id
             entry = encode(ledger_id, 100_000, 5, 1, b"late")
-            answer = await bookie.local().add(AddGroup(ledger_id, 1, token, (entry,)))
-            assert answer.status is AddStatus.FENCED
+            response = await bookie.local().add(AddGroup(ledger_id, 1, token, (entry,)))
+            assert response.status is AddStatus.FENCED
         await bookie.stop()
 
 
@@ -116,7 +116,7 @@ def answered_before_synced(trace: str) -> tuple[int, list[str]]:
     written: dict[str, set[str]] = {}
     syncing: dict[str, set[str]] = {}
     synced: set[str] = set()
-    answers = 0
+    responses = 0
     early: list[str] = []
     for line in trace.splitlines():
         match = CALL.match(line)
@@ -146,19 +146,24 @@ def answered_before_synced(trace: str) -> tuple[int, list[str]]:
         elif log and returned:
             written.setdefault(log[1], set()).update("-".join(found) for found in MARKER.findall(call))
         if (acked := ACKED.search(call)) and returned:
-            answers += 1
+            responses += 1
             entry = "-".join(acked.groups())
             early += [] if entry in synced else [entry]
-    return answers, early
+    return responses, early
 
 
 def test_the_trace_reader_sees_an_answer_before_its_sync() -> None:
     write = '5 write(9</d/1.log>, "..marker-7-0-..", 30) = 30'
     begin, end = "5 fdatasync(9</d/1.log> <unfinished ...>", "5 <... fdatasync resumed>) = 0"
-    answer = '4 write(1</out>, "acked 7 0\\n", 10) = 10'
+    response = '4 write(1</out>, "acked 7 0\\n", 10) = 10'
     other = "5 fdatasync(8</d/2.log>) = 0"
-    assert answered_before_synced("\n".join([write, begin, end, answer])) == (1, [])
-    for wrong in ([write, answer], [write, begin, answer, end], [begin, write, end, answer], [write, other, answer]):
+    assert answered_before_synced("\n".join([write, begin, end, response])) == (1, [])
+    for wrong in (
+        [write, response],
+        [write, begin, response, end],
+        [begin, write, end, response],
+        [write, other, response],
+    ):
         assert answered_before_synced("\n".join(wrong)) == (1, ["7-0"]), wrong
 
 
@@ -176,6 +181,6 @@ def test_no_add_is_answered_before_the_log_that_holds_it_is_synced(tmp_path: Pat
         check=True,
     )
     lines_read = ran.stdout.decode().split("\n")
-    answers, early = answered_before_synced(trace.read_text(errors="replace"))
-    assert answers == sum(line.startswith("acked") for line in lines_read) == 210
+    responses, early = answered_before_synced(trace.read_text(errors="replace"))
+    assert responses == sum(line.startswith("acked") for line in lines_read) == 210
     assert early == []

@@ -39,6 +39,6 @@ async def test_brokers_add_and_bookies_only_read(
     assert (added.status is AddStatus.OK) == may_add, added
     assert may_add or "does not allow this call" in added.message
     read = await connection.read(ledger.read(0, 0))
-    assert read.answers[0].outcome is (EntryOutcome.HAVE if may_add else EntryOutcome.PROVABLY_NOT), read
+    assert read.responses[0].outcome is (EntryOutcome.HAVE if may_add else EntryOutcome.PROVABLY_NOT), read
     connections.disconnect(connection)
     await connections.close()

@@ -114,9 +114,9 @@ async def test_only_ledgers_that_no_record_assigns_to_this_bookie_are_deleted(
     assert await stored_ids(bookie) == kept, "a recovery writes to a spare of an open ledger, a copy to its target"
     for ledger_id in (4, 7):
         read = await local.read(writer(ledger_id).read(0, 0))
-        assert read.answers[0].outcome is EntryOutcome.UNKNOWN
+        assert read.responses[0].outcome is EntryOutcome.UNKNOWN
         assert (await local.add(writer(ledger_id).add(0))).status is AddStatus.REFUSED
-    assert (await local.read(writer(1).read(0, 1))).answers[1].outcome is EntryOutcome.HAVE
+    assert (await local.read(writer(1).read(0, 1))).responses[1].outcome is EntryOutcome.HAVE
     assert (await bookie.collector.collect()).deleted == ()
 
 
@@ -233,7 +233,7 @@ async def test_tombstones_outlive_a_restart_and_are_forgotten_after_their_time(b
     assert (await local.add(writer(7).add(0))).status is AddStatus.REFUSED
     bookies.now_us += 2
     assert (await bookie.collector.collect()).forgotten == (7,)
-    assert (await local.read(writer(7).read(0, 0))).answers[0].outcome is EntryOutcome.PROVABLY_NOT
+    assert (await local.read(writer(7).read(0, 0))).responses[0].outcome is EntryOutcome.PROVABLY_NOT
 
 
 async def test_a_copy_that_returns_to_this_bookie_outlives_its_tombstone(
@@ -249,7 +249,7 @@ async def test_a_copy_that_returns_to_this_bookie_outlives_its_tombstone(
     done = await bookie.collector.collect()
     assert (done.deleted, done.forgotten) == ((), ())
     read = await local.read(writer(7).read(0, 1))
-    assert [answer.outcome.name for answer in read.answers] == ["HAVE", "UNKNOWN"]
+    assert [response.outcome.name for response in read.responses] == ["HAVE", "UNKNOWN"]
 
 
 class Collection:
@@ -401,7 +401,7 @@ async def test_a_ledger_that_stale_reads_do_not_show_is_kept(
     await records.put(7, *ensemble, index=ME in ensemble)
     assert (await collection.local.add(writer(7).add(0, recovery=ME not in ensemble))).status is AddStatus.OK
     assert (await collection.collector.collect()).deleted == ()
-    assert (await collection.local.read(writer(7).read(0, 0))).answers[0].outcome is EntryOutcome.HAVE
+    assert (await collection.local.read(writer(7).read(0, 0))).responses[0].outcome is EntryOutcome.HAVE
     await records.unlink(7, *ensemble)
     assert (await collection.collector.collect()).deleted == ()
     collection.metadata.fall_behind()
@@ -425,7 +425,7 @@ async def test_a_copy_claimed_before_the_last_look_keeps_the_ledger(
     assert statuses == [AddStatus.BUSY]
     assert (await collection.local.add(writer(7).add(1, recovery=True))).status is AddStatus.OK
     read = await collection.local.read(writer(7).read(0, 1))
-    assert [answer.outcome.name for answer in read.answers] == ["HAVE", "HAVE"]
+    assert [response.outcome.name for response in read.responses] == ["HAVE", "HAVE"]
 
 
 async def test_a_copy_claimed_after_the_last_look_begins_after_the_deletion(
@@ -445,10 +445,10 @@ async def test_a_copy_claimed_after_the_last_look_begins_after_the_deletion(
     held_disk.release()
     assert (await pass_).deleted == (7,)
     assert (await early).status in (AddStatus.BUSY, AddStatus.OK)
-    assert (await unknown).answers[0].outcome is EntryOutcome.UNKNOWN
+    assert (await unknown).responses[0].outcome is EntryOutcome.UNKNOWN
     assert (await local.add(writer(7).add(0, 1, recovery=True))).status is AddStatus.OK
     read = await local.read(writer(7).read(0, 1))
-    assert [answer.outcome.name for answer in read.answers] == ["HAVE", "HAVE"]
+    assert [response.outcome.name for response in read.responses] == ["HAVE", "HAVE"]
     assert (await collection.collector.collect()).deleted == ()
 
 
@@ -469,7 +469,7 @@ async def test_an_entry_whose_removal_waits_for_its_turn_is_not_shown_to_a_copy(
     read = await local.read(writer(7).read(0, 1))
     held_disk.release()
     assert await removal
-    assert read.answers[0].outcome is EntryOutcome.UNKNOWN
+    assert read.responses[0].outcome is EntryOutcome.UNKNOWN
     assert (await other).status is AddStatus.OK
 
 
@@ -493,7 +493,7 @@ async def test_an_entry_that_is_removed_while_it_is_read_is_not_shown(
     await look.wait()
     assert await collection.collector._delete(7, 0)
     removed.set()
-    assert (await read).answers[0].outcome is EntryOutcome.UNKNOWN
+    assert (await read).responses[0].outcome is EntryOutcome.UNKNOWN
     assert not collection.collector.collecting
 
 

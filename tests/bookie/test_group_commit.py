@@ -61,17 +61,17 @@ async def spin() -> None:
 
 
 def outcomes(result: Any) -> list[str]:
-    return [answer.outcome.name for answer in result.answers]
+    return [response.outcome.name for response in result.responses]
 
 
 async def test_an_add_is_answered_only_after_its_fsync(node: Node, held_disk: Any, writer: Any) -> None:
     held_disk.hold()
-    answer = node.handlers.add(writer().add(0))
+    response = node.handlers.add(writer().add(0))
     await held_disk.syncing.wait()
     await spin()
-    assert not answer.done()
+    assert not response.done()
     held_disk.release()
-    assert (await answer).status is AddStatus.OK
+    assert (await response).status is AddStatus.OK
 
 
 async def test_only_answered_groups_survive_a_crash(
@@ -224,8 +224,8 @@ async def test_a_store_that_stalls_keeps_the_group_and_its_order(
     node: Node, store: MemoryEntryStore, writer: Any
 ) -> None:
     store.stalls = 3
-    answers = await asyncio.gather(*(node.handlers.add(writer().add(entry_id)) for entry_id in range(5)))
-    assert {answer.status for answer in answers} == {AddStatus.OK}
+    responses = await asyncio.gather(*(node.handlers.add(writer().add(entry_id)) for entry_id in range(5)))
+    assert {response.status for response in responses} == {AddStatus.OK}
     assert node.registry.get_sample_value("magnetar_bookie_stalls_total", {"bookie": "b"}) == 3
     assert (await store.load([7]))[7].last_entry == 4
 
@@ -235,19 +235,19 @@ async def test_the_queue_is_limited_in_bytes_and_answers_busy_beyond(
 ) -> None:
     node = Node(store, deaths, queue_bytes=100_000)
     held_disk.hold()
-    answers = [node.handlers.add(writer().add(e, payload=b"x" * 10_000)) for e in range(20)]
+    responses = [node.handlers.add(writer().add(e, payload=b"x" * 10_000)) for e in range(20)]
     await spin()
-    busy = [answer.result().status for answer in answers if answer.done()]
+    busy = [response.result().status for response in responses if response.done()]
     assert busy == [AddStatus.BUSY] * 11
     assert node.commits.held_bytes <= 100_000
-    room = asyncio.ensure_future(node.commits.room())
+    capacity = asyncio.ensure_future(node.commits.capacity())
     await spin()
-    assert not room.done()
+    assert not capacity.done()
     fence = node.handlers.read_lac(writer(8).lac(fence=True))
     held_disk.release()
-    await room
+    await capacity
     assert (await fence).fenced
-    assert [answer.result().status.name for answer in answers].count("OK") == 9
+    assert [response.result().status.name for response in responses].count("OK") == 9
     await node.close()
 
 
@@ -275,17 +275,17 @@ async def test_a_failed_fsync_ends_the_process_and_answers_nothing(
 ) -> None:
     node = Node(store, deaths)
     held_disk.error = OSError(5, "Input/output error")
-    answer = node.handlers.add(writer().add(0))
+    response = node.handlers.add(writer().add(0))
     await deaths.died.wait()
-    assert not answer.done()
+    assert not response.done()
     assert len(deaths.messages) == 1
     assert "fsync failed" in deaths.messages[0]
 
 
 async def test_closing_answers_queued_adds_and_refuses_later_ones(node: Node, writer: Any) -> None:
-    answers = [node.handlers.add(writer().add(entry_id)) for entry_id in range(3)]
+    responses = [node.handlers.add(writer().add(entry_id)) for entry_id in range(3)]
     await node.commits.close()
-    assert [answer.result().status.name for answer in answers] == ["OK"] * 3
+    assert [response.result().status.name for response in responses] == ["OK"] * 3
     assert (await node.handlers.add(writer().add(3))).status is AddStatus.BUSY
 
 
@@ -328,7 +328,7 @@ async def test_many_reads_share_their_trips_and_each_gets_its_own_answer(node: N
     reads = [node.handlers.read(writer(ledger_id).read(1, 2)) for ledger_id in range(1, 20)]
     for ledger_id, result in enumerate(await asyncio.gather(*reads), 1):
         assert outcomes(result) == ["HAVE", "PROVABLY_NOT"]
-        assert result.answers[0].entry == writer(ledger_id).entry(1, b"%d" % ledger_id)
+        assert result.responses[0].entry == writer(ledger_id).entry(1, b"%d" % ledger_id)
 
 
 def test_the_mark_of_a_ledger_is_small() -> None:
@@ -339,13 +339,13 @@ async def test_adds_of_the_same_process_wait_for_room_in_their_order(node: Node,
     local = LocalBookie("b", node.handlers)
     ledger = writer()
     held_disk.hold()
-    answers = [local.add(ledger.add(entry, payload=bytes(MIB))) for entry in range(12)]
+    responses = [local.add(ledger.add(entry, payload=bytes(MIB))) for entry in range(12)]
     await held_disk.syncing.wait()
     await spin()
-    assert not any(answer.done() for answer in answers)
+    assert not any(response.done() for response in responses)
     assert node.commits.held_bytes <= 4 * MIB
     held_disk.release()
-    assert [result.status for result in await asyncio.gather(*answers)] == [AddStatus.OK] * 12
+    assert [result.status for result in await asyncio.gather(*responses)] == [AddStatus.OK] * 12
     local.close()
 
 
@@ -353,6 +353,6 @@ async def test_an_add_that_waits_for_room_is_answered_at_its_deadline(node: Node
     local = LocalBookie("b", node.handlers, timeout_s=0.05)
     ledger = writer()
     held_disk.hold()
-    answers = [local.add(ledger.add(entry, payload=bytes(MIB))) for entry in range(12)]
-    assert {result.status for result in await asyncio.gather(*answers)} == {AddStatus.NO_ANSWER}
+    responses = [local.add(ledger.add(entry, payload=bytes(MIB))) for entry in range(12)]
+    assert {result.status for result in await asyncio.gather(*responses)} == {AddStatus.NO_RESPONSE}
     local.close()

@@ -17,7 +17,7 @@ import pytest
 
 from magnetar.broker.broker import Broker
 from magnetar.metadata.store import Put
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.placement.peers import ADMIN_SERVICE
 from magnetar.v1 import admin_pb2, common_pb2
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, Cluster, ProduceClient, batch
@@ -110,8 +110,8 @@ async def old_client(released: dict[str, str], broker: Broker) -> AsyncIterator[
 async def split(calls: Calls) -> list[int]:
     shard = (await calls.resolve()).shards[0].shard_id
     request = admin_pb2.SplitShardRequest(topic=TOPIC, shard_id=shard, mark=secrets.token_bytes(16))
-    answer = await calls.admin("SplitShard", request, admin_pb2.SplitShardResponse)
-    return [child.shard_id for child in answer.cut.children]
+    response = await calls.admin("SplitShard", request, admin_pb2.SplitShardResponse)
+    return [child.shard_id for child in response.cut.children]
 
 
 async def test_a_client_of_the_first_release_reads_a_split_topic_and_cannot_publish_to_it(
@@ -128,7 +128,7 @@ async def test_a_client_of_the_first_release_reads_a_split_topic_and_cannot_publ
                 await client.open(child)
                 slot = (await broker.shard(TOPIC, child)).first_slot
                 await client.publish(batch(9, -1, 10, slot=slot))
-                await client.answers(1)
+                await client.responses(1)
         found = await facts()
         assert found["consumed"][:10] == [1] * 10
         assert set(found["consumed"][10:]) == set(children)
@@ -152,6 +152,6 @@ async def test_nothing_is_split_while_a_broker_of_the_first_release_runs(
 async def test_a_call_that_another_broker_does_not_know_is_not_tried_again(broker: Broker) -> None:
     """An operator who looks at messages during an upgrade would wait for the whole timeout, and look for an outage."""
     request = admin_pb2.ReportStorageRequest()
-    with pytest.raises(Refused, match="older version, which does not know this call: upgrade it") as refused:
+    with pytest.raises(RpcError, match="older version, which does not know this call: upgrade it") as refused:
         await broker.peers.call(broker.address, ADMIN_SERVICE + "NewCall", request, admin_pb2.ReportStorageResponse)
     assert refused.value.reason == common_pb2.ERROR_REASON_UNSUPPORTED_VERSION

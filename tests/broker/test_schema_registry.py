@@ -25,7 +25,7 @@ from magnetar.metadata.model.schema_records import Compatibility, SchemaRecord, 
 from magnetar.metadata.store import MetadataUnavailable, Put
 from magnetar.node.authorization import Caller, Resource, Rule
 from magnetar.node.http_api import HttpRequest
-from magnetar.node.rpc import Context, Refused
+from magnetar.node.rpc import Context, RpcError
 from magnetar.node.telemetry import HttpServer
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.schema_registry.registry import CHECKS_MAX, REFERENCES_MAX, SchemaRegistry
@@ -192,7 +192,7 @@ async def test_a_schema_is_read_once_however_many_ways_lead_to_it(registry: Sche
 
 async def test_older_versions_of_magnetar_never_meet_a_schema() -> None:
     async with MemoryStore() as store:
-        with pytest.raises(Refused, match="magnetar cluster level --raise"):
+        with pytest.raises(RpcError, match="magnetar cluster level --raise"):
             await SchemaRegistry(store, KEYSPACE, "public/default").register(ANYONE, "orders-value", schema("a"))
 
 
@@ -218,7 +218,7 @@ async def test_rights_are_those_on_the_topic_that_a_subject_names(registry: Sche
             registry.configure(producer, subject, Compatibility.NONE),
             registry.register(admin, f"x{subject}", schema("a")),
         ):
-            with pytest.raises(Refused, match="no right"):
+            with pytest.raises(RpcError, match="no right"):
                 await refused_call
         assert (await registry.schema(reader, found.schema_id)).type is SchemaType.AVRO
         assert await registry.delete(admin, subject) == [1]
@@ -230,13 +230,13 @@ async def test_rights_are_those_on_the_topic_that_a_subject_names(registry: Sche
 async def test_a_reference_does_not_show_whether_a_foreign_subject_exists(registry: SchemaRegistry) -> None:
     await registry.register(ANYONE, "b/x/there", schema("a"))
     producer = Context(Caller(), lambda _caller, _rule, resource: None if "a/" in str(resource) else "no right")
-    answers = set()
+    responses = set()
     for subject in ("b/x/there", "b/x/gone"):
         record = replace(schema("b"), references=(SchemaReference("Order", subject, 1),))
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(RpcError) as refused:
             await registry.register(producer, "a/x/own", record)
-        answers.add(refused.value.message)
-    assert answers == {"no right"}
+        responses.add(refused.value.message)
+    assert responses == {"no right"}
 
 
 async def test_too_many_references_are_refused_before_any_is_read(registry: SchemaRegistry) -> None:
@@ -277,7 +277,7 @@ async def test_a_schema_that_is_too_large_is_refused(registry: SchemaRegistry) -
 
 
 async def test_the_compatibility_of_the_cluster_needs_a_right(registry: SchemaRegistry) -> None:
-    with pytest.raises(Refused, match="no right"):
+    with pytest.raises(RpcError, match="no right"):
         await registry.compatibility(Context(Caller(), lambda *_: "no right"), "")
 
 
@@ -290,8 +290,8 @@ async def test_a_form_of_another_web_site_registers_nothing() -> None:
         request = urllib.request.Request(url, method="POST", data=b"{}", headers={"Content-Type": kind})
         with pytest.raises(urllib.error.HTTPError) as refused:
             urllib.request.urlopen(request, timeout=30)
-        with refused.value as answer:
-            return answer.code
+        with refused.value as response:
+            return response.code
 
     simple = (
         "text/plain",
@@ -313,9 +313,9 @@ async def test_requests_before_the_broker_has_started_are_answered() -> None:
         503,
         {"error_code": 50301, "message": "the broker is starting: try again"},
     )
-    status, answer = await asyncio.to_thread(ask, f"{url}/subjects/a/versions", "POST", bytes(BODY_BYTES))
+    status, response = await asyncio.to_thread(ask, f"{url}/subjects/a/versions", "POST", bytes(BODY_BYTES))
     assert status == 413
-    assert f"has {BODY_BYTES}" in answer["message"]
+    assert f"has {BODY_BYTES}" in response["message"]
     await http.stop()
 
 
@@ -337,8 +337,8 @@ async def test_serialisers_send_their_token_as_a_password(cluster: Cluster) -> N
     async def code(authorization: str, subject: str = "orders-value", *, is_encrypted: bool = True) -> int:
         path, body = ("subjects", subject, "versions"), b'{"schema": "\\"string\\""}'
         request = HttpRequest("POST", path, {}, body, authorization, "127.0.0.1:1", is_encrypted)
-        status, _, answer = await rest.answer(request)
-        return json.loads(answer).get("error_code", status)
+        status, _, response = await rest.response(request)
+        return json.loads(response).get("error_code", status)
 
     basic = f"Basic {base64.b64encode(f'token:{secret}'.encode()).decode()}"
     assert await code(basic) == await code(f"Bearer {secret}") == 200

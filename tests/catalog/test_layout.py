@@ -8,26 +8,26 @@ import pytest
 
 from magnetar.catalog.layout import (
     CHILDREN_MAX,
-    CUTS_KEPT,
     OPEN_SHARDS_MAX,
+    RESHARDS_KEPT,
     SHARDS_MAX,
-    CannotCut,
-    CutPlan,
+    CannotReshard,
+    ReshardPlan,
     cut,
-    cut_with_mark,
     deleting,
     even_ranges,
     isolate,
     may_retire,
     merge,
     new_topic,
+    reshard_with_mark,
     retired,
     shard_of,
     split_at,
     split_evenly,
     splits_towards,
 )
-from magnetar.metadata.model.records import CutKind, ShardState, TopicRecord
+from magnetar.metadata.model.records import ReshardKind, ShardState, TopicRecord
 from magnetar.wire.slots import SLOTS
 
 
@@ -66,7 +66,7 @@ def topic_of(*shard_ids: int) -> TopicRecord:
     return new_topic("a/b/c", shard_ids, 5)[0]
 
 
-def after(record: TopicRecord, plan: CutPlan, *child_ids: int, mark: bytes = b"m") -> TopicRecord:
+def after(record: TopicRecord, plan: ReshardPlan, *child_ids: int, mark: bytes = b"m") -> TopicRecord:
     """The record after the cut, which keeps what must always hold."""
     done = cut(record, plan, child_ids, now_us=9, mark=mark, reason="a test")
     ranges = sorted((s.first_slot, s.last_slot) for s in done.shards if s.state is ShardState.OPEN)
@@ -99,14 +99,14 @@ def test_a_split_seals_the_parent_and_its_children_have_all_of_its_slots() -> No
         (9, 30000, 32767, "OPEN", (1,), 2),
     ]
     assert (record.layout_epoch, record.scaling.split_us, record.scaling.merged_us) == (2, 9, 0)
-    done = cut_with_mark(record, b"m")
+    done = reshard_with_mark(record, b"m")
     assert done is not None
     assert (done.kind, [p.shard_id for p in done.parents], [c.shard_id for c in done.children]) == (
-        CutKind.SPLIT,
+        ReshardKind.SPLIT,
         [1],
         [7, 8, 9],
     )
-    assert cut_with_mark(record, b"other") is cut_with_mark(record, b"") is None
+    assert reshard_with_mark(record, b"other") is reshard_with_mark(record, b"") is None
 
 
 def test_a_merge_joins_neighbours_in_any_order() -> None:
@@ -135,15 +135,15 @@ def test_an_isolated_slot_gets_a_shard_of_its_own(slot: int, ranges: list[tuple[
 
 def test_only_the_last_cuts_are_kept() -> None:
     record = topic_of(0)
-    for number in range(0, 2 * CUTS_KEPT, 4):
+    for number in range(0, 2 * RESHARDS_KEPT, 4):
         record = after(record, split_evenly(record, number, 2), number + 1, number + 2, mark=b"split %d" % number)
         record = after(record, merge(record, [number + 1, number + 2]), number + 4, mark=b"merge %d" % number)
-    assert len(record.cuts) == CUTS_KEPT
-    record = after(record, split_evenly(record, 2 * CUTS_KEPT, 2), 1001, 1002, mark=b"last")
-    assert len(record.cuts) == CUTS_KEPT
-    assert cut_with_mark(record, b"split 0") is None
-    assert cut_with_mark(record, b"merge 0") is not None
-    assert cut_with_mark(record, b"last") is not None
+    assert len(record.cuts) == RESHARDS_KEPT
+    record = after(record, split_evenly(record, 2 * RESHARDS_KEPT, 2), 1001, 1002, mark=b"last")
+    assert len(record.cuts) == RESHARDS_KEPT
+    assert reshard_with_mark(record, b"split 0") is None
+    assert reshard_with_mark(record, b"merge 0") is not None
+    assert reshard_with_mark(record, b"last") is not None
 
 
 def test_a_sealed_shard_retires_after_its_parents() -> None:
@@ -180,26 +180,26 @@ ONE_SLOT = after(topic_of(1), isolate(topic_of(1), 1, 0), 2, 3)
     ],
 )
 def test_an_impossible_cut_is_refused_with_the_next_step(refused: Callable[[], object], message: str) -> None:
-    with pytest.raises(CannotCut) as caught:
+    with pytest.raises(CannotReshard) as caught:
         refused()
     assert message in str(caught.value)
 
 
 def test_a_shard_that_was_split_and_merged_very_often_names_the_present_one() -> None:
     record, newest = topic_of(1), 1
-    for _ in range(CUTS_KEPT // 2):
+    for _ in range(RESHARDS_KEPT // 2):
         parts = range(newest + 1, newest + 5)
         record = after(record, split_evenly(record, newest, len(parts)), *parts)
         newest += len(parts) + 1
         record = after(record, merge(record, parts), newest)
-    with pytest.raises(CannotCut, match=f"into 2, 3, 4 and 5, and its slots are now in {newest}: name that one"):
+    with pytest.raises(CannotReshard, match=f"into 2, 3, 4 and 5, and its slots are now in {newest}: name that one"):
         split_evenly(record, 1, 2)
 
 
 def test_a_shard_that_was_merged_names_the_shard_with_its_slots() -> None:
     record = after(topic_of(1, 2), merge(topic_of(1, 2), [1, 2]), 3)
-    with pytest.raises(CannotCut, match="shard 2 was merged into 3: name that one"):
+    with pytest.raises(CannotReshard, match="shard 2 was merged into 3: name that one"):
         split_evenly(record, 2, 2)
     record = after(record, split_evenly(record, 3, 4), 4, 5, 6, 7)
-    with pytest.raises(CannotCut, match="shard 2 was merged into 3, and its slots are now in 6 and 7: name one of"):
+    with pytest.raises(CannotReshard, match="shard 2 was merged into 3, and its slots are now in 6 and 7: name one of"):
         split_evenly(record, 2, 2)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from magnetar.catalog.layout import CannotCut, cut, merge, new_topic, retired, split_evenly
+from magnetar.catalog.layout import CannotReshard, cut, merge, new_topic, retired, split_evenly
 from magnetar.catalog.partitions import CannotPartition, Partitions, partition_shards, used_by_kafka, with_partitions
 from magnetar.metadata.model.records import AutoScaling, Policy, ScalingPolicy, TopicRecord
 from magnetar.wire.slots import murmur2, slot_of
@@ -55,7 +55,7 @@ def test_a_topic_that_was_made_elastic_on_purpose_stays_so() -> None:
 
 def test_partitions_are_never_cut() -> None:
     record = with_partitions(topic_of(2), Partitions())
-    with pytest.raises(CannotCut, match="partitions"):
+    with pytest.raises(CannotReshard, match="partitions"):
         split_evenly(record, 1, 2)
-    with pytest.raises(CannotCut, match="partitions"):
+    with pytest.raises(CannotReshard, match="partitions"):
         merge(record, [1, 2])

@@ -14,25 +14,25 @@ from magnetar.catalog.policy import (
     changed,
     check,
     is_automatic,
-    keeping_rules,
     policy_of,
     resolved,
+    retention_rules,
     rules_of,
 )
 from magnetar.catalog.policy_records import PolicyRecords
-from magnetar.managed_log.segments.retention import DEFAULT_RULES, KeepingRules
+from magnetar.managed_log.segments.retention import DEFAULT_RULES, RetentionRules
 from magnetar.metadata.model.codec import encode_policy
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.records import AutoScaling, KeepingPolicy, Policy, ScalingPolicy, TopicRecord
+from magnetar.metadata.model.records import AutoScaling, Policy, RetentionPolicy, ScalingPolicy, TopicRecord
 from magnetar.metadata.store import Change, KeyValue
 
 
 def test_each_field_comes_from_the_narrowest_policy_that_has_it() -> None:
     applied, sources = resolved(
         {
-            "topic": Policy(ScalingPolicy(min_shards=2), KeepingPolicy(retention_us=0)),
-            "namespace": Policy(ScalingPolicy(AutoScaling.ON, min_shards=3), KeepingPolicy(retention_us=7)),
-            "cluster": Policy(ScalingPolicy(AutoScaling.OFF, split_above=5), KeepingPolicy(retention_bytes=9)),
+            "topic": Policy(ScalingPolicy(min_shards=2), RetentionPolicy(retention_us=0)),
+            "namespace": Policy(ScalingPolicy(AutoScaling.ON, min_shards=3), RetentionPolicy(retention_us=7)),
+            "cluster": Policy(ScalingPolicy(AutoScaling.OFF, split_above=5), RetentionPolicy(retention_bytes=9)),
         }
     )
     assert applied.scaling == ScalingPolicy(AutoScaling.ON, 2, DEFAULT.scaling.max_shards, 5)
@@ -48,29 +48,31 @@ def test_each_field_comes_from_the_narrowest_policy_that_has_it() -> None:
 
 def test_a_topic_without_any_policy_has_the_default() -> None:
     record = TopicRecord("t/n/t", 1, ())
-    assert policy_of(record, {"t/other": Policy(keeping=KeepingPolicy(1))}) is DEFAULT
-    assert policy_of(record, {"": Policy(keeping=KeepingPolicy(1))}).keeping.retention_us == 1
-    assert keeping_rules(DEFAULT) == KeepingRules()
+    assert policy_of(record, {"t/other": Policy(keeping=RetentionPolicy(1))}) is DEFAULT
+    assert policy_of(record, {"": Policy(keeping=RetentionPolicy(1))}).keeping.retention_us == 1
+    assert retention_rules(DEFAULT) == RetentionRules()
 
 
 def test_a_topic_for_kafka_clients_keeps_messages_for_a_week_unless_a_policy_says_otherwise() -> None:
     record = TopicRecord("t/n/t", 1, (), exact_retention=True)
-    rules = KeepingRules(retention_us=KAFKA_RETENTION_US, exact_retention=True)
+    rules = RetentionRules(retention_us=KAFKA_RETENTION_US, exact_retention=True)
     assert rules_of(record, {}) == rules_of(record, {"t/n": Policy(ScalingPolicy(max_shards=4))}) == rules
-    assert rules_of(record, {"t/n": Policy(keeping=KeepingPolicy(5))}).retention_us == 5
+    assert rules_of(record, {"t/n": Policy(keeping=RetentionPolicy(5))}).retention_us == 5
 
 
 def test_a_policy_is_put_together_once_and_without_rules_nothing_is_done_about_messages() -> None:
     """A broker asks for that of each of its shards every few seconds."""
     record, wider = TopicRecord("t/n/t", 1, ()), {"t/n": Policy(ScalingPolicy(max_shards=4))}
     assert policy_of(record, wider) is policy_of(replace(record, topic="t/n/other"), wider)
-    assert keeping_rules(policy_of(record, wider)) is DEFAULT_RULES
+    assert retention_rules(policy_of(record, wider)) is DEFAULT_RULES
 
 
 def test_a_change_keeps_the_other_fields_and_names_what_it_cannot_do() -> None:
-    before = Policy(ScalingPolicy(AutoScaling.ON, min_shards=2), KeepingPolicy(ttl_us=5, retention_us=6))
-    changes = Policy(ScalingPolicy(max_shards=4), KeepingPolicy(ttl_us=0))
-    assert changed(before, changes, ["auto", "retention"]) == Policy(ScalingPolicy(None, 2, 4), KeepingPolicy(ttl_us=0))
+    before = Policy(ScalingPolicy(AutoScaling.ON, min_shards=2), RetentionPolicy(ttl_us=5, retention_us=6))
+    changes = Policy(ScalingPolicy(max_shards=4), RetentionPolicy(ttl_us=0))
+    assert changed(before, changes, ["auto", "retention"]) == Policy(
+        ScalingPolicy(None, 2, 4), RetentionPolicy(ttl_us=0)
+    )
     with pytest.raises(InvalidPolicy, match="no field colour: name one of auto, min_shards"):
         changed(before, Policy(), ["colour"])
     with pytest.raises(InvalidPolicy, match="max_shards is set and unset"):
@@ -106,7 +108,7 @@ def test_a_policy_that_was_set_and_removed_between_two_events_does_not_apply() -
     store: Any = None
     records = PolicyRecords(store, keyspace)
     removed, kept = (keyspace.policy(name) for name in ("shop/eu", ""))
-    value = encode_policy(Policy(keeping=KeepingPolicy(ttl_us=1)))
+    value = encode_policy(Policy(keeping=RetentionPolicy(ttl_us=1)))
     records.changed(
         [
             Change(removed, KeyValue(removed, value, 1, 1), 1),

@@ -12,7 +12,7 @@ import pytest
 from magnetar.catalog.companion_topics import Role
 from magnetar.catalog.partitions import Partitions
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.managed_log.segments.retention import KeepingRules
+from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata.cluster.backup import restored
 from magnetar.metadata.cluster.feature_level import raise_level
 from magnetar.metadata.cluster.ids import IdBlocks
@@ -22,14 +22,14 @@ from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.model.records import (
     Anchor,
     AtOffset,
-    KeepingPolicy,
+    RetentionPolicy,
     ShardState,
     SubscriptionType,
     TopicPurpose,
     TopicRecord,
 )
 from magnetar.metadata.store import Delete, MetadataStore, MetadataUnavailable, Put
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2
 from magnetar.wire.names import schedule_of
 from testing.faulty_store import FaultyStore, lose_reply, lose_request
@@ -57,7 +57,7 @@ def make(store: MetadataStore) -> TopicCatalog:
     return TopicCatalog(store, KEYSPACE, IdBlocks(store, KEYSPACE), lambda: 1_000)
 
 
-def refused(reason: int) -> Callable[[Refused], bool]:
+def refused(reason: int) -> Callable[[RpcError], bool]:
     return lambda error: error.reason == reason
 
 
@@ -79,7 +79,7 @@ async def test_a_topic_and_its_shards_appear_together(store: FaultyStore, topics
 
 @pytest.mark.parametrize("shards", [0, 65])
 async def test_a_topic_has_at_least_one_shard_and_not_too_many(topics: TopicCatalog, shards: int) -> None:
-    with pytest.raises(Refused, match="1 to 64 shards"):
+    with pytest.raises(RpcError, match="1 to 64 shards"):
         await topics.create(TOPIC, shards)
 
 
@@ -87,12 +87,12 @@ async def test_concurrent_creations_return_the_same_topic(store: FaultyStore, to
     others = [make(store) for _ in range(5)]
     records = await asyncio.gather(*(t.get_or_create(TOPIC) for t in [topics, *others]))
     assert len(set(records)) == 1
-    with pytest.raises(Refused, match="exists already"):
+    with pytest.raises(RpcError, match="exists already"):
         await topics.create(TOPIC, 1)
 
 
 async def test_a_missing_topic_is_never_cached(store: FaultyStore, topics: TopicCatalog) -> None:
-    with pytest.raises(Refused, match="does not exist"):
+    with pytest.raises(RpcError, match="does not exist"):
         await topics.get(TOPIC)
     await make(store).create(TOPIC, 1)
     assert (await topics.get(TOPIC)).topic == TOPIC
@@ -117,14 +117,14 @@ async def test_a_cached_record_follows_the_watch(store: FaultyStore, topics: Top
     marked = await other.mark_deleting(TOPIC)
     await run_watches()
     assert [(topic, record and record.deleting) for topic, record in seen] == [(TOPIC, True)]
-    with pytest.raises(Refused, match="being deleted"):
+    with pytest.raises(RpcError, match="being deleted"):
         await topics.get(TOPIC)
     for shard in marked.shards:
         await store.txn([], [Delete(KEYSPACE.shard(shard.shard_id))])
     await other.finish_deleting(TOPIC)
     await run_watches()
     assert seen[-1] == (TOPIC, None)
-    with pytest.raises(Refused, match="does not exist"):
+    with pytest.raises(RpcError, match="does not exist"):
         await topics.get(TOPIC)
 
 
@@ -151,10 +151,10 @@ async def test_idle_shards_are_trimmed_after_a_change_that_was_read_before_the_w
         await run_watches()
         kept: list[object] = []
         topics.on_policy = lambda *shards_and_rules: kept.append(shards_and_rules)
-        await topics.change_policy(TOPIC, lambda policy: replace(policy, keeping=KeepingPolicy(ttl_us=1)))
+        await topics.change_policy(TOPIC, lambda policy: replace(policy, keeping=RetentionPolicy(ttl_us=1)))
         await topics.read(TOPIC)
         await run_watches()
-        assert kept == [(shards, KeepingRules(ttl_us=1))]
+        assert kept == [(shards, RetentionRules(ttl_us=1))]
         await topics.close()
 
 
@@ -165,15 +165,15 @@ async def test_a_deletion_ends_when_the_shards_are_gone_and_deletes_all_records(
     await topics.subscriptions.create(TOPIC, "audit", SubscriptionType.STREAM, Anchor.LATEST)
     await topics.producers.register(TOPIC, "p")
     assert await topics.mark_deleting(TOPIC) == await topics.mark_deleting(TOPIC)
-    with pytest.raises(Refused, match="still being deleted"):
+    with pytest.raises(RpcError, match="still being deleted"):
         await topics.finish_deleting(TOPIC)
     for attempt in (
         topics.subscriptions.create(TOPIC, "late", SubscriptionType.STREAM, Anchor.LATEST),
         topics.producers.register(TOPIC, "late"),
     ):
-        with pytest.raises(Refused, match="being deleted"):
+        with pytest.raises(RpcError, match="being deleted"):
             await attempt
-    with pytest.raises(Refused, match="being deleted"):
+    with pytest.raises(RpcError, match="being deleted"):
         await topics.get_or_create(TOPIC)
     await store.txn([], [Delete(KEYSPACE.shard(record.shards[0].shard_id))])
     await topics.finish_deleting(TOPIC)
@@ -192,7 +192,7 @@ async def test_a_topic_with_more_shards_than_a_transaction_can_compare_is_delete
     many = replace(record, shards=(*sealed, last))
     await store.txn([], [Put(KEYSPACE.topic(TOPIC), encode_topic(many))])
     await topics.mark_deleting(TOPIC)
-    with pytest.raises(Refused, match="still being deleted"):
+    with pytest.raises(RpcError, match="still being deleted"):
         await topics.finish_deleting(TOPIC)
     await store.txn([], [Delete(KEYSPACE.shard(last.shard_id))])
     await topics.finish_deleting(TOPIC)
@@ -222,7 +222,7 @@ async def test_names_are_listed_in_pages(topics: TopicCatalog) -> None:
     assert await topics.page("public", "", 10) == (["public/default/a", "public/other/c"], False)
     assert await topics.page("public/other", "", 10) == (["public/other/c"], False)
     for prefix in ("a/b/c", "/", "..", "a/ b"):
-        with pytest.raises(Refused):
+        with pytest.raises(RpcError):
             await topics.page(prefix, "", 10)
 
 
@@ -235,7 +235,7 @@ async def test_a_subscription_gets_the_type_of_its_first_consumer(topics: TopicC
         AtOffset(5),
         created.subscription_id,
     )
-    with pytest.raises(Refused) as busy:
+    with pytest.raises(RpcError) as busy:
         await topics.subscriptions.open(TOPIC, "s", SubscriptionType.STREAM, Anchor.LATEST)
     assert busy.value.reason == common_pb2.ERROR_REASON_CONSUMER_BUSY
     assert await topics.subscriptions.open(TOPIC, "s", SubscriptionType.UNDECIDED, None) == opened
@@ -243,7 +243,7 @@ async def test_a_subscription_gets_the_type_of_its_first_consumer(topics: TopicC
 
 async def test_a_missing_subscription_is_created_only_if_a_start_is_given(topics: TopicCatalog) -> None:
     await topics.create(TOPIC, 1)
-    with pytest.raises(Refused) as missing:
+    with pytest.raises(RpcError) as missing:
         await topics.subscriptions.open(TOPIC, "s", SubscriptionType.QUEUE, None)
     assert missing.value.reason == common_pb2.ERROR_REASON_SUBSCRIPTION_NOT_FOUND
     first = await topics.subscriptions.open(TOPIC, "s", SubscriptionType.QUEUE, Anchor.EARLIEST)
@@ -283,7 +283,7 @@ async def test_each_registration_of_a_producer_gets_the_next_epoch(store: Faulty
     with pytest.raises(MetadataUnavailable):
         await topics.producers.register(TOPIC, "p")
     assert (await topics.producers.register(TOPIC, "p")).epoch == first + 6
-    with pytest.raises(Refused, match="does not exist"):
+    with pytest.raises(RpcError, match="does not exist"):
         await topics.producers.register("public/default/none", "p")
 
 
@@ -324,7 +324,7 @@ async def test_a_topic_for_a_purpose_needs_the_level_that_older_versions_do_not_
     store: FaultyStore, topics: TopicCatalog
 ) -> None:
     await topics.create(TOPIC, 1)
-    with pytest.raises(Refused, match="magnetar cluster level --raise"):
+    with pytest.raises(RpcError, match="magnetar cluster level --raise"):
         await topics.get_or_create(f"{TOPIC}.mailer.dead", DEAD)
     await raise_level(store, KEYSPACE, NEWEST_LEVEL)
     created = await topics.get_or_create(f"{TOPIC}.mailer.dead", DEAD)
@@ -338,11 +338,11 @@ async def test_a_schedule_has_the_shards_of_its_topic_and_exists_only_beside_it(
     store: FaultyStore, topics: TopicCatalog
 ) -> None:
     await raise_level(store, KEYSPACE, NEWEST_LEVEL)
-    with pytest.raises(Refused, match="does not exist"):
+    with pytest.raises(RpcError, match="does not exist"):
         await topics.get_or_create(f"{TOPIC}.later", SCHEDULE)
     await topics.create(TOPIC, 20)
     assert len((await topics.get_or_create(f"{TOPIC}.later", SCHEDULE)).shards) == 16
-    with pytest.raises(Refused, match=r"must be named public/default/orders\.later"):
+    with pytest.raises(RpcError, match=r"must be named public/default/orders\.later"):
         await topics.get_or_create(f"{TOPIC}.soon", SCHEDULE)
 
 
@@ -359,14 +359,14 @@ async def test_no_schedule_appears_beside_a_topic_whose_deletion_has_begun(
         return await next_id(COUNTER_SHARD)
 
     next_id, topics._ids.next_id = topics._ids.next_id, delete_meanwhile
-    with pytest.raises(Refused, match="being deleted"):
+    with pytest.raises(RpcError, match="being deleted"):
         await topics.get_or_create(f"{TOPIC}.later", SCHEDULE)
     assert await topics.find(f"{TOPIC}.later") is None
 
 
 async def test_a_topic_of_a_user_is_never_taken_for_a_schedule(topics: TopicCatalog) -> None:
     await topics.create(f"{TOPIC}.later", 1)
-    with pytest.raises(Refused, match="publish to a topic with another name"):
+    with pytest.raises(RpcError, match="publish to a topic with another name"):
         await topics.get_or_create(f"{TOPIC}.later", SCHEDULE)
 
 
@@ -374,7 +374,7 @@ async def test_dead_letters_go_to_an_existing_topic_but_not_to_a_schedule(
     store: FaultyStore, topics: TopicCatalog
 ) -> None:
     dead = await topics.create(f"{TOPIC}.mailer.dead", 4)
-    with pytest.raises(Refused, match="magnetar cluster level --raise"):
+    with pytest.raises(RpcError, match="magnetar cluster level --raise"):
         await topics.get_or_create(dead.topic, DEAD)
     await raise_level(store, KEYSPACE, NEWEST_LEVEL)
     used = await topics.get_or_create(dead.topic, DEAD)
@@ -382,15 +382,15 @@ async def test_dead_letters_go_to_an_existing_topic_but_not_to_a_schedule(
     assert await topics.get_or_create(dead.topic, DEAD) == used
     await topics.create(TOPIC, 1)
     await topics.get_or_create(f"{TOPIC}.later", SCHEDULE)
-    with pytest.raises(Refused, match="choose another one"):
+    with pytest.raises(RpcError, match="choose another one"):
         await topics.get_or_create(f"{TOPIC}.later", DEAD)
 
 
 async def test_partitions_need_brokers_that_know_them(store: FaultyStore, topics: TopicCatalog) -> None:
     await topics.create(TOPIC, 1)
-    with pytest.raises(Refused, match="no topic can have partitions yet: the cluster's level"):
+    with pytest.raises(RpcError, match="no topic can have partitions yet: the cluster's level"):
         await topics.create(f"{TOPIC}-2", 1, Partitions())
-    with pytest.raises(Refused, match="no topic can have partitions yet"):
+    with pytest.raises(RpcError, match="no topic can have partitions yet"):
         await topics.with_partitions(TOPIC)
     await raise_level(store, KEYSPACE, NEWEST_LEVEL)
     assert (await topics.with_partitions(TOPIC)).partitions == (await topics.get(TOPIC)).partitions == 1
@@ -401,5 +401,5 @@ async def test_kafka_clients_do_not_see_messages_that_are_not_due(store: FaultyS
     await raise_level(store, KEYSPACE, NEWEST_LEVEL)
     await topics.create(TOPIC, 1)
     schedule = await topics.get_or_create(schedule_of(TOPIC), Role(TopicPurpose.SCHEDULE, TOPIC))
-    with pytest.raises(Refused, match="does not exist"):
+    with pytest.raises(RpcError, match="does not exist"):
         await topics.with_partitions(schedule.topic)

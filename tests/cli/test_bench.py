@@ -243,17 +243,17 @@ async def test_a_load_with_a_rate_calls_on_time_while_a_limited_number_of_earlie
             return next(times, None)
 
     waiting: list[float] = []
-    answer = asyncio.Event()
+    response = asyncio.Event()
 
     async def call(due: float) -> None:
         waiting.append(due)
-        await answer.wait()
+        await response.wait()
 
     async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
         tasks.create_task(call_when_due(Due(0.0), call, at_once_max=3))
         await asyncio.sleep(0.05)
         assert waiting == [1.0, 2.0, 3.0]
-        answer.set()
+        response.set()
     assert waiting == [1.0, 2.0, 3.0, 4.0, 5.0]
 
 

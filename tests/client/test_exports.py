@@ -100,8 +100,8 @@ def test_the_tree_of_errors_is_drawn_and_complete() -> None:
             assert issubclass(kind, getattr(magnetar.client.errors, parents[-1][1])), name
         parents.append((depth, name))
     kinds = {
-        name
-        for name, value in vars(magnetar.client.errors).items()
+        value.__name__
+        for value in vars(magnetar.client.errors).values()
         if isinstance(value, type) and issubclass(value, magnetar.client.MagnetarError)
     }
     assert {name for _, name in drawn} == kinds

@@ -238,7 +238,7 @@ def test_what_the_loop_takes_back_is_behind_what_the_user_gets_meanwhile(client:
     with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
         next(consumer)
         consumer._fetched = Fetched(consumer._fetched)
-        taken = consumer._inner._intake.take_fetched()
+        taken = consumer._inner._topic_consumer.take_fetched()
     assert [int(message.payload) for message in (*got, *taken)] == list(range(1, 10))
 
 
@@ -308,7 +308,7 @@ def test_while_a_thread_waits_for_room_send_nowait_refuses(cluster: ScriptedClus
         cluster.on_batch = lambda shard, header: Fate.DROP
         producer.send_nowait(bytes(500))
         waiting = threads.submit(producer.send, bytes(600))
-        while not producer._inner._lanes.waiting:
+        while not producer._inner._router.waiting:
             time.sleep(0.001)
         with pytest.raises(QueueFull):
             producer.send_nowait(b"small")
@@ -335,7 +335,7 @@ def test_threads_that_wait_share_what_arrives(client: Client, kind: str) -> None
         concurrent.futures.ThreadPoolExecutor(3) as threads,
     ):
         waiting = [threads.submit(next, consumer) for _ in range(3)]
-        while len(consumer._inner._intake.changed._waiters) < 3:
+        while len(consumer._inner._topic_consumer.changed._waiters) < 3:
             time.sleep(0.001)
         producer.send_many([b"0", b"1", b"2"])
         assert sorted(one.result(10).payload for one in waiting) == [b"0", b"1", b"2"]

@@ -18,8 +18,8 @@ from collections.abc import Callable
 from typing import Any
 
 from magnetar.client import MessageBatch, QueueConsumer, StreamConsumer
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed
-from magnetar.client._transport.broker_error import BrokerRefusal
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
+from magnetar.client._transport.broker_error import BrokerError
 
 MOVED, TAKEN, BROKEN, LATE, ANCESTORS = "moved", "taken", "broken", "late", "ancestors"
 
@@ -38,22 +38,22 @@ def watch(
     lost   called with a shard, its broker, the cause, and the client's own words for it
     found  called with a shard that is open, again or for the first time, and its broker
     """
-    intake: Any = consumer._intake
-    new_feed, take = intake._kind, intake.arrived
+    topic_consumer: Any = consumer._topic_consumer
+    new_feed, take = topic_consumer._kind, topic_consumer.arrived
     arrivals: dict[tuple[int, int], float] = {}
 
-    def watched(*args: Any, **options: Any) -> SubscriptionFeed:
+    def watched(*args: Any, **options: Any) -> SubscriptionFetcher:
         feed = new_feed(*args, **options)
         ended, opened = feed.ended, feed.opened
 
-        def note_end(refused: BrokerRefusal, sequence: int = -1) -> None:
+        def note_end(refused: BrokerError, sequence: int = -1) -> None:
             if feed.is_open:
                 lost(feed.shard_id, feed._stream.address, _cause(feed, refused), refused.message)
             ended(refused, sequence)
 
-        def note_opening(answer: Any) -> None:
+        def note_opening(response: Any) -> None:
             found(feed.shard_id, feed._stream.address)
-            opened(answer)
+            opened(response)
 
         feed.ended, feed.opened = note_end, note_opening
         return feed
@@ -64,11 +64,11 @@ def watch(
             del arrivals[next(iter(arrivals))]
         take(batch)
 
-    intake._kind, intake.arrived = watched, arrived
+    topic_consumer._kind, topic_consumer.arrived = watched, arrived
     return lambda batch: arrivals.get((batch.shard, batch.first_offset), time.monotonic())
 
 
-def _cause(feed: Any, refused: BrokerRefusal) -> str:
+def _cause(feed: Any, refused: BrokerError) -> str:
     if feed._stream._over is not None:
         return BROKEN
     if refused.message == "the consumer has to wait for ancestors":

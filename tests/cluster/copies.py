@@ -92,10 +92,10 @@ async def _headers(record: LedgerRecord, bookie: GrpcBookie, first: int, end: in
         group = ReadGroup(
             record.ledger_id, record.epoch, record.token, first + len(headers), end - 1, headers_only=True
         )
-        answers = (await bookie.read(group)).answers
-        got = [a.entry for a in answers if a.outcome is EntryOutcome.HAVE and a.entry is not None]
+        responses = (await bookie.read(group)).responses
+        got = [a.entry for a in responses if a.outcome is EntryOutcome.HAVE and a.entry is not None]
         headers += got
-        if len(got) < len(answers):
+        if len(got) < len(responses):
             failures += 1
             if failures == ATTEMPTS:
                 return headers

@@ -15,15 +15,15 @@ from pathlib import Path
 from typing import Any
 
 from magnetar.cli.main import main
-from magnetar.placement.resharding.reshard_task import CutterTask
+from magnetar.placement.resharding.reshard_task import ReshardTask
 from magnetar.placement.transfer.hand_off_task import HandOffTask
 
-BEFORE = {"paused": (CutterTask, "_transact"), "spreading": (HandOffTask, "hand_off")}
+BEFORE = {"paused": (ReshardTask, "_transact"), "spreading": (HandOffTask, "hand_off")}
 AFTER = {
-    "gathered": (CutterTask, "_gather"),
-    "prepared": (CutterTask, "_prepare"),
-    "cut": (CutterTask, "_transact"),
-    "served": (CutterTask, "_pause_and_cut"),
+    "gathered": (ReshardTask, "_gather"),
+    "prepared": (ReshardTask, "_prepare"),
+    "cut": (ReshardTask, "_transact"),
+    "served": (ReshardTask, "_pause_and_reshard"),
 }
 """The method before or after which a broker is in each step."""
 

@@ -321,8 +321,8 @@ class Cluster:
 
     def metric(self, name: str, metric: str) -> float:
         """The sum of a metric's samples, as the process tells them."""
-        with urllib.request.urlopen(f"http://{self._http[name]}/metrics", timeout=START_S) as answer:
-            samples = [line.rpartition(" ") for line in answer.read().decode().splitlines()]
+        with urllib.request.urlopen(f"http://{self._http[name]}/metrics", timeout=START_S) as response:
+            samples = [line.rpartition(" ") for line in response.read().decode().splitlines()]
         return sum(float(value) for sample, _, value in samples if sample.partition("{")[0] == metric)
 
     def coordinator(self, group: str) -> str:
@@ -385,7 +385,7 @@ class Cluster:
         if not process.alive:
             raise ProcessEnded(f"etcd ended: exit_code=`{process.exit_code}`\n{process.tail()}")
         try:
-            with urllib.request.urlopen(f"http://{self._addresses[METADATA]}/health", timeout=1.0) as answer:
-                return bool(json.load(answer)["health"] == "true")
+            with urllib.request.urlopen(f"http://{self._addresses[METADATA]}/health", timeout=1.0) as response:
+                return bool(json.load(response)["health"] == "true")
         except (OSError, urllib.error.URLError):
             return False

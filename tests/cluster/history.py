@@ -30,7 +30,7 @@ Rules of the judgement:
    was away from the shard since the message was sent: its connection was lost, or the shard had an owner that it did
    not know, or did not find for `AWAY_S`. When a shard moves, brokers wait for its consumers.
 5. What a consumer acknowledged never comes to it again once that was answered; nor to another, but for what was on its
-   way there: `INBOX_S` at most.
+   way there: `RECEIVE_QUEUE_S` at most.
 6. At the end everything is acknowledged, and the broker says the same.
 """
 
@@ -48,7 +48,7 @@ from typing import Any
 
 from cluster.absences import ANCESTORS, BROKEN, LATE, TAKEN
 
-INBOX_S = 5.0
+RECEIVE_QUEUE_S = 5.0
 """A message may come to a consumer's client so long after another consumer's acknowledgement of it was answered."""
 
 AWAY_S = 0.5
@@ -188,10 +188,10 @@ class History:
 
     def rate(self, begin: float = float("-inf"), end: float = float("inf")) -> float:
         """Messages that were answered each second, from the first answer in this time to the last."""
-        answers = [(e["time"], len(e["numbers"])) for e in self.of("answered") if begin <= e["time"] < end]
-        if len(answers) < 2 or answers[-1][0] == answers[0][0]:
+        responses = [(e["time"], len(e["numbers"])) for e in self.of("answered") if begin <= e["time"] < end]
+        if len(responses) < 2 or responses[-1][0] == responses[0][0]:
             return 0.0
-        return sum(count for _, count in answers[1:]) / (answers[-1][0] - answers[0][0])
+        return sum(count for _, count in responses[1:]) / (responses[-1][0] - responses[0][0])
 
     def judge(self) -> Verdict:
         """Applies the rules above."""
@@ -319,11 +319,11 @@ def _judge_log(history: History, anomalies: _Anomalies) -> _Log:
             log.key_place[place] = count_of_key[key]
             count_of_key[key] += 1
         log.ends[shard] = event["first"] + len(event["numbers"])
-    _judge_answers(history, places, log, anomalies)
+    _judge_responses(history, places, log, anomalies)
     return log
 
 
-def _judge_answers(history: History, places: Mapping[Sent, Place], log: _Log, anomalies: _Anomalies) -> None:
+def _judge_responses(history: History, places: Mapping[Sent, Place], log: _Log, anomalies: _Anomalies) -> None:
     for event in history.of("answered"):
         producer = event["producer"]
         for number, shard, offset in zip(event["numbers"], event["shards"], event["offsets"], strict=True):
@@ -470,7 +470,7 @@ class _SubscriptionJudge:
                 if index < len(answered):
                     acks.append((who, answered[index][0]))
         for who, at in acks:
-            if at < now if who == consumer else at + INBOX_S < arrived:
+            if at < now if who == consumer else at + RECEIVE_QUEUE_S < arrived:
                 return who, at
         return None
 

@@ -270,12 +270,12 @@ class KafkaMember:
         if not asked:
             return
         try:
-            answer = self._consumer.committed(asked, timeout=COMMITTED_S)
+            response = self._consumer.committed(asked, timeout=COMMITTED_S)
         except KafkaException as error:  # Also from Kafka, if the group has a new coordinator.
             if error.args[0].code() in COMMIT_AGAIN:
                 return
             raise
-        found = {one.partition: one.offset for one in answer}
+        found = {one.partition: one.offset for one in response}
         assert found == self.committed, f"committed offsets are {found} where {self.committed} was answered"
 
     def _assigned(self, _consumer: Consumer, partitions: Sequence[TopicPartition]) -> None:

@@ -17,7 +17,7 @@ from magnetar.client.sync import Client
 FULL_S = 15.0
 """Longer than a Kafka client waits for an answer."""
 ANSWERED = 4_000
-ANSWER_S = 60.0
+RESPONSE_S = 60.0
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +70,7 @@ def test_a_kafka_client_that_does_not_wait_learns_that_too_few_bookies_store_its
             errors.append(error)
 
         producer.produce("impatient", b"x", partition=0, on_delivery=reported)
-        assert producer.flush(ANSWER_S) == 0
+        assert producer.flush(RESPONSE_S) == 0
         return None if errors[-1] is None else errors[-1].code()
 
     assert publish() is None

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from cluster.absences import ANCESTORS, BROKEN, LATE, MOVED, TAKEN
-from cluster.history import ANOMALIES, AWAY_S, INBOX_S, History, Verdict
+from cluster.history import ANOMALIES, AWAY_S, RECEIVE_QUEUE_S, History, Verdict
 
 COUNT = 6
 KEYS = 2
@@ -385,16 +385,16 @@ def test_an_absence_from_before_the_message_was_sent_is_no_reason() -> None:
 def test_an_absence_is_no_reason_to_deliver_again_what_was_acknowledged() -> None:
     story = two_consumers("queue")
     story.acked("s0", COUNT - 1)
-    story.away("s0", 2 * INBOX_S)
+    story.away("s0", 2 * RECEIVE_QUEUE_S)
     assert comes_again(story, "s0") == {"undone": 1}
 
 
-@pytest.mark.parametrize(("waited_s", "found"), [(INBOX_S, {}), (0.0, {"undone": 1})])
+@pytest.mark.parametrize(("waited_s", "found"), [(RECEIVE_QUEUE_S, {}), (0.0, {"undone": 1})])
 def test_how_long_a_message_waited_in_a_client_does_not_count(waited_s: float, found: dict[str, int]) -> None:
     story = two_consumers("queue")
     story.away("s0", AWAY_S)
     story.acked("s0", COUNT - 1)
-    story.now += INBOX_S
+    story.now += RECEIVE_QUEUE_S
     story.delivered("s1", 0)
     story.events[-1]["waited"] = [waited_s]
     story.stored(*range(COUNT))
@@ -428,7 +428,7 @@ def test_what_comes_to_another_consumer_long_after_an_answered_acknowledgement_u
     story.published()
     story.streamed()
     story.queued()
-    story.now += INBOX_S
+    story.now += RECEIVE_QUEUE_S
     story.fault()
     story.delivered("q1", 0)
     story.ended()

@@ -72,10 +72,10 @@ def kind_of_load() -> type[Load]:
 
 def pauses_s(history: History, producer: int, moments: list[float]) -> list[float]:
     """The longest time between two answers, from each moment to the next one."""
-    answers = [event["time"] for event in history.of("answered") if event["producer"] == producer]
+    responses = [event["time"] for event in history.of("answered") if event["producer"] == producer]
     found = []
     for begin, end in pairwise(moments):
-        near = answers[max(0, bisect_left(answers, begin) - 1) : bisect_left(answers, end) + 1]
+        near = responses[max(0, bisect_left(responses, begin) - 1) : bisect_left(responses, end) + 1]
         found.append(max(after - before for before, after in pairwise(near)))
     return found
 

@@ -14,7 +14,7 @@ from cluster.network import Network
 
 from magnetar.client.sync import Client
 
-CUT_S = 2 * LEASE_S + 2.0
+RESHARD_S = 2 * LEASE_S + 2.0
 CUT_FROM_METADATA_S = LEASE_S + 3.0
 """Its session has ended by then; the cut lasts until others have noticed."""
 
@@ -80,7 +80,7 @@ def test_brokers_that_are_cut_from_bookies_go_on_without_one_and_after_being_wit
     assert victim is not None
     with load.fault(f"{victim} cut from all bookies", redelivers=True):
         with network.cut(victim, cluster.bookies):
-            load.run(CUT_S)
+            load.run(RESHARD_S)
         load.run_until_answered(10_000)
         load.run(QUIET_S)
     judge(load)

@@ -10,7 +10,7 @@ import pytest
 from magnetar.broker.broker import Broker
 from magnetar.client import Client, connect
 from magnetar.console.app import create_app
-from magnetar.console.data.query_cache import Answers
+from magnetar.console.data.query_cache import QueryCache
 from testing.broker_fixtures import broker, cluster
 
 __all__ = ["broker", "cluster"]
@@ -28,8 +28,8 @@ async def client(broker: Broker) -> AsyncIterator[Client]:
 async def browser(client: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[httpx.AsyncClient]:
     """Its pages wait for the cluster, however busy the machine is."""
     monkeypatch.setattr("magnetar.console.data.query_cache.PAGE_WAIT_S", PATIENCE_S)
-    answers = Answers(PATIENCE_S)
-    transport = httpx.ASGITransport(create_app(client, answers))
+    responses = QueryCache(PATIENCE_S)
+    transport = httpx.ASGITransport(create_app(client, responses))
     async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1:7640") as browser:
         yield browser
-    await answers.close()
+    await responses.close()

@@ -44,7 +44,7 @@ def server() -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def console(server: str) -> Iterator[str]:
-    web = ConsoleServer(server, 0, answer_s=30.0)
+    web = ConsoleServer(server, 0, response_s=30.0)
     yield web.start()
     web.stop()
 

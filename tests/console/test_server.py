@@ -14,9 +14,9 @@ from starlette.responses import StreamingResponse
 from starlette.types import Receive, Scope, Send
 from uvicorn.server import ServerState
 
-from magnetar.cli.servers.console import powers_for
+from magnetar.cli.servers.console import permissions_for
 from magnetar.console.http import connections, listener
-from magnetar.console.http.permissions import Powers
+from magnetar.console.http.permissions import Permissions
 from magnetar.console.server import ConsoleServer
 
 NO_CLUSTER = "127.0.0.1:1"
@@ -25,8 +25,8 @@ NO_CLUSTER = "127.0.0.1:1"
 def test_it_starts_without_a_cluster_and_ends_while_a_browser_is_connected() -> None:
     server = ConsoleServer(NO_CLUSTER, 0)
     with httpx.Client(base_url=server.start(), timeout=30.0) as browser:
-        answer = browser.get("/brokers")
-        assert answer.status_code == 200
+        response = browser.get("/brokers")
+        assert response.status_code == 200
         server.stop()
         assert server.wait(30.0)
 
@@ -44,11 +44,11 @@ def test_a_taken_port_is_an_error_or_another_one_is_used() -> None:
 
 def test_a_console_with_a_token_only_looks_unless_it_is_asked_for_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every user of the machine could use it."""
-    assert powers_for(None, None) == Powers(changes=True, messages=True)
-    assert powers_for(False, None) == Powers(changes=False, messages=True)
+    assert permissions_for(None, None) == Permissions(changes=True, messages=True)
+    assert permissions_for(False, None) == Permissions(changes=False, messages=True)
     monkeypatch.setenv("MAGNETAR_TOKEN_FILE", "ann.token")
-    assert powers_for(None, None) == Powers(changes=False, messages=False)
-    assert powers_for(True, False) == Powers(changes=True, messages=False)
+    assert permissions_for(None, None) == Permissions(changes=False, messages=False)
+    assert permissions_for(True, False) == Permissions(changes=True, messages=False)
 
 
 def connected(address: str) -> socket.socket:

@@ -111,7 +111,7 @@ class Raw:
             "Consume": (broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse),
         }[method]
 
-    async def greet(self) -> Raw:
+    async def handshake(self) -> Raw:
         await self.send(hello=common_pb2.Hello(protocol_min=2, protocol_max=2, name="hostile"))
         assert (await self.receive()).hello.protocol == 2
         return self
@@ -141,12 +141,12 @@ class Raw:
 
 async def shard_of(channel: grpc.aio.Channel, topic: str) -> int:
     request = broker_pb2.ResolveRequest(topic=topic, create=True).SerializeToString()
-    answer: Any = await channel.unary_unary("/magnetar.v1.BrokerService/Resolve")(request)
-    return broker_pb2.ResolveResponse.FromString(answer).layout.shards[0].shard_id
+    response: Any = await channel.unary_unary("/magnetar.v1.BrokerService/Resolve")(request)
+    return broker_pb2.ResolveResponse.FromString(response).layout.shards[0].shard_id
 
 
 async def publish_raw(channel: grpc.aio.Channel, topic: str, *batches: bytes) -> None:
-    stream = await Raw(channel, "Produce").greet()
+    stream = await Raw(channel, "Produce").handshake()
     shard = await shard_of(channel, topic)
     await stream.send(open=broker_pb2.OpenProducer(handle=1, topic=topic, shard_id=shard, producer_id=b"p" * 16))
     assert (await stream.receive()).opened
@@ -179,13 +179,13 @@ def exchange(address: str, data: bytes, *, reset: bool = False) -> bytes:
         if reset:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             return b""
-        answer = b""
+        response = b""
         try:
             while part := connection.recv(65536):
-                answer += part
+                response += part
         except ConnectionResetError:
             pass
-        return answer
+        return response
 
 
 GARBAGE = [
@@ -284,7 +284,7 @@ Random bytes will not do: three of a hundred are a field that a later version mi
 
 @pytest.mark.parametrize("method", ["Produce", "Consume"])
 async def test_frames_out_of_place_end_their_stream_with_the_reason(channel: grpc.aio.Channel, method: str) -> None:
-    stream = await Raw(channel, method).greet()
+    stream = await Raw(channel, method).handshake()
     await stream.send(hello=common_pb2.Hello(protocol_min=2, protocol_max=2))
     assert await stream.reason() == common_pb2.ERROR_REASON_PROTOCOL_VIOLATION
     stream = Raw(channel, method)
@@ -294,7 +294,7 @@ async def test_frames_out_of_place_end_their_stream_with_the_reason(channel: grp
     await stream.send(hello=common_pb2.Hello(protocol_min=7, protocol_max=9))
     assert await stream.reason() == common_pb2.ERROR_REASON_UNSUPPORTED_VERSION
     for frame in CORRUPT:
-        stream = await Raw(channel, method).greet()
+        stream = await Raw(channel, method).handshake()
         await stream.send_raw(frame)
         assert await stream.reason() == MALFORMED
 
@@ -328,7 +328,7 @@ async def test_clients_that_do_not_read_or_stand_still_hold_up_nobody(
         shard = await shard_of(channel, "flood")
         credit = broker_pb2.Credit(handle=1, messages=(1 << 31) - 1, bytes=1 << 46)
         reader = broker_pb2.OpenReader(handle=1, topic="flood", shard_id=shard, start=KEEP_ALL)
-        deaf = [await Raw(channel, "Consume").greet() for _ in range(20)]
+        deaf = [await Raw(channel, "Consume").handshake() for _ in range(20)]
         for stream in deaf:
             await stream.send(open_readers=[reader], credits=[credit])
         before = server.rss_bytes
@@ -347,7 +347,7 @@ async def test_thousands_of_openings_and_a_sudden_leave_hold_up_nobody(
         for _ in range(20):
             await producer.send_many([b"x"] * 50)
     shard = await shard_of(channel, "many")
-    stream = await Raw(channel, "Consume").greet()
+    stream = await Raw(channel, "Consume").handshake()
     handles = range(5000)
     await stream.send(
         open_readers=[

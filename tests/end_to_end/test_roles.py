@@ -33,8 +33,8 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def fetched(address: str, path: str) -> bytes:
-    with urllib.request.urlopen(f"http://{address}/{path}", timeout=20) as answer:
-        return bytes(answer.read())
+    with urllib.request.urlopen(f"http://{address}/{path}", timeout=20) as response:
+        return bytes(response.read())
 
 
 def test_a_cluster_of_processes_is_used_like_a_standalone(cluster: Cluster) -> None:

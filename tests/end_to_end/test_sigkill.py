@@ -84,7 +84,7 @@ def sent_of(message: Message) -> Sent:
 
 async def publish(client: Client, world: World, number: int) -> None:
     name = f"named{number}" if number % 2 else None
-    room = asyncio.Semaphore(IN_FLIGHT_MAX)
+    capacity = asyncio.Semaphore(IN_FLIGHT_MAX)
     async with client.producer("t", name=name, batching=Batching(max_messages=(1, 5, 30)[number % 3])) as producer:
 
         async def send(n: int, payload: bytes) -> None:
@@ -92,11 +92,11 @@ async def publish(client: Client, world: World, number: int) -> None:
             await asyncio.sleep(0)
             world.stored[number, n] = await receipt
             world.moved()
-            room.release()
+            capacity.release()
 
         async with asyncio.TaskGroup() as sending:
             for n in range(MESSAGES_EACH):
-                await room.acquire()
+                await capacity.acquire()
                 sending.create_task(send(n, b"%d:%d:" % (number, n) + bytes(world.rng.choice((0, 10, 300)))))
 
 

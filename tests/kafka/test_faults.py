@@ -15,7 +15,7 @@ from magnetar.catalog.partitions import Partitions
 from magnetar.kafka.network import connection as link_module
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.kafka.protocol.requests import RequestHeader, written_answer
+from magnetar.kafka.protocol.requests import RequestHeader, written_response
 from magnetar.shard.producers.dedup import ProducerTable
 from testing.broker_world import PATIENCE_S, TOPIC, eventually
 from testing.full_size import sized
@@ -89,13 +89,13 @@ def errors(monkeypatch: pytest.MonkeyPatch) -> set[int]:
     """That clients which publish and read are answered."""
     found: set[int] = set()
 
-    def written(header: RequestHeader, answer: dict[str, Any]) -> list[Any]:
+    def written(header: RequestHeader, response: dict[str, Any]) -> list[Any]:
         if header.key in (ApiKey.PRODUCE, ApiKey.FETCH):
             parts = "partition_responses" if header.key == ApiKey.PRODUCE else "partitions"
-            found.update(part.get("error_code", 0) for topic in answer["responses"] for part in topic[parts])
-        return written_answer(header, answer)
+            found.update(part.get("error_code", 0) for topic in response["responses"] for part in topic[parts])
+        return written_response(header, response)
 
-    monkeypatch.setattr(link_module, "written_answer", written)
+    monkeypatch.setattr(link_module, "written_response", written)
     return found
 
 

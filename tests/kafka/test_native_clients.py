@@ -25,12 +25,12 @@ async def test_a_client_that_cannot_read_them_gets_what_is_before_and_the_reason
     async with produce() as native, older, ConsumeClient(calls) as newer:
         await native.open(shard)
         await native.publish(batch(0))
-        await native.answers(1)
+        await native.responses(1)
         await (older.open_reader(shard) if kind is None else older.open(shard, kind=kind))
         assert await older.offsets(1, batch_size=1) == [0]
         await KafkaReader(broker).publish(record_batch([b"a"]))
         await native.publish(batch(1, 0))
-        await native.answers(1)
+        await native.responses(1)
         error = (await older.error()).error
         assert error.reason == common_pb2.ERROR_REASON_UNSUPPORTED_VERSION
         assert "upgrade it" in error.message

@@ -50,8 +50,8 @@ async def tokens(broker) -> dict[str, str]:
 
 async def authenticated(client: GroupClient, token: str) -> GroupClient:
     await client.ask(ApiKey.SASL_HANDSHAKE, mechanism="PLAIN")
-    answer = await client.ask(ApiKey.SASL_AUTHENTICATE, auth_bytes=b"\0user\0" + token.encode())
-    assert answer["error_code"] == ErrorCode.NONE
+    response = await client.ask(ApiKey.SASL_AUTHENTICATE, auth_bytes=b"\0user\0" + token.encode())
+    assert response["error_code"] == ErrorCode.NONE
     return client
 
 
@@ -101,8 +101,8 @@ async def test_offsets_of_other_topics_are_neither_shown_nor_deleted(own, foreig
 async def test_a_consumer_learns_that_it_may_not_know_its_offset(own, foreign):
     """It would begin at the end when it has the right, and pass the messages after its offset."""
     named = [{"name": name, "partition_indexes": [0]} for name in ("orders", "refunds")]
-    answer = await foreign.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=named)
-    found = [topic["partitions"][0] for topic in answer["topics"]]
+    response = await foreign.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=named)
+    found = [topic["partitions"][0] for topic in response["topics"]]
     assert [one["error_code"] for one in found] == [ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.NONE]
     assert [one["committed_offset"] for one in found] == [-1, -1]
 

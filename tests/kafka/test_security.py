@@ -16,7 +16,7 @@ from confluent_kafka.admin import AdminClient
 from prometheus_client import CollectorRegistry
 
 from magnetar.client import connect
-from magnetar.kafka.handlers.sasl import SaslAnswers
+from magnetar.kafka.handlers.sasl import SaslHandler
 from magnetar.kafka.protocol.apis import RULES, ApiKey, KafkaConnection, KafkaRequest
 from magnetar.kafka.protocol.sasl import offered
 from magnetar.node.certificates import new_authority
@@ -139,7 +139,7 @@ async def test_a_token_that_cannot_be_checked_yet_is_not_called_wrong(broker, to
     """Kafka's clients give up at a wrong one. After a lost connection they try again."""
     reasons: list[str] = []
     connection = KafkaConnection("127.0.0.1:5000", cut=reasons.append)
-    handlers = SaslAnswers(broker.access).handlers()
+    handlers = SaslHandler(broker.access).handlers()
 
     async def ask(key: ApiKey, **body: Any) -> Any:
         return await handlers[key](KafkaRequest(key, 1, "app", body, connection))

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from magnetar.catalog.internal_topics import KAFKA_GROUPS, TABLE_SUBSCRIPTION
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.shard import state_table
 from magnetar.shard.state_table import StateLog
 from testing.broker_world import PATIENCE_S, eventually
@@ -56,14 +56,14 @@ async def test_a_full_table_takes_changes_of_what_it_has(broker, monkeypatch):
     await state.put({b"a": b"1", b"b": bytes(100)})
     with monkeypatch.context() as few:
         few.setattr(state_table, "KEYS_MAX", 2)
-        with pytest.raises(Refused, match="full"):
+        with pytest.raises(RpcError, match="full"):
             state.put({b"c": b""})
     monkeypatch.setattr(state_table, "TABLE_BYTES_MAX", 50)
-    with pytest.raises(Refused, match="full"):
+    with pytest.raises(RpcError, match="full"):
         state.put({b"a": b"2", b"c": b""})
     await state.put({b"a": b"22"})
     monkeypatch.setattr(state_table, "RESERVE_BYTES", 50)
-    with pytest.raises(Refused, match="full"):
+    with pytest.raises(RpcError, match="full"):
         state.put({b"a": b"333"})
     await state.put({b"a": b"44", b"b": bytes(99)})
     assert state.table == {b"a": b"44", b"b": bytes(99)}
@@ -73,7 +73,7 @@ async def test_a_full_table_takes_deletions_and_its_log_is_still_rewritten(broke
     state = await opened(broker, rewrite_bytes_min=1_000)
     await state.put({b"%d" % number: b"x" * 10 for number in range(100)})
     monkeypatch.setattr(state_table, "TABLE_BYTES_MAX", 100)
-    with pytest.raises(Refused, match="full"):
+    with pytest.raises(RpcError, match="full"):
         state.put({b"a": b"1"})
     for number in range(50):
         await state.put({b"%d" % number: None})
@@ -87,7 +87,7 @@ async def test_changes_have_bounded_memory_while_bookies_do_not_answer(broker, m
     state = await opened(broker)
     monkeypatch.setattr(state_table, limit, 1)
     change = state.put({b"a": b"1"})
-    with pytest.raises(Refused, match="not stored yet"):
+    with pytest.raises(RpcError, match="not stored yet"):
         state.put({b"a": b"2"})
     await change
     await state.put({b"a": b"3"})
@@ -100,9 +100,9 @@ async def test_a_change_that_is_not_stored_when_the_shard_is_lost_is_refused(bro
     change = state.put({b"a": b"2"})
     state.shard.log.abandon("lost")
     state.shard.release("lost")
-    with pytest.raises(Refused):
+    with pytest.raises(RpcError):
         await change
-    with pytest.raises(Refused):
+    with pytest.raises(RpcError):
         state.put({b"a": b"3"})
     assert state.table == {b"a": b"1"}
 
@@ -117,7 +117,7 @@ async def test_the_shard_becomes_idle_between_changes(broker):
 
 async def test_a_change_that_fits_into_no_entry_is_refused_and_holds_up_no_other(broker):
     state = await opened(broker)
-    with pytest.raises(Refused, match="so much at once"):
+    with pytest.raises(RpcError, match="so much at once"):
         state.put({b"a": bytes(state_table.CHANGE_BYTES_MAX)})
     almost = bytes(state_table.CHANGE_BYTES_MAX - 100)
     async with asyncio.timeout(PATIENCE_S):

@@ -41,7 +41,7 @@ async def test_a_fencing_read_is_answered_after_the_adds_that_were_queued_before
     assert (await first).status is AddStatus.OK
     # Queued before the fence: stored, and the read has it. Queued behind it: refused.
     assert (await queued).status is AddStatus.OK
-    assert [answer.outcome for answer in (await read).answers] == [EntryOutcome.HAVE]
+    assert [response.outcome for response in (await read).responses] == [EntryOutcome.HAVE]
     assert (await late).status is AddStatus.FENCED
     await bookie.stop()
 
@@ -49,6 +49,8 @@ async def test_a_fencing_read_is_answered_after_the_adds_that_were_queued_before
 async def test_an_entry_that_a_fencing_read_denied_is_never_stored_by_the_old_writer() -> None:
     bookie = RealBookie("b1")
     assert (await bookie.add(add(0))).status is AddStatus.OK
-    assert [answer.outcome for answer in (await bookie.read(fencing_read(1))).answers] == [EntryOutcome.PROVABLY_NOT]
+    assert [response.outcome for response in (await bookie.read(fencing_read(1))).responses] == [
+        EntryOutcome.PROVABLY_NOT
+    ]
     assert (await bookie.add(add(1))).status is AddStatus.FENCED
     await bookie.stop()

@@ -41,8 +41,8 @@ class Ledgers:
         self.lost: list[LedgerLost] = []
         self.commit_gate = asyncio.Event()
         self.commit_gate.set()
-        self.answer_gate = asyncio.Event()
-        self.answer_gate.set()
+        self.response_gate = asyncio.Event()
+        self.response_gate.set()
 
     def new_client(self, **settings: float) -> LedgerClient:
         merged = LedgerSettings(hedge_s=0.01, **settings)
@@ -53,7 +53,7 @@ class Ledgers:
         if old != self.record:
             return CommitOutcome.LOST
         self.record = new
-        await self.answer_gate.wait()
+        await self.response_gate.wait()
         return CommitOutcome.COMMITTED
 
     def writer(self) -> WriterTask:
@@ -216,8 +216,8 @@ async def test_recovery_without_enough_bookies_is_undecided_with_the_answer_of_e
     ledgers.claim()
     with pytest.raises(RecoveryUndecided) as undecided:
         await ledgers.new_client(recovery_give_up_s=0.3).recover(ledgers.record)
-    assert undecided.value.answers["b1"] == "lac: UNKNOWN bookie is not registered"
-    assert undecided.value.answers["b2"] == "no answer yet"
+    assert undecided.value.responses["b1"] == "lac: UNKNOWN bookie is not registered"
+    assert undecided.value.responses["b2"] == "no answer yet"
     ledgers.bookies["b2"].hung = False
     assert (await ledgers.client.recover(ledgers.record)).record.last_entry == 0
 
@@ -262,7 +262,7 @@ async def test_one_unfenced_bookie_does_not_prove_that_no_other_is_fenced(ledger
 
 async def test_a_bookie_that_may_have_been_replaced_does_not_prove_that_no_other_is_fenced(ledgers: Ledgers) -> None:
     writer = await ledgers.write(b"a")
-    ledgers.answer_gate.clear()
+    ledgers.response_gate.clear()
     ledgers.bookies.set("b4", BookieState.WRITABLE)
     ledgers.bookies.set("b2", BookieState.READ_ONLY)
     await until(lambda: ledgers.record != writer.record)
@@ -276,7 +276,7 @@ async def test_a_bookie_that_may_have_been_replaced_does_not_prove_that_no_other
     assert await writer.ask_ownership() is LedgerOwnership.UNKNOWN
     ledgers.bookies["b3"].down = False
     assert await writer.ask_ownership() is LedgerOwnership.LOST
-    ledgers.answer_gate.set()
+    ledgers.response_gate.set()
 
 
 async def test_unfenced_bookies_of_a_closed_ledger_prove_nothing(ledgers: Ledgers) -> None:
@@ -313,7 +313,7 @@ async def test_unknown_beats_absent(ledgers: Ledgers) -> None:
     ledgers.bookies["b2"].down = True
     with pytest.raises(EntryUnavailable) as unavailable:
         await ledgers.client.reader(beyond).read(3, 3)
-    assert unavailable.value.answers["b2"] == "UNKNOWN bookie is not registered"
+    assert unavailable.value.responses["b2"] == "UNKNOWN bookie is not registered"
 
 
 async def test_an_open_ledger_is_read_up_to_its_lac_only(ledgers: Ledgers) -> None:

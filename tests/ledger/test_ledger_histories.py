@@ -62,8 +62,8 @@ class LedgerHistory(RuleBasedStateMachine):
 
     @precondition(lambda self: self.writer.commits and self.writer.commits[0][1] is not None)
     @rule()
-    def answer_ensemble_change(self) -> None:
-        self.writer.answer_commit()
+    def response_ensemble_change(self) -> None:
+        self.writer.response_commit()
 
     @precondition(lambda self: self.writer.core.phase is Phase.OPEN and self.writer.core.is_drained)
     @rule()
@@ -80,7 +80,7 @@ class LedgerHistory(RuleBasedStateMachine):
         if call is not None:
             if call.result is None:
                 self.world.handle(call)
-            self.world.answer(call)
+            self.world.response(call)
 
     @rule(index=index)
     def handle(self, index: int) -> None:

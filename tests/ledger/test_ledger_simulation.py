@@ -74,7 +74,7 @@ class History:
         if call is not None:
             if call.result is None:
                 self.world.handle(call)
-            self.world.answer(call)
+            self.world.response(call)
 
     def handle(self) -> None:
         call = self.call(handled=False)
@@ -108,7 +108,7 @@ class History:
             if self.writer.commits[0][1] is None:
                 self.writer.apply_commit()
             else:
-                self.writer.answer_commit()
+                self.writer.response_commit()
 
     def recover(self) -> None:
         if self.world.record.state is not LedgerState.CLOSED and len(self.recoverers) < RECOVERERS_MAX:

@@ -25,9 +25,9 @@ class Leaving(Unreachable):
     reads = 0
 
     def read_lac(self, query: LacQuery) -> asyncio.Future[LacResult]:
-        answer: asyncio.Future[LacResult] = asyncio.get_running_loop().create_future()
-        answer.set_result(LacResult(EntryOutcome.HAVE, 999_998, 999_999))
-        return answer
+        response: asyncio.Future[LacResult] = asyncio.get_running_loop().create_future()
+        response.set_result(LacResult(EntryOutcome.HAVE, 999_998, 999_999))
+        return response
 
     def read(self, group: ReadGroup) -> asyncio.Future[ReadResult]:
         self.reads += 1
@@ -37,9 +37,9 @@ class Leaving(Unreachable):
 
 class Present(Unreachable):
     def read_lac(self, query: LacQuery) -> asyncio.Future[LacResult]:
-        answer: asyncio.Future[LacResult] = asyncio.get_running_loop().create_future()
-        answer.set_result(LacResult(EntryOutcome.PROVABLY_NOT))
-        return answer
+        response: asyncio.Future[LacResult] = asyncio.get_running_loop().create_future()
+        response.set_result(LacResult(EntryOutcome.PROVABLY_NOT))
+        return response
 
 
 class Directory:

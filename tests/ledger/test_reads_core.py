@@ -8,18 +8,18 @@ import pytest
 from magnetar.ledger.effects import AskEntries, Found, NotFound, Wake
 from magnetar.ledger.fragments import closed, with_ensemble
 from magnetar.ledger.reader import SLOW_S, ReaderCore, ReadLimits, ReplicaOrder, SlowBookies
-from magnetar.ledger.transport.bookie_rpc import EntryAnswer, EntryOutcome, ReadGroup
+from magnetar.ledger.transport.bookie_rpc import EntryOutcome, EntryReply, ReadGroup
 from magnetar.metadata.model.records import VACANT, LedgerRecord
 from testing.ledger_world import ledger_record
 
 LIMITS = ReadLimits(hedge_s=1.0)
 RECORD = closed(ledger_record(("a", "b", "c")), 9, 100)
-DENIED = (EntryAnswer(EntryOutcome.PROVABLY_NOT),)
-UNKNOWN = (EntryAnswer(EntryOutcome.UNKNOWN),)
+DENIED = (EntryReply(EntryOutcome.PROVABLY_NOT),)
+UNKNOWN = (EntryReply(EntryOutcome.UNKNOWN),)
 
 
-def have(*data: bytes) -> tuple[EntryAnswer, ...]:
-    return tuple(EntryAnswer(EntryOutcome.HAVE, item) for item in data)
+def have(*data: bytes) -> tuple[EntryReply, ...]:
+    return tuple(EntryReply(EntryOutcome.HAVE, item) for item in data)
 
 
 class Reading:
@@ -85,8 +85,8 @@ def test_an_entry_is_missing_only_if_all_of_its_write_set_deny_it(read: Reading)
     core.begin(0.0)
     core.answered(1, DENIED, "", 0.1)
     core.answered(2, DENIED, "", 0.2)
-    answers = {"a": "PROVABLY_NOT", "b": "PROVABLY_NOT", "c": "PROVABLY_NOT"}
-    assert core.answered(3, DENIED, "", 0.3) == [NotFound(True, answers)]
+    responses = {"a": "PROVABLY_NOT", "b": "PROVABLY_NOT", "c": "PROVABLY_NOT"}
+    assert core.answered(3, DENIED, "", 0.3) == [NotFound(True, responses)]
 
 
 def test_one_that_does_not_know_outweighs_all_that_deny(read: Reading) -> None:
@@ -94,8 +94,8 @@ def test_one_that_does_not_know_outweighs_all_that_deny(read: Reading) -> None:
     core.begin(0.0)
     core.answered(1, DENIED, "", 0.1)
     core.answered(2, UNKNOWN, "incomplete", 0.2)
-    answers = {"a": "PROVABLY_NOT", "b": "UNKNOWN incomplete", "c": "PROVABLY_NOT"}
-    assert core.answered(3, DENIED, "", 0.3) == [NotFound(False, answers)]
+    responses = {"a": "PROVABLY_NOT", "b": "UNKNOWN incomplete", "c": "PROVABLY_NOT"}
+    assert core.answered(3, DENIED, "", 0.3) == [NotFound(False, responses)]
 
 
 def test_a_vacant_replica_slot_counts_as_unknown_in_a_read(read: Reading) -> None:

@@ -25,8 +25,8 @@ from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
     AddStatus,
-    EntryAnswer,
     EntryOutcome,
+    EntryReply,
     LacQuery,
     LacResult,
     ReadGroup,
@@ -41,8 +41,8 @@ LEDGER = RECORD.ledger_id
 BESIDE_VACANT = replace(RECORD, fragments=(Fragment(0, ("a", "b", VACANT)),))
 NOTHING = LacResult(EntryOutcome.PROVABLY_NOT)
 UNKNOWN_LAC = LacResult(EntryOutcome.UNKNOWN, message="incomplete")
-DENIED = EntryAnswer(EntryOutcome.PROVABLY_NOT)
-UNKNOWN = EntryAnswer(EntryOutcome.UNKNOWN)
+DENIED = EntryReply(EntryOutcome.PROVABLY_NOT)
+UNKNOWN = EntryReply(EntryOutcome.UNKNOWN)
 OK = AddResult(AddStatus.OK)
 LIMITS = RecoveryLimits(attempts_max=2, retry_first_s=0.1, give_up_s=10.0, read_entries_max=4)
 
@@ -51,8 +51,8 @@ def entry(entry_id: int, lac: int = -1) -> bytes:
     return envelope.encode(LEDGER, entry_id, lac, 10 * (entry_id + 1), b"0123456789")
 
 
-def have(entry_id: int) -> EntryAnswer:
-    return EntryAnswer(EntryOutcome.HAVE, entry(entry_id))
+def have(entry_id: int) -> EntryReply:
+    return EntryReply(EntryOutcome.HAVE, entry(entry_id))
 
 
 def lac(value: int, last: int) -> LacResult:
@@ -81,9 +81,9 @@ class Recovery:
     def lac(self, bookie: str, result: LacResult) -> list[RecoveryEffect]:
         return self.event(self.core.lac_answered(self.asked.pop((AskLac, bookie)), result, self.now))
 
-    def read(self, bookie: str, *answers: EntryAnswer, message: str = "") -> list[RecoveryEffect]:
+    def read(self, bookie: str, *responses: EntryReply, message: str = "") -> list[RecoveryEffect]:
         sequence = self.asked.pop((AskEntries, bookie))
-        return self.event(self.core.read_answered(sequence, ReadResult(answers, message), self.now))
+        return self.event(self.core.read_answered(sequence, ReadResult(responses, message), self.now))
 
     def stored(self, bookie: str, result: AddResult = OK) -> list[RecoveryEffect]:
         return self.event(self.core.add_answered(self.asked.pop((Send, bookie)), result, self.now))
@@ -195,8 +195,8 @@ def test_unknown_answers_are_retried_and_never_count(make: MakeRecovery) -> None
     assert recovery.read("c", UNKNOWN) == []
     assert recovery.tick(0.3) == [ask(8, "c", 1, 1)]
     assert recovery.read("b", UNKNOWN, message="incomplete") == []
-    answers = {"a": "entry 1: PROVABLY_NOT", "b": "entry 1: UNKNOWN incomplete", "c": "entry 1: UNKNOWN disk"}
-    assert recovery.read("c", UNKNOWN, message="disk") == [Undecided("too few bookies know about entry 1", answers)]
+    responses = {"a": "entry 1: PROVABLY_NOT", "b": "entry 1: UNKNOWN incomplete", "c": "entry 1: UNKNOWN disk"}
+    assert recovery.read("c", UNKNOWN, message="disk") == [Undecided("too few bookies know about entry 1", responses)]
 
 
 def test_too_few_lacs_are_undecided(make: MakeRecovery) -> None:
@@ -207,8 +207,8 @@ def test_too_few_lacs_are_undecided(make: MakeRecovery) -> None:
     recovery.lac("c", lac(0, 0))
     assert recovery.tick(0.1) == [ask_lac(4, "a"), ask_lac(5, "b")]
     assert recovery.lac("a", UNKNOWN_LAC) == []
-    answers = {"a": "lac: UNKNOWN incomplete", "b": "lac: UNKNOWN incomplete", "c": "lac: HAVE"}
-    assert recovery.lac("b", UNKNOWN_LAC) == [Undecided("too few bookies reported their lac", answers)]
+    responses = {"a": "lac: UNKNOWN incomplete", "b": "lac: UNKNOWN incomplete", "c": "lac: HAVE"}
+    assert recovery.lac("b", UNKNOWN_LAC) == [Undecided("too few bookies reported their lac", responses)]
 
 
 def test_a_recovery_stops_waiting_for_a_hung_majority(make: MakeRecovery) -> None:
@@ -219,7 +219,7 @@ def test_a_recovery_stops_waiting_for_a_hung_majority(make: MakeRecovery) -> Non
     (undecided,) = recovery.tick(10.0)
     assert isinstance(undecided, Undecided)
     assert undecided.reason == "no progress in 10 s while asking bookies for their lac"
-    assert undecided.answers["b"] == "no answer yet"
+    assert undecided.responses["b"] == "no answer yet"
 
 
 def test_with_a_vacant_replica_slot_one_denial_is_enough_because_acknowledgements_need_both_others(
@@ -258,7 +258,7 @@ def test_a_vacant_replica_slot_counts_as_unknown_in_a_recovery(make: MakeRecover
     recovery.read("a", UNKNOWN)
     (undecided,) = recovery.read("b", UNKNOWN)
     assert isinstance(undecided, Undecided)
-    assert undecided.answers["replica 2"] == "no bookie in this replica slot"
+    assert undecided.responses["replica 2"] == "no bookie in this replica slot"
 
 
 def test_a_damaged_copy_is_reported_and_counts_as_unknown(make: MakeRecovery) -> None:
@@ -266,7 +266,7 @@ def test_a_damaged_copy_is_reported_and_counts_as_unknown(make: MakeRecovery) ->
     recovery.begin()
     recovery.lac("a", lac(0, 1))
     recovery.lac("b", lac(0, 1))
-    broken = EntryAnswer(EntryOutcome.HAVE, entry(1)[:-1] + b"x")
+    broken = EntryReply(EntryOutcome.HAVE, entry(1)[:-1] + b"x")
     (report,) = recovery.read("a", broken, DENIED)
     assert isinstance(report, Report)
     assert report.kind is ReportKind.DAMAGED_ENTRY

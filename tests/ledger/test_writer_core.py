@@ -55,7 +55,7 @@ class Writer:
             self.core.add(payload)
         return self.event(self.core.flush(self.now))
 
-    def answer(self, bookie: str, status: AddStatus = AddStatus.OK, message: str = "") -> list[WriterEffect]:
+    def response(self, bookie: str, status: AddStatus = AddStatus.OK, message: str = "") -> list[WriterEffect]:
         """Answers the oldest group that the bookie was sent and has not answered."""
         sequence = self.last[bookie].pop(0)
         return self.event(self.core.answered(sequence, AddResult(status, message), self.now))
@@ -135,21 +135,21 @@ def test_entries_are_confirmed_in_order_at_the_ack_quorum_once_per_advance(make:
     writer.add(b"0")
     writer.add(b"1")
     writer.add(b"2")
-    assert writer.answer("a") == []
-    assert writer.answer("a") == []
-    assert writer.answer("a") == []
-    assert writer.answer("b") == [Confirmed(0)]
+    assert writer.response("a") == []
+    assert writer.response("a") == []
+    assert writer.response("a") == []
+    assert writer.response("b") == [Confirmed(0)]
     writer.last["b"].reverse()
-    assert writer.answer("b") == [], "2 has its quorum, 1 has not"
-    assert writer.answer("b") == [Confirmed(2)]
+    assert writer.response("b") == [], "2 has its quorum, 1 has not"
+    assert writer.response("b") == [Confirmed(2)]
     assert writer.core.in_flight_bytes == 0
 
 
 def test_an_envelope_carries_the_lac_and_the_length_of_the_moment_it_was_built(make: MakeWriter) -> None:
     writer = make()
     writer.add(b"first")
-    writer.answer("a")
-    writer.answer("b")
+    writer.response("a")
+    writer.response("b")
     assert writer.add(b"xy")[0] == Send(4, "a", group((1, 0, 7, b"xy")))
 
 
@@ -160,9 +160,9 @@ def test_an_envelope_carries_the_lac_and_the_length_of_the_moment_it_was_built(m
 def test_a_fence_ends_the_writer_at_once(make: MakeWriter, status: AddStatus, reason: LostReason) -> None:
     writer = make()
     writer.add(b"x")
-    assert writer.answer("b", status, "because") == [Lost(reason, "b: because")]
-    assert writer.answer("a") == []
-    assert writer.answer("c") == []
+    assert writer.response("b", status, "because") == [Lost(reason, "b: because")]
+    assert writer.response("a") == []
+    assert writer.response("c") == []
     assert writer.core.lac == -1
     with pytest.raises(WriterClosed):
         writer.core.add(b"y")
@@ -173,7 +173,7 @@ def test_a_refusal_fails_the_member_and_a_spare_replaces_it(make: MakeWriter, st
     writer = make(names="a b c d")
     writer.add(b"x")
     old, new = RECORD, with_ensemble(RECORD, 0, ("a", "d", "c"))
-    assert writer.answer("b", status, "no") == [failed("b", 1, f"{status.name} no"), Commit(old, new)]
+    assert writer.response("b", status, "no") == [failed("b", 1, f"{status.name} no"), Commit(old, new)]
     # The first entry of the fragment is not confirmed: the fragment is replaced instead of followed by another one.
     assert new.fragments == (Fragment(0, ("a", "d", "c")),)
     assert writer.committed() == [Send(4, "d", group((0, -1, 1, b"x"))), changed(0, "1:d")]
@@ -190,7 +190,7 @@ def test_violations_are_reported_with_the_answer_of_the_bookie(
     writer = make()
     writer.add(b"x")
     reason = "stored_crc32c=`1` sent_crc32c=`2`"
-    assert writer.answer("b", status, reason) == [
+    assert writer.response("b", status, reason) == [
         Report(kind, "b", f"ledger=`7` reason=`{reason}`"),
         failed("b", 1, f"{status.name} {reason}"),
     ]
@@ -201,10 +201,10 @@ def test_violations_are_reported_with_the_answer_of_the_bookie(
 def test_a_silent_member_is_sent_the_same_bytes_again_and_then_later_entries(make: MakeWriter) -> None:
     writer = make()
     writer.add(b"0")
-    assert writer.answer("c", AddStatus.NO_ANSWER) == []
+    assert writer.response("c", AddStatus.NO_RESPONSE) == []
     assert [effect.bookie for effect in writer.add(b"1") if isinstance(effect, Send)] == ["a", "b"]
     assert writer.tick(0.02) == [Send(3, "c", group((0, -1, 1, b"0"))), Send(6, "c", group((1, -1, 2, b"1")))]
-    assert writer.answer("c", AddStatus.BUSY, "full") == []
+    assert writer.response("c", AddStatus.BUSY, "full") == []
     assert writer.tick(0.03) == []
     assert writer.tick(0.06) == [Send(3, "c", group((0, -1, 1, b"0")))]
 
@@ -212,8 +212,8 @@ def test_a_silent_member_is_sent_the_same_bytes_again_and_then_later_entries(mak
 def test_a_member_that_stays_silent_has_failed_after_the_add_timeout(make: MakeWriter) -> None:
     writer = make(names="a b c d")
     writer.add(b"0")
-    writer.answer("a")
-    writer.answer("b")
+    writer.response("a")
+    writer.response("b")
     assert writer.wakes == [5.0]
     assert writer.tick(4.9) == []
     assert writer.tick(5.0) == [failed("c", 2, "no answer in 5 s"), Commit(RECORD, writer_change(1, "a", "b", "d"))]
@@ -228,15 +228,15 @@ def test_a_silent_bookie_without_a_session_fails_at_once(make: MakeWriter) -> No
     writer.add(b"0")
     writer.register(gone="c")
     reason = "NO_ANSWER gone, and it is not registered"
-    assert writer.answer("c", AddStatus.NO_ANSWER, "gone") == [failed("c", 2, reason)]
+    assert writer.response("c", AddStatus.NO_RESPONSE, "gone") == [failed("c", 2, reason)]
 
 
 def test_a_member_that_lags_too_far_behind_the_others_has_failed(make: MakeWriter) -> None:
     writer = make(lag_entries_max=2)
     for n in range(3):
         writer.add(b"x")
-        writer.answer("a")
-        assert writer.answer("b")[:1] == [Confirmed(n)]
+        writer.response("a")
+        assert writer.response("b")[:1] == [Confirmed(n)]
     assert writer.core.describe().count("FAILED") == 1
     assert writer.core.unreplicated() == [Unreplicated(2, "c", 0, 2)]
 
@@ -245,21 +245,21 @@ def test_entries_in_flight_to_all_members_do_not_count_as_lag(make: MakeWriter) 
     writer = make(lag_entries_max=2)
     for _ in range(6):
         writer.add(b"x")
-    assert writer.answer("a") == []
-    assert writer.answer("b") == [Confirmed(0)]
+    assert writer.response("a") == []
+    assert writer.response("b") == [Confirmed(0)]
     assert "FAILED" not in writer.core.describe()
 
 
 def test_no_spare_is_not_a_failure(make: MakeWriter) -> None:
     writer = make()
     writer.add(b"0")
-    writer.answer("a")
-    assert writer.answer("c", AddStatus.IO_ERROR) == [failed("c", 2, "IO_ERROR")]
+    writer.response("a")
+    assert writer.response("c", AddStatus.IO_ERROR) == [failed("c", 2, "IO_ERROR")]
     assert writer.core.stalled is None
-    assert writer.answer("b") == [Confirmed(0)]
+    assert writer.response("b") == [Confirmed(0)]
     assert [effect.bookie for effect in writer.add(b"1") if isinstance(effect, Send)] == ["a", "b"]
-    writer.answer("a")
-    writer.answer("b")
+    writer.response("a")
+    writer.response("b")
     assert writer.register(registration("d")) == [Commit(RECORD, writer_change(2, "a", "b", "d"))]
     assert writer.committed() == [changed(2, "2:d")]
     assert writer.core.unreplicated() == [Unreplicated(2, "c", 0, 1)]
@@ -268,15 +268,15 @@ def test_no_spare_is_not_a_failure(make: MakeWriter) -> None:
 def test_a_failed_member_is_probed_with_one_group_and_gets_the_rest_when_it_stores_that(make: MakeWriter) -> None:
     writer = make(ledger_record(("a", "b", "c"), "3/3/3"), group_bytes_max=100)
     writer.add(b"0" * 50)
-    writer.answer("c", AddStatus.IO_ERROR)
+    writer.response("c", AddStatus.IO_ERROR)
     writer.add(b"1" * 50, b"2" * 50)
     writer.last["c"] = []
     probe = writer.tick(0.1)
     assert [(type(effect), len(writer.last["c"])) for effect in probe] == [(Send, 1)]
-    assert writer.answer("c", AddStatus.IO_ERROR) == [], "it is reported once"
+    assert writer.response("c", AddStatus.IO_ERROR) == [], "it is reported once"
     assert writer.tick(0.2) == [], "the pause grows"
     assert len(writer.tick(0.31)) == 1
-    sent = writer.answer("c")
+    sent = writer.response("c")
     assert sent[0] == Report(ReportKind.MEMBER_BACK, "c", "IO_ERROR")
     assert [effect.bookie for effect in sent[1:] if isinstance(effect, Send)] == ["c", "c"]
 
@@ -285,14 +285,14 @@ def test_a_failed_member_is_tried_at_once_when_it_registers_again(make: MakeWrit
     writer = make()
     writer.add(b"0")
     writer.register(gone="b c")
-    writer.answer("b", AddStatus.NO_ANSWER)
-    writer.answer("c", AddStatus.NO_ANSWER)
+    writer.response("b", AddStatus.NO_RESPONSE)
+    writer.response("c", AddStatus.NO_RESPONSE)
     stalled = writer.core.stalled or ""
     assert "b FAILED" in stalled
     assert "c FAILED" in stalled
     assert writer.register(registration("b")) == [Send(4, "b", group((0, -1, 1, b"0")))]
-    writer.answer("a")
-    assert writer.answer("b") == [
+    writer.response("a")
+    assert writer.response("b") == [
         Report(ReportKind.MEMBER_BACK, "b", "NO_ANSWER, and it is not registered"),
         Confirmed(0),
     ]
@@ -301,10 +301,10 @@ def test_a_failed_member_is_tried_at_once_when_it_registers_again(make: MakeWrit
 def test_while_the_outcome_of_a_change_is_unknown_only_members_of_both_ensembles_count(make: MakeWriter) -> None:
     writer = make(names="a b c d")
     writer.add(b"0")
-    writer.answer("c")
+    writer.response("c")
     assert writer.register(gone="c") == [Commit(RECORD, writer_change(0, "a", "b", "d"))]
-    assert writer.answer("a") == [], "the acknowledgement of c does not count"
-    assert writer.answer("b") == [Confirmed(0)], "entries are still confirmed"
+    assert writer.response("a") == [], "the acknowledgement of c does not count"
+    assert writer.response("b") == [Confirmed(0)], "entries are still confirmed"
     # Entries confirmed meanwhile are kept for the new member, and sent when the change is committed.
     assert writer.committed() == [Send(4, "d", group((0, -1, 1, b"0"))), changed(0, "2:d")]
 
@@ -312,9 +312,9 @@ def test_while_the_outcome_of_a_change_is_unknown_only_members_of_both_ensembles
 def test_further_failures_wait_for_the_outcome_of_the_change_in_flight(make: MakeWriter) -> None:
     writer = make(names="a b c d e")
     writer.add(b"0")
-    first = writer.answer("c", AddStatus.IO_ERROR)
+    first = writer.response("c", AddStatus.IO_ERROR)
     assert isinstance(first[1], Commit)
-    assert writer.answer("b", AddStatus.IO_ERROR) == [failed("b", 1, "IO_ERROR")]
+    assert writer.response("b", AddStatus.IO_ERROR) == [failed("b", 1, "IO_ERROR")]
     after = writer.committed()
     assert isinstance(after[-1], Commit)
     assert after[-1].old == first[1].new
@@ -324,7 +324,7 @@ def test_further_failures_wait_for_the_outcome_of_the_change_in_flight(make: Mak
 def test_a_lost_change_is_a_lost_ledger(make: MakeWriter) -> None:
     writer = make(names="a b c d")
     writer.add(b"0")
-    writer.answer("c", AddStatus.IO_ERROR)
+    writer.response("c", AddStatus.IO_ERROR)
     assert writer.committed(CommitOutcome.LOST) == [
         Lost(LostReason.CLOSED_ELSEWHERE, "another broker changed the record before an ensemble change was committed")
     ]
@@ -335,12 +335,12 @@ def test_entries_kept_for_a_change_are_limited_and_repair_copies_the_rest(make: 
     writer.register(gone="c")
     for _ in range(4):
         writer.add(b"x" * 8)
-        writer.answer("a")
-        writer.answer("b")
+        writer.response("a")
+        writer.response("b")
     assert [effect.group for effect in writer.committed() if isinstance(effect, Send)] == [
         group((2, 1, 24, b"x" * 8), (3, 2, 32, b"x" * 8))
     ]
-    writer.answer("d")
+    writer.response("d")
     assert writer.core.unreplicated() == [Unreplicated(2, "d", 0, 1)]
 
 
@@ -349,9 +349,9 @@ def test_an_answer_of_a_replaced_member_changes_nothing_for_its_successor(make: 
     writer.add(b"0")
     writer.register(gone="c")
     writer.committed()
-    assert writer.answer("c") == []
-    assert writer.answer("a") == []
-    assert writer.answer("d") == [Confirmed(0)]
+    assert writer.response("c") == []
+    assert writer.response("a") == []
+    assert writer.response("d") == [Confirmed(0)]
 
 
 def test_no_change_is_begun_while_changes_are_held(make: MakeWriter) -> None:
@@ -374,8 +374,8 @@ def test_a_vacant_replica_slot_is_filled_when_a_bookie_registers(make: MakeWrite
     writer = make(record, "a b")
     assert writer.start() == []
     writer.add(b"0")
-    writer.answer("a")
-    assert writer.answer("b") == [Confirmed(0)]
+    writer.response("a")
+    assert writer.response("b") == [Confirmed(0)]
     change = Commit(record, with_ensemble(record, 1, ("a", "b", "c")))
     assert writer.register(registration("c")) == [change]
     writer.committed()
@@ -385,13 +385,13 @@ def test_a_vacant_replica_slot_is_filled_when_a_bookie_registers(make: MakeWrite
 def test_a_ledger_with_too_many_fragments_requests_another_ledger_once(make: MakeWriter) -> None:
     writer = make(names="a b c d e", fragments_max=2)
     writer.add(b"0")
-    writer.answer("a")
-    writer.answer("b")
+    writer.response("a")
+    writer.response("b")
     writer.register(gone="c")
     writer.committed()
     writer.add(b"1")
     for bookie in ("a", "b"):
-        writer.answer(bookie)
+        writer.response(bookie)
     reason = "the ensemble should change, and the ledger has 2 fragments"
     assert writer.register(gone="b") == [RollNeeded(reason)]
     assert writer.tick(1.0) == []
@@ -401,9 +401,9 @@ def test_a_ledger_with_too_many_fragments_requests_another_ledger_once(make: Mak
 def test_a_bookie_that_failed_is_no_spare_until_it_registers_again_or_time_has_passed(make: MakeWriter) -> None:
     writer = make(names="a b c d", avoid_s=30.0)
     writer.add(b"0")
-    writer.answer("c", AddStatus.IO_ERROR)
+    writer.response("c", AddStatus.IO_ERROR)
     writer.committed()
-    assert writer.answer("b", AddStatus.IO_ERROR) == [failed("b", 1, "IO_ERROR")], "c is not chosen"
+    assert writer.response("b", AddStatus.IO_ERROR) == [failed("b", 1, "IO_ERROR")], "c is not chosen"
     assert writer.core.record.fragments[-1].bookies == ("a", "b", "d")
     writer.register(gone="c")
     back = writer.register(registration("c"))
@@ -419,9 +419,9 @@ def test_a_striped_ledger_sends_each_member_the_entries_of_its_replica(make: Mak
         if isinstance(effect, Send)
     }
     assert ids == {"a": [0, 2, 3], "b": [0, 1, 3], "c": [1, 2]}
-    assert writer.answer("a") == []
-    assert writer.answer("b") == [Confirmed(0)]
-    assert writer.answer("c") == [Confirmed(3)]
+    assert writer.response("a") == []
+    assert writer.response("b") == [Confirmed(0)]
+    assert writer.response("c") == [Confirmed(3)]
     assert writer.core.unreplicated() == []
 
 
@@ -431,12 +431,12 @@ def test_a_sealed_writer_confirms_its_entries_with_new_members_if_necessary(make
     writer.core.seal()
     with pytest.raises(WriterClosed):
         writer.core.add(b"1")
-    assert isinstance(writer.answer("c", AddStatus.IO_ERROR)[1], Commit)
+    assert isinstance(writer.response("c", AddStatus.IO_ERROR)[1], Commit)
     with pytest.raises(LedgerBusy):
         writer.core.closed_record()
     writer.committed()
-    writer.answer("a")
-    assert writer.answer("b") == [Confirmed(0)]
+    writer.response("a")
+    assert writer.response("b") == [Confirmed(0)]
     assert writer.register(gone="b") == [], "nothing is left to write"
     record = writer.core.closed_record()
     assert (record.state, record.last_entry, record.length) == (LedgerState.CLOSED, 0, 1)
@@ -446,8 +446,8 @@ def test_a_sealed_writer_confirms_its_entries_with_new_members_if_necessary(make
 def test_a_closed_record_has_no_fragments_beyond_its_end(make: MakeWriter) -> None:
     writer = make(names="a b c d")
     writer.add(b"0")
-    writer.answer("a")
-    writer.answer("b")
+    writer.response("a")
+    writer.response("b")
     writer.register(gone="c")
     writer.committed()
     assert writer.core.closed_record().fragments == (Fragment(0, ("a", "b", "c")),)
@@ -461,9 +461,9 @@ def test_an_empty_ledger_can_be_closed(make: MakeWriter) -> None:
 def test_an_abandoned_writer_does_nothing(make: MakeWriter) -> None:
     writer = make(names="a b c d")
     writer.add(b"0")
-    writer.answer("c", AddStatus.IO_ERROR)
+    writer.response("c", AddStatus.IO_ERROR)
     writer.core.abandon()
-    assert writer.answer("a") == []
+    assert writer.response("a") == []
     assert writer.committed() == []
     assert writer.tick(10.0) == []
     assert writer.register(gone="a") == []

@@ -14,8 +14,8 @@ from magnetar.bookie.admission import unknown_read
 from magnetar.broker.admin.losses import LossAdmin
 from magnetar.ledger.errors import RecoveryUndecided
 from magnetar.ledger.loss_task import accept_loss
-from magnetar.ledger.transport.bookie_rpc import STORED, AddGroup, EntryAnswer, EntryOutcome, ReadGroup, ReadResult
-from magnetar.managed_log.cursors.redeliveries import CursorReturned
+from magnetar.ledger.transport.bookie_rpc import STORED, AddGroup, EntryOutcome, EntryReply, ReadGroup, ReadResult
+from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
 from magnetar.managed_log.cursors.schedule_outbox import NOTHING_OUTGOING
 from magnetar.managed_log.errors import LogUndecided, ReadFailed
 from magnetar.managed_log.log import ManagedLog
@@ -27,7 +27,7 @@ from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.model.records import CopyClaim, SubscriptionType
 from magnetar.metadata.store import Put
 from magnetar.metadata.txns.copies import moved
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.v1 import admin_pb2 as pb
 from testing.bookie_cluster import Connection
 from testing.log_world import Cluster, OpenLog, come_back, payloads_of, until
@@ -85,7 +85,7 @@ async def test_cursors_beyond_the_last_entry_return_to_it_and_get_what_comes_nex
     await without_survivor(cluster, owner, b"lost", b"lost too", b"and this")
     await owner.log.create_cursor("t", 2, QUEUE, 0)
     await owner.log.ack("s", floor=2, ranges=[(3, 4)])
-    await owner.log.give_back("t", CursorReturned(BitMap64([2]), count=1, due_us=10**18))
+    await owner.log.redeliver("t", CursorRedelivery(BitMap64([2]), count=1, due_us=10**18))
     await owner.log.create_cursor("schedule", 3, QUEUE, 0)
     await owner.log.set_outgoing("schedule", (), NOTHING_OUTGOING.followed_by([0, 2], 1))
     await lose_disks(cluster)
@@ -237,7 +237,7 @@ async def test_a_bookie_that_fails_to_answer_once_still_has_its_entries(cluster:
     await lose_disks(cluster)
     [segment] = (await cluster.shard_record()).segments
     closed = (await cluster.ledgers())[segment.ledger_id]
-    answers = Connection.read
+    responses = Connection.read
     failures = [SURVIVOR]
 
     async def unknown() -> ReadResult:
@@ -247,7 +247,7 @@ async def test_a_bookie_that_fails_to_answer_once_still_has_its_entries(cluster:
         if failures == [self.bookie_id]:
             failures.clear()
             return unknown()
-        return answers(self, group)
+        return responses(self, group)
 
     monkeypatch.setattr(Connection, "read", read)
     with suppress(RecoveryUndecided):
@@ -268,23 +268,23 @@ async def test_nothing_is_replaced_in_a_ledger_whose_bookies_change_meanwhile(
     await lose_disks(cluster)
     await cluster.vanish("broker0")
     [closed] = (await cluster.ledgers()).values()
-    answers = Connection.read
+    responses = Connection.read
     looks = iter((False, True))
 
     async def deleted() -> ReadResult:
         successor = moved(closed, SURVIVOR, "bookie3")
         await cluster.store.inner.txn([], [Put(cluster.keyspace.ledger(closed.ledger_id), encode_ledger(successor))])
-        return ReadResult((EntryAnswer(EntryOutcome.UNKNOWN),) * 3, "the ledger was deleted here")
+        return ReadResult((EntryReply(EntryOutcome.UNKNOWN),) * 3, "the ledger was deleted here")
 
     def read(self: Connection, group: ReadGroup) -> Any:
         is_second_look = self.bookie_id == SURVIVOR and group.headers_only and next(looks)
-        return deleted() if is_second_look else answers(self, group)
+        return deleted() if is_second_look else responses(self, group)
 
     monkeypatch.setattr(Connection, "read", read)
     await raise_level(cluster.store, cluster.keyspace, NEWEST_LEVEL)
     admin = LossAdmin(cluster.store, cluster.keyspace, cluster.directory, cast(Any, None), cast(Any, None))
     request = pb.RecoverLedgerRequest(ledger_id=closed.ledger_id, accept_loss=True)
-    with pytest.raises(Refused, match="bookies have changed meanwhile, try again"):
+    with pytest.raises(RpcError, match="bookies have changed meanwhile, try again"):
         await admin.recover(request.SerializeToString(), cast(Any, None))
     assert not any(cluster.entries[name].durable_entries(closed.ledger_id) for name in LOST)
 
@@ -330,5 +330,5 @@ async def test_nothing_is_given_up_while_a_bookie_is_down_that_no_record_names(f
     await raise_level(cluster.store, cluster.keyspace, NEWEST_LEVEL)
     admin = LossAdmin(cluster.store, cluster.keyspace, cluster.directory, cast(Any, None), cast(Any, None))
     request = pb.RecoverLedgerRequest(ledger_id=closed.ledger_id, accept_loss=True)
-    with pytest.raises(Refused, match=f"{fourth} may have the entries and does not answer"):
+    with pytest.raises(RpcError, match=f"{fourth} may have the entries and does not answer"):
         await admin.recover(request.SerializeToString(), cast(Any, None))

@@ -9,7 +9,7 @@ import pytest
 from pyroaring import BitMap64
 
 from magnetar.managed_log.cursors.cursor import AckBeyondEnd, CursorNotFound, InvalidAck
-from magnetar.managed_log.cursors.redeliveries import CursorReturned
+from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
 from magnetar.managed_log.errors import LogReleased
 from magnetar.managed_log.settings import LogSettings
 from magnetar.metadata.model.records import Owner, SubscriptionType
@@ -38,8 +38,8 @@ async def test_what_was_answered_survives_the_owner(cluster: Cluster) -> None:
     await owner.log.create_cursor("t", 8, STREAM, 0)
     await owner.log.ack("s", floor=20, ranges=[(25, 30), (50, 51)])
     await owner.log.ack("t", floor=40)
-    await owner.log.give_back("s", CursorReturned(BitMap64([27, 60, 61]), count=1))
-    await owner.log.give_back("s", CursorReturned(BitMap64([60]), count=1, due_us=10**18))
+    await owner.log.redeliver("s", CursorRedelivery(BitMap64([27, 60, 61]), count=1))
+    await owner.log.redeliver("s", CursorRedelivery(BitMap64([60]), count=1, due_us=10**18))
     owner.log.abandon()
     successor = await cluster.take_over(owner)
     assert position(successor) == (20, [25, 26, 27, 28, 29, 50])
@@ -54,7 +54,7 @@ async def test_a_message_that_was_given_back_is_delayed_until_that_is_stored(clu
     owner = await with_messages(cluster, 10)
     await owner.log.create_cursor("s", 1, QUEUE, 0)
     returned = owner.log.cursors["s"].returned
-    durable = owner.log.give_back("s", CursorReturned(BitMap64([3]), count=1))
+    durable = owner.log.redeliver("s", CursorRedelivery(BitMap64([3]), count=1))
     assert returned.take_due(10**18, 100) == (BitMap64(), {})
     await durable
     assert returned.take_due(10**18, 100) == (BitMap64([3]), {})
@@ -68,8 +68,8 @@ async def test_a_clock_that_jumps_or_another_owner_lengthens_no_delay(cluster: C
     began_us = owner.log.time_us()
     cluster.clock.now -= hour_us
     assert 0 <= owner.log.time_us() - began_us < 60_000_000
-    change = CursorReturned(BitMap64([3]), count=1, due_us=began_us + delay_us, time_us=began_us)
-    await owner.log.give_back("s", change)
+    change = CursorRedelivery(BitMap64([3]), count=1, due_us=began_us + delay_us, time_us=began_us)
+    await owner.log.redeliver("s", change)
     owner.log.abandon()
     successor = await cluster.take_over(owner)
     assert successor.log.cursors["s"].returned.next_due_us - successor.log.time_us() <= delay_us

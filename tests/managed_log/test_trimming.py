@@ -11,7 +11,7 @@ import pytest
 from magnetar.managed_log.deletion import delete_shard
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed
 from magnetar.managed_log.segments import chain as chains
-from magnetar.managed_log.segments.retention import KeepingRules
+from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.managed_log.settings import LogSettings
 from magnetar.metadata.cluster.shards import ShardMetadata, ShardNotFound
 from magnetar.metadata.model.records import LedgerRecord, Owner, Segment, SubscriptionType
@@ -111,7 +111,7 @@ async def test_without_subscriptions_messages_stay_for_the_retention_time(cluste
     assert (await successor.read_all())[-1] == b"new"
 
 
-async def aged(cluster: Cluster, rules: KeepingRules, hours: int) -> OpenLog:
+async def aged(cluster: Cluster, rules: RetentionRules, hours: int) -> OpenLog:
     """A log of six segments, all acknowledged, and opened again so long after its last message."""
     owner = await filled(cluster, 6)
     owner.log.keeping = rules
@@ -125,7 +125,7 @@ async def aged(cluster: Cluster, rules: KeepingRules, hours: int) -> OpenLog:
 
 
 async def test_acknowledged_messages_are_kept_as_long_as_the_policy_says(cluster: Cluster) -> None:
-    early = await aged(cluster, KeepingRules(retention_us=3 * HOUR_US), hours=2)
+    early = await aged(cluster, RetentionRules(retention_us=3 * HOUR_US), hours=2)
     assert await early.log.trim() == 0
     assert await early.read_all() == [b"%040d" % n for n in range(early.log.end_offset)]
     cluster.clock.now += 2 * HOUR_US
@@ -141,7 +141,7 @@ async def test_a_policy_that_is_set_during_a_trim_keeps_what_that_has_not_delete
     await owner.log.create_cursor("s", 1, QUEUE, 0)
 
     async def set_policy(_: str) -> None:
-        owner.log.keeping = KeepingRules(retention_us=HOUR_US)
+        owner.log.keeping = RetentionRules(retention_us=HOUR_US)
 
     cluster.store.after_get = set_policy
     await owner.log.ack("s", floor=owner.log.end_offset)
@@ -175,8 +175,8 @@ async def test_what_a_subscription_needs_stays_when_it_is_deleted_by_request(clu
 
 
 async def test_no_more_acknowledged_bytes_are_kept_than_the_policy_says(cluster: Cluster) -> None:
-    sizes = KeepingRules(retention_us=3 * HOUR_US, retention_bytes=2_500)
-    owner = await aged(cluster, KeepingRules(retention_us=3 * HOUR_US), hours=1)
+    sizes = RetentionRules(retention_us=3 * HOUR_US, retention_bytes=2_500)
+    owner = await aged(cluster, RetentionRules(retention_us=3 * HOUR_US), hours=1)
     segments = owner.log.record.segments
     owner.log.keeping = sizes
     await owner.log.trim()
@@ -186,7 +186,7 @@ async def test_no_more_acknowledged_bytes_are_kept_than_the_policy_says(cluster:
 
 
 async def test_what_a_subscription_needs_is_kept_whatever_the_policy_says(cluster: Cluster) -> None:
-    owner = await aged(cluster, KeepingRules(retention_us=HOUR_US), hours=9)
+    owner = await aged(cluster, RetentionRules(retention_us=HOUR_US), hours=9)
     second = owner.log.record.segments[1]
     await owner.log.seek("s", second.first_offset)
     await owner.log.trim()
@@ -525,10 +525,10 @@ async def test_large_new_messages_do_not_let_small_old_ones_count_as_large(
     assert 0 < small_end - within < 600
     assert (await owner.log.held_bytes(within)) <= 80_000
 
-    owner.log.keeping = KeepingRules(retention_bytes=held)
+    owner.log.keeping = RetentionRules(retention_bytes=held)
     await owner.log.ack("s", floor=owner.log.end_offset)
     await owner.log.trim()
     assert owner.log.start_offset == 0
-    owner.log.keeping = KeepingRules(retention_bytes=80_000)
+    owner.log.keeping = RetentionRules(retention_bytes=80_000)
     await owner.log.trim()
     assert within - 20 <= owner.log.start_offset <= within

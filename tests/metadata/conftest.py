@@ -101,18 +101,18 @@ class Etcd:
         assert self._process is not None
         self._process.send_signal(number)
 
-    def call(self, method: str, request: Any, answer: Callable[[], Any]) -> Any:
+    def call(self, method: str, request: Any, response: Callable[[], Any]) -> Any:
         """Calls that the store does not have."""
         with grpc.insecure_channel(self.address) as channel:
-            return answer().FromString(
+            return response().FromString(
                 channel.unary_unary(f"/etcdserverpb.{method}")(
                     request.SerializeToString(), timeout=WAIT_S, wait_for_ready=True
                 )
             )
 
     def revision(self) -> int:
-        answer = self.call("KV/Range", pb.RangeRequest(key=b"x"), pb.RangeResponse)
-        return int(answer.header.revision)
+        response = self.call("KV/Range", pb.RangeRequest(key=b"x"), pb.RangeResponse)
+        return int(response.header.revision)
 
     def delete_all(self) -> None:
         self.call("KV/DeleteRange", pb.DeleteRangeRequest(key=b"\0", range_end=b"\0"), pb.DeleteRangeResponse)
@@ -250,25 +250,25 @@ async def proxy_of() -> AsyncIterator[Callable[[str], Awaitable[Proxy]]]:
 
 
 class FakeEtcd:
-    """A gRPC server with any answers: `answers` has a function of the request's bytes for each method.
+    """A gRPC server with any answers: `responses` has a function of the request's bytes for each method.
 
     It returns one answer, or several for a stream. None ends the call like a server without that method, and a key of
     REFUSALS like etcd.
     """
 
     COMPACTED, NO_USER, NO_SPACE = b"compacted", b"no user", b"no space"
-    DENIED, OLD_RIGHTS = b"denied", b"old rights"
+    DENIED, OLD_PERMISSIONS = b"denied", b"old rights"
     REFUSALS: ClassVar = {
         COMPACTED: (grpc.StatusCode.OUT_OF_RANGE, "required revision has been compacted"),
         NO_USER: (grpc.StatusCode.INVALID_ARGUMENT, "etcdserver: user name is empty"),
         DENIED: (grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied"),
-        OLD_RIGHTS: (grpc.StatusCode.INVALID_ARGUMENT, "etcdserver: revision of auth store is old"),
+        OLD_PERMISSIONS: (grpc.StatusCode.INVALID_ARGUMENT, "etcdserver: revision of auth store is old"),
         NO_SPACE: (grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
     }
 
     def __init__(self) -> None:
         status = pb.StatusResponse(header=self.header(), version="3.5.0", leader=1)
-        self.answers: dict[str, Callable[[bytes], bytes | list[bytes] | None]] = {
+        self.responses: dict[str, Callable[[bytes], bytes | list[bytes] | None]] = {
             "Maintenance/Status": lambda request: status.SerializeToString(),
             "KV/Range": lambda request: pb.RangeResponse(header=self.header()).SerializeToString(),
         }
@@ -308,24 +308,24 @@ class FakeEtcd:
         return grpc.unary_unary_rpc_method_handler(partial(self._unary, method))
 
     async def _unary(self, method: str, request: bytes, context: Any) -> Any:
-        answer = await self._answer(method, request, context)
-        return answer[0]
+        response = await self._response(method, request, context)
+        return response[0]
 
     async def _stream(self, method: str, requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
         async for request in requests:
-            for answer in await self._answer(method, request, context):
-                yield answer
+            for response in await self._response(method, request, context):
+                yield response
 
-    async def _answer(self, method: str, request: bytes, context: Any) -> list[bytes]:
+    async def _response(self, method: str, request: bytes, context: Any) -> list[bytes]:
         self.asked.append(method)
         async with self._asked:
             self._asked.notify_all()
-        answer = self.answers.get(method, lambda request: None)(request)
-        if answer is None:
+        response = self.responses.get(method, lambda request: None)(request)
+        if response is None:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "no such method")
-        if isinstance(answer, bytes) and answer in self.REFUSALS:
-            await context.abort(*self.REFUSALS[answer])
-        return [answer] if isinstance(answer, bytes) else list(answer or [])
+        if isinstance(response, bytes) and response in self.REFUSALS:
+            await context.abort(*self.REFUSALS[response])
+        return [response] if isinstance(response, bytes) else list(response or [])
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ import pytest
 from magnetar.node import server as serving
 from magnetar.node.authorization import (
     ANONYMOUS,
+    Authorizer,
     Caller,
-    Gate,
     PortKind,
     Resource,
     Rule,
@@ -23,7 +23,7 @@ from magnetar.node.authorization import (
     principal_of_certificate,
     requirement,
 )
-from magnetar.node.rpc import Context, Refused, ServerStream, Service, frames
+from magnetar.node.rpc import Context, RpcError, ServerStream, Service, frames
 from magnetar.node.server import serve
 from magnetar.rpc.channel import MESSAGE_BYTES_MAX, error_of, open_channel
 from magnetar.v1 import admin_pb2, broker_pb2, common_pb2
@@ -35,7 +35,7 @@ TOKEN = (("authorization", "Bearer ann"),)
 
 async def authenticate(token: str, caller: Caller) -> Caller:
     if token != "ann":
-        raise Refused(common_pb2.ERROR_REASON_UNAUTHENTICATED, "the token is not valid")
+        raise RpcError(common_pb2.ERROR_REASON_UNAUTHENTICATED, "the token is not valid")
     return replace(caller, principal="user:ann")
 
 
@@ -66,7 +66,7 @@ class Handlers:
 
 
 @asynccontextmanager
-async def served(gate: Gate | None, port_kind: PortKind = PortKind.PLAIN) -> AsyncIterator[int]:
+async def served(authorizer: Authorizer | None, port_kind: PortKind = PortKind.PLAIN) -> AsyncIterator[int]:
     handlers = Handlers()
     methods = {"Resolve": handlers.resolve, "WatchLayout": handlers.watch, "Produce": handlers.produce}
     methods["Consume"] = handlers.consume
@@ -75,7 +75,7 @@ async def served(gate: Gate | None, port_kind: PortKind = PortKind.PLAIN) -> Asy
     # Without probes the window of a call stays at 64 KiB.
     options = {"grpc.http2.bdp_probe": 0}
     service = Service(DESCRIPTOR, methods, rules)
-    server = await serve([service], "127.0.0.1:0", options=options, gate=gate, port_kind=port_kind)
+    server = await serve([service], "127.0.0.1:0", options=options, authorizer=authorizer, port_kind=port_kind)
     yield server.port
     await server.stop(0)
 
@@ -83,7 +83,7 @@ async def served(gate: Gate | None, port_kind: PortKind = PortKind.PLAIN) -> Asy
 @pytest.fixture
 async def channel() -> AsyncIterator[grpc.aio.Channel]:
     async with (
-        served(Gate("magnetar", authenticate, authorize)) as port,
+        served(Authorizer("magnetar", authenticate, authorize)) as port,
         grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel,
     ):
         yield channel
@@ -102,16 +102,16 @@ def topic(name: str) -> bytes:
 
 
 async def test_a_handler_gets_the_caller(channel: grpc.aio.Channel) -> None:
-    answer = await channel.unary_unary(RESOLVE)(topic("a/b/c"), metadata=TOKEN)
-    assert broker_pb2.ResolveResponse.FromString(answer).brokers == ["user:ann"]
+    response = await channel.unary_unary(RESOLVE)(topic("a/b/c"), metadata=TOKEN)
+    assert broker_pb2.ResolveResponse.FromString(response).brokers == ["user:ann"]
     watch = channel.unary_stream("/magnetar.v1.BrokerService/WatchLayout")(b"", metadata=TOKEN)
     assert broker_pb2.WatchLayoutResponse.FromString(await watch.read()).brokers == ["user:ann"]
 
 
 async def test_without_a_gate_every_caller_may_do_everything() -> None:
     async with served(None) as port, grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-        answer = await channel.unary_unary(RESOLVE)(topic("x/y/z"), metadata=(("authorization", "Bearer junk"),))
-    assert broker_pb2.ResolveResponse.FromString(answer).brokers == [ANONYMOUS]
+        response = await channel.unary_unary(RESOLVE)(topic("x/y/z"), metadata=(("authorization", "Bearer junk"),))
+    assert broker_pb2.ResolveResponse.FromString(response).brokers == [ANONYMOUS]
 
 
 async def test_refusals_say_which_proof_or_right_is_missing(channel: grpc.aio.Channel) -> None:
@@ -132,13 +132,13 @@ async def test_refusals_say_which_proof_or_right_is_missing(channel: grpc.aio.Ch
 @pytest.mark.parametrize("request_of_client", [b"one", b"more"])
 async def test_a_stream_ends_with_the_token_of_its_caller(request_of_client: bytes) -> None:
     """Also while its handler writes."""
-    gate = Gate("magnetar", authenticate, authorize)
+    authorizer = Authorizer("magnetar", authenticate, authorize)
     writes = frames.sent + (2 if request_of_client == b"more" else 1)
-    async with served(gate) as port, open_channel(f"127.0.0.1:{port}") as channel:
+    async with served(authorizer) as port, open_channel(f"127.0.0.1:{port}") as channel:
         consume = channel.stream_stream("/magnetar.v1.BrokerService/Consume")(metadata=TOKEN)
         await consume.write(request_of_client)
         assert await consume.read() == request_of_client
-        [stream] = gate.streams
+        [stream] = authorizer.streams
         assert stream.caller.principal == "user:ann"
         async with asyncio.timeout(60):
             while frames.sent < writes:  # noqa: ASYNC110  # the handler is in its last write
@@ -149,7 +149,7 @@ async def test_a_stream_ends_with_the_token_of_its_caller(request_of_client: byt
         error = broker_pb2.ConsumeResponse.FromString(await consume.read()).error
         assert (error.reason, error.message) == (common_pb2.ERROR_REASON_UNAUTHENTICATED, "the token has expired")
         assert await consume.read() is grpc.aio.EOF
-        assert not gate.streams
+        assert not authorizer.streams
 
 
 async def test_strangers_may_check_the_health_and_nothing_else(channel: grpc.aio.Channel) -> None:
@@ -175,7 +175,7 @@ async def test_a_refused_request_is_not_read() -> None:
         nonlocal passed
         passed += size
 
-    async with served(Gate("magnetar", authenticate, authorize)) as port:
+    async with served(Authorizer("magnetar", authenticate, authorize)) as port:
 
         async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             there, back = await asyncio.open_connection("127.0.0.1", port)

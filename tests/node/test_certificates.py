@@ -10,7 +10,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from magnetar.node.authorization import Caller, Gate, PortKind, Resource, Rule
+from magnetar.node.authorization import Authorizer, Caller, PortKind, Resource, Rule
 from magnetar.node.rpc import Context, Service
 from magnetar.node.server import serve
 from magnetar.rpc.channel import error_of
@@ -66,7 +66,7 @@ async def port(authority: Authority) -> AsyncIterator[int]:
     server = await serve(
         [Service(DESCRIPTOR, {"Resolve": resolve}, {"Resolve": Rule.TOPIC})],
         "127.0.0.1:0",
-        gate=Gate("test", authenticate, allow),
+        authorizer=Authorizer("test", authenticate, allow),
         port_kind=PortKind.SERVERS,
         credentials=credentials,
     )
@@ -79,8 +79,8 @@ async def call(authority: Authority, port: int, uri: str) -> bytes:
     credentials = grpc.ssl_channel_credentials(authority.certificate, key, certificate)
     async with grpc.aio.secure_channel(f"127.0.0.1:{port}", credentials) as channel:
         request = channel.unary_unary("/magnetar.v1.BrokerService/Resolve")
-        answer: bytes = await request(b"", metadata=(("authorization", "Bearer x"),), timeout=20)
-        return answer
+        response: bytes = await request(b"", metadata=(("authorization", "Bearer x"),), timeout=20)
+        return response
 
 
 @pytest.mark.process

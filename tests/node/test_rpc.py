@@ -15,7 +15,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from magnetar.node.authorization import Rule
 from magnetar.node.rpc import (
     ListenError,
-    Refused,
+    RpcError,
     ServerStream,
     Service,
     parse,
@@ -33,9 +33,9 @@ async def resolve(request: bytes, context: grpc.aio.ServicerContext) -> bytes:
     if topic == "bug":
         raise KeyError("a secret of the inside")
     if topic == "refused":
-        raise Refused(common_pb2.ERROR_REASON_NOT_OWNER, "not mine", owner="elsewhere:1")
+        raise RpcError(common_pb2.ERROR_REASON_NOT_OWNER, "not mine", owner="elsewhere:1")
     if topic == "long":
-        raise Refused(common_pb2.ERROR_REASON_REFUSED, "\N{SNOWMAN}" * 100_000)
+        raise RpcError(common_pb2.ERROR_REASON_REFUSED, "\N{SNOWMAN}" * 100_000)
     return broker_pb2.ResolveResponse(layout=broker_pb2.Layout(topic=topic)).SerializeToString()
 
 
@@ -149,8 +149,8 @@ async def test_a_client_that_does_not_speak_grpc_is_cut_off(server: RunningServe
 
 async def test_health_answers_for_each_service(channel: grpc.aio.Channel) -> None:
     stub = health_pb2_grpc.HealthStub(channel)
-    answer = await stub.Check(health_pb2.HealthCheckRequest(service="magnetar.v1.BrokerService"))
-    assert answer.status == health_pb2.HealthCheckResponse.SERVING
+    response = await stub.Check(health_pb2.HealthCheckRequest(service="magnetar.v1.BrokerService"))
+    assert response.status == health_pb2.HealthCheckResponse.SERVING
 
 
 async def test_unknown_services_have_no_health(channel: grpc.aio.Channel) -> None:
@@ -163,8 +163,8 @@ async def test_unknown_services_have_no_health(channel: grpc.aio.Channel) -> Non
 async def test_tools_learn_which_services_there_are(channel: grpc.aio.Channel) -> None:
     stub = reflection_pb2_grpc.ServerReflectionStub(channel)
     call = stub.ServerReflectionInfo(iter([reflection_pb2.ServerReflectionRequest(list_services="*")]))
-    [answer] = [answer async for answer in call]
-    assert [service.name for service in answer.list_services_response.service] == [
+    [response] = [response async for response in call]
+    assert [service.name for service in response.list_services_response.service] == [
         "grpc.health.v1.Health",
         "grpc.reflection.v1alpha.ServerReflection",
         "magnetar.v1.BrokerService",

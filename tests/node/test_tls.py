@@ -18,7 +18,7 @@ from magnetar.node.certificates import KeyPair, facts_of, issue, names, new_auth
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BookieSettings
 from magnetar.node.telemetry import HttpServer
-from magnetar.node.tls import ServerCertificate, TlsRefused
+from magnetar.node.tls import ServerCertificate, TlsError
 from magnetar.roles.own_certificate import own_certificate
 from testing.certificate_files import write_certificate
 
@@ -110,17 +110,17 @@ def test_a_notice_comes_when_a_tenth_of_the_life_is_left_and_at_most_30_days(
 def test_a_key_that_others_can_read_is_refused(authority: KeyPair, tmp_path: Path) -> None:
     folder = write_certificate(tmp_path / "tls", authority, "a")
     (folder / "tls.key").chmod(0o644)
-    with pytest.raises(TlsRefused, match="others can read or change the key: run `chmod 600"):
+    with pytest.raises(TlsError, match="others can read or change the key: run `chmod 600"):
         ServerCertificate(folder, CollectorRegistry())
 
 
 def test_a_directory_without_certificate_is_refused_with_the_command_that_makes_one(tmp_path: Path) -> None:
-    with pytest.raises(TlsRefused, match="no such file or directory; `magnetar certs issue` makes them"):
+    with pytest.raises(TlsError, match="no such file or directory; `magnetar certs issue` makes them"):
         ServerCertificate(tmp_path, CollectorRegistry())
 
 
 def test_a_certificate_without_the_announced_host_is_refused(certificate: ServerCertificate) -> None:
-    with pytest.raises(TlsRefused, match=r"issue one with --host b0\.example.*names=`127\.0\.0\.1`"):
+    with pytest.raises(TlsError, match=r"issue one with --host b0\.example.*names=`127\.0\.0\.1`"):
         certificate.check_names("b0.example")
 
 
@@ -129,12 +129,12 @@ def test_a_server_needs_a_certificate_for_its_role_in_its_cluster(authority: Key
     certificate = ServerCertificate(folder, CollectorRegistry())
     certificate.check_cluster("bookie", "test")
     assert certificate.cluster_of("bookie") == "test"
-    with pytest.raises(TlsRefused, match=r"is for no broker.*identities=`spiffe://test/bookie`"):
+    with pytest.raises(TlsError, match=r"is for no broker.*identities=`spiffe://test/bookie`"):
         certificate.check_cluster("broker", "test")
-    with pytest.raises(TlsRefused, match=r"for another cluster.*its_cluster=`test` cluster=`production`"):
+    with pytest.raises(TlsError, match=r"for another cluster.*its_cluster=`test` cluster=`production`"):
         certificate.check_cluster("bookie", "production")
     (folder / "ca.crt").unlink()
-    with pytest.raises(TlsRefused, match="need the certificate of the cluster's CA"):
+    with pytest.raises(TlsError, match="need the certificate of the cluster's CA"):
         ServerCertificate(folder, CollectorRegistry()).check_authority()
 
 

@@ -23,7 +23,7 @@ from prometheus_client import CollectorRegistry
 from magnetar.node import tokens_task
 from magnetar.node.authorization import Caller, TokenProblem
 from magnetar.node.certificates import new_authority
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.node.tokens import JwtRules, read_keys
 from magnetar.node.tokens_task import (
     FORGED_PER_S_OF_ADDRESS,
@@ -174,7 +174,7 @@ async def test_a_new_key_is_read_when_a_token_names_it(provider: JwtTokens, sour
     token, other = signed(key_id="ec_2"), signed(key_id="ec_3")
     clocks.clock_s += 31
     write(source, jwks(ec_2=EC))
-    with pytest.raises(Refused) as waiting:
+    with pytest.raises(RpcError) as waiting:
         await provider.identified(token, CALLER)
     assert waiting.value.reason == common_pb2.ERROR_REASON_UNAVAILABLE
     async with asyncio.timeout(20):
@@ -182,7 +182,7 @@ async def test_a_new_key_is_read_when_a_token_names_it(provider: JwtTokens, sour
             try:
                 assert (await provider.identified(token, CALLER)).principal == "user:ann"
                 break
-            except Refused:
+            except RpcError:
                 await asyncio.sleep(0.01)
     with pytest.raises(TokenProblem):  # Not for each key that a stranger invents.
         await provider.identified(other, CALLER)
@@ -196,11 +196,11 @@ async def test_a_token_is_not_called_wrong_while_its_key_may_be_too_new(
     """The provider has a new key since the keys were read, or it does not answer."""
     newer = signed(key_id="ec_2", iat=NOW_S + 60)
     clocks.now_s += 60
-    with pytest.raises(Refused):
+    with pytest.raises(RpcError):
         await provider.identified(newer, CALLER)
     await provider.read()
     clocks.now_s += 60
-    with pytest.raises(Refused):
+    with pytest.raises(RpcError):
         await provider.identified(newer, CALLER)
     await provider.read()
     with pytest.raises(TokenProblem):
@@ -208,7 +208,7 @@ async def test_a_token_is_not_called_wrong_while_its_key_may_be_too_new(
     write(source, None)
     with pytest.raises(KeysUnreadable):
         await provider.read()
-    with pytest.raises(Refused):
+    with pytest.raises(RpcError):
         await provider.identified(signed(key_id="ec_2"), CALLER)
 
 
@@ -264,7 +264,7 @@ async def test_one_address_cannot_use_up_all_signatures(
     await provider.identified(known, CALLER)
     for number in range(SIGNATURES_PER_S_OF_ADDRESS - 1):
         await provider.identified(signed(sub=f"user{number}"), CALLER)
-    with pytest.raises(Refused):
+    with pytest.raises(RpcError):
         await provider.identified(signed(sub="one-more"), CALLER)
     await provider.identified(known, CALLER)
     await provider.identified(signed(sub="one-more"), Caller(peer="ipv4:10.0.0.2:5000"))
@@ -281,7 +281,7 @@ async def test_forged_tokens_keep_out_no_other_user_behind_their_address(provide
         with pytest.raises(TokenProblem, match="its signature is wrong"):
             await provider.identified(signed(stranger), (CALLER, another)[number % 2])
     for token, caller in ((signed(stranger), CALLER), (new, another)):  # To be tried again, which clients do.
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(RpcError) as refused:
             await provider.identified(token, caller)
         assert refused.value.reason == common_pb2.ERROR_REASON_UNAVAILABLE
     assert (await provider.identified(known, CALLER)).principal == "user:ann"

@@ -28,7 +28,7 @@ import psutil
 
 TESTS = Path(__file__).resolve().parents[1]
 FLIGHTS = TESTS / "data" / "flights-2013-01.csv.gz"
-TURN_S = 0.5
+TIME_SLICE_S = 0.5
 AS_CLIENT = "--as-client"
 
 LOADS = {
@@ -65,7 +65,7 @@ RUNS = {
 
 FIGURES = {"rate": "messages/s", "cpu": "processor time", "p50": "p50", "p99": "p99", "memory": "memory of servers"}
 
-Turn = dict[str, float]
+TimeSlice = dict[str, float]
 
 
 def as_client(arguments: list[str]) -> None:
@@ -96,7 +96,7 @@ def cpu_s(processes: list[psutil.Process]) -> float:
 @contextmanager
 def started(load: str, variables: Mapping[str, str], data_dir: Path) -> Iterator[subprocess.Popen[str]]:
     """A client with its cluster, warmed up. It stops the cluster when its standard input ends."""
-    options = [*load.split(), "--seconds", str(TURN_S), "--timeout", "60", "--data-dir", str(data_dir)]
+    options = [*load.split(), "--seconds", str(TIME_SLICE_S), "--timeout", "60", "--data-dir", str(data_dir)]
     with subprocess.Popen(
         [sys.executable, __file__, AS_CLIENT, *options],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env={**os.environ, **variables},
@@ -109,12 +109,12 @@ def next_line(client: subprocess.Popen[str]) -> str:
     return client.stdout.readline() or sys.exit(f"a load failed: exit_code=`{client.wait()}`")
 
 
-def turn_of(client: subprocess.Popen[str]) -> Turn:
+def turn_of(client: subprocess.Popen[str]) -> TimeSlice:
     print(file=client.stdin, flush=True)
     return json.loads(next_line(client))
 
 
-def compared(load: str, other: Mapping[str, str], turns: int, data_dir: Path) -> list[tuple[Turn, Turn]]:
+def compared(load: str, other: Mapping[str, str], turns: int, data_dir: Path) -> list[tuple[TimeSlice, TimeSlice]]:
     """Pairs of turns: of this checkout, and of the other version. Each version goes first in half of them."""
     with ExitStack() as stack:
         clients = [stack.enter_context(started(load, variables, data_dir)) for variables in ({}, other)]
@@ -126,14 +126,14 @@ def compared(load: str, other: Mapping[str, str], turns: int, data_dir: Path) ->
         return pairs
 
 
-def ratio(pairs: list[tuple[Turn, Turn]], figure: str) -> str:
+def ratio(pairs: list[tuple[TimeSlice, TimeSlice]], figure: str) -> str:
     if not all(ours.get(figure) and theirs.get(figure) for ours, theirs in pairs):
         return "-"
     low, middle, high = quantiles([ours[figure] / theirs[figure] for ours, theirs in pairs])
     return f"{middle:.2f} ({low:.2f} to {high:.2f})"
 
 
-def run_of(load: str, variables: Mapping[str, str], data_dir: Path) -> Turn:
+def run_of(load: str, variables: Mapping[str, str], data_dir: Path) -> TimeSlice:
     """The results of `magnetar bench`, with a new cluster."""
     options = [*load.split(), "--warm-up", "1", "--timeout", "60", "--data-dir", str(data_dir), "--output", "json"]
     command = [sys.executable, "-P", "-m", "magnetar.cli.main", "bench", *options]
@@ -145,7 +145,7 @@ def run_of(load: str, variables: Mapping[str, str], data_dir: Path) -> Turn:
     return {**result, "brokers_rss_growth_mb": sum(broker["rss_growth_mb"] or 0 for broker in brokers)}
 
 
-def spread(runs: Iterable[Turn], figure: str) -> str:
+def spread(runs: Iterable[TimeSlice], figure: str) -> str:
     found = [run[figure] for run in runs]
     return "-" if None in found else f"{median(found):.3g} ({min(found):.3g} to {max(found):.3g})"
 

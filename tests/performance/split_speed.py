@@ -19,7 +19,7 @@ WHOLE, SPLIT = "whole", "split"
 PAYLOADS = [os.urandom(1024) for _ in range(1000)]
 KEYS = [f"key-{number}" for number in range(len(PAYLOADS))]
 IN_FLIGHT = 8
-TURN_S = 1.0
+TIME_SLICE_S = 1.0
 SPREAD_S = 60.0
 
 
@@ -62,7 +62,7 @@ async def _rate(producer: Producer) -> float:
 
     async def send() -> int:
         sent = 0
-        while time.monotonic() < began + TURN_S:
+        while time.monotonic() < began + TIME_SLICE_S:
             sent += len(await producer.send_many(PAYLOADS, KEYS))
         return sent
 

@@ -27,7 +27,7 @@ Connect = Callable[[Broker], Calls]
 QUEUE = metadata_pb2.SUBSCRIPTION_TYPE_QUEUE
 
 
-class Gate:
+class Authorizer:
     """A call that waits before it is made until it is let through."""
 
     def __init__(self, call: Callable[..., Awaitable[Any]]) -> None:
@@ -104,7 +104,7 @@ async def publish(calls: Calls, shard: int, first: int, count: int) -> None:
         assert (await producer.open(shard)).last_sequence == first - 1
         slot = await slot_of(calls, shard)
         await producer.publish(*(batch(first + i, first + i - 1, slot=slot) for i in range(count)))
-        assert [offset for _, _, _, offset in await producer.answers(count)] == list(range(first, first + count))
+        assert [offset for _, _, _, offset in await producer.responses(count)] == list(range(first, first + count))
 
 
 async def slot_of(calls: Calls, shard: int) -> int:
@@ -190,10 +190,10 @@ async def test_a_shard_with_a_client_is_not_closed_as_idle(world: World, connect
     assert broker.served.get(shard) is None
 
 
-async def being_closed(world: World, monkeypatch: pytest.MonkeyPatch) -> tuple[Gate, asyncio.Task[None]]:
+async def being_closed(world: World, monkeypatch: pytest.MonkeyPatch) -> tuple[Authorizer, asyncio.Task[None]]:
     """The shard is being closed, and waits."""
     served = await world.broker.shard(TOPIC, world.shard_id)
-    gate = Gate(served.log.close_idle)
+    gate = Authorizer(served.log.close_idle)
     monkeypatch.setattr(served.log, "close_idle", gate)
     closing = asyncio.create_task(close_unused(world.broker))
     await gate.reached.wait()
@@ -219,7 +219,7 @@ async def test_a_cancelled_request_stops_neither_the_closing_nor_the_opening_tha
 ) -> None:
     broker, shard = world.broker, world.shard_id
     gate, closing = await being_closed(world, monkeypatch)
-    claim = Gate(broker.ownership.claim)
+    claim = Authorizer(broker.ownership.claim)
     monkeypatch.setattr(broker.ownership, "claim", claim)
     requests = [asyncio.create_task(broker.served.open(shard)) for _ in range(3)]
     await asyncio.sleep(0)
@@ -241,7 +241,7 @@ async def test_a_topic_is_deleted_while_its_shard_is_being_opened(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broker, shard = world.broker, world.shard_id
-    gate = Gate(broker.topics.subscriptions.all)
+    gate = Authorizer(broker.topics.subscriptions.all)
     monkeypatch.setattr(broker.topics.subscriptions, "all", gate)
     opening = asyncio.create_task(broker.served.open(shard))
     await gate.reached.wait()
@@ -266,7 +266,7 @@ async def test_a_shard_that_cannot_be_closed_is_recovered_for_the_next_request(
     assert served is not None
     await eventually(lambda: not served.in_use)
     monkeypatch.setattr("magnetar.placement.idle_shards.CLOSE_S", 0.05)
-    gate = Gate(served.log.close_idle)
+    gate = Authorizer(served.log.close_idle)
     monkeypatch.setattr(served.log, "close_idle", gate)
     await close_unused(broker)
     assert (broker.served.get(shard), broker.served.idle) == (None, [])
@@ -316,7 +316,7 @@ async def test_an_idle_shard_is_trimmed_when_a_subscription_is_deleted(
     served = broker.served.get(shard)
     assert served is not None
     await eventually(lambda: not served.in_use)
-    gate, seen = Gate(served.close_idle), asyncio.Event()
+    gate, seen = Authorizer(served.close_idle), asyncio.Event()
     monkeypatch.setattr(served, "close_idle", gate)
     closing = asyncio.create_task(close_unused(broker))
     await gate.reached.wait()
@@ -430,7 +430,7 @@ async def test_a_request_during_a_group_claim_opens_its_shard_and_the_others_are
     for shard in mine:
         await a.shard(TOPIC, shard)
     await pair.cluster.kill(a)
-    gate = Gate(b.ownership.claim_together)
+    gate = Authorizer(b.ownership.claim_together)
     monkeypatch.setattr(b.ownership, "claim_together", gate)
     await pair.cluster.end_session(a)
     await gate.reached.wait()
@@ -472,7 +472,7 @@ async def test_a_subscription_is_deleted_while_an_idle_shard_is_handed_off(
     await publish(calls, shard, 0, 2)
     await eventually(lambda: not a.served.get(shard).in_use)  # type: ignore[union-attr]
     await close_unused(a)
-    gate, seen = Gate(a.ownership.transfer), [asyncio.Event(), asyncio.Event()]
+    gate, seen = Authorizer(a.ownership.transfer), [asyncio.Event(), asyncio.Event()]
     monkeypatch.setattr(a.ownership, "transfer", gate)
     move = admin_pb2.MoveShardRequest(shard_id=shard, to_broker_id=b.settings.id)
     moving = asyncio.create_task(calls.admin("MoveShard", move, admin_pb2.MoveShardResponse))
@@ -522,7 +522,7 @@ async def test_idle_shards_of_a_broker_that_stops_for_long_are_handed_off_meanwh
         await publish(connect(stopping), shard, 0, 1)
     await eventually(lambda: not stopping.served.get(idle).in_use)
     await stopping.idle_shards.close_unused(0.0, lambda shard: shard != idle)
-    hand_off = Gate(stopping._hand_off)
+    hand_off = Authorizer(stopping._hand_off)
     monkeypatch.setattr(stopping, "_hand_off", hand_off)
     pair.cluster.brokers.remove(stopping)
     end = asyncio.create_task(stopping.stop())

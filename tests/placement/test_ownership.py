@@ -15,7 +15,7 @@ from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import OwnershipLost, ShardChange, ShardNotFound
 from magnetar.metadata.model.records import BrokerRegistration, Owner, TopicRecord
 from magnetar.node.registration import IdInUse
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import ClusterView, preferred_broker
 from magnetar.placement.ownership import Ownership
 from magnetar.v1 import common_pb2
@@ -43,7 +43,7 @@ class Member:
         )
 
     def _lost(self) -> None:
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(RpcError) as refused:
             self.ownership.require_session()
         self.refusals.append(refused.value.reason)
 
@@ -103,7 +103,7 @@ async def test_only_the_preferred_broker_claims_a_shard_without_an_owner(
     a = members["a"].ownership
     claimed = await a.claim(mine)
     assert (claimed.record.owner, claimed.record.epoch) == (a.session, 1)
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(RpcError) as refused:
         await a.claim(other)
     assert (refused.value.reason, refused.value.owner) == (common_pb2.ERROR_REASON_NOT_OWNER, "b:1")
     assert (await a.claim(other, preferred_or_not=True)).record.owner == a.session
@@ -114,7 +114,7 @@ async def test_a_living_owner_is_named_even_to_the_preferred_broker(
 ) -> None:
     mine, _ = split(topic)
     await members["b"].ownership.claim(mine, preferred_or_not=True)
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(RpcError) as refused:
         await members["a"].ownership.claim(mine)
     assert refused.value.owner == "b:1"
     await turns()
@@ -158,7 +158,7 @@ async def test_without_a_session_nothing_is_claimed_and_the_next_session_is_anno
     assert second is not None
     await claimed.renew_session(second)
     assert (claimed.record.owner, claimed.record.epoch) == (second, 1)
-    with pytest.raises(Refused, match="serves this shard"):
+    with pytest.raises(RpcError, match="serves this shard"):
         await members["b"].ownership.claim(mine)
 
 

@@ -23,7 +23,7 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.metadata.txns.copies import fragments_to_fill, is_named, moved
 from magnetar.repair import audit
-from magnetar.repair.audit import AuditSnapshot, decide, emptied, judge_losses, needs_decision, new_task
+from magnetar.repair.audit import AuditSnapshot, decide, emptied, find_losses, needs_decision, new_task
 from testing.repair_world import closed_ledger
 
 S = 1_000_000
@@ -65,37 +65,37 @@ def lost_task(target: str = "d", **fields: Any) -> CopyTask:
 
 def test_a_single_lost_bookie_is_given_up_after_the_delay() -> None:
     look = cluster("bcd", lost="a")
-    assert judge_losses(look) == {"a": Loss("a", NOW - 30 * S)}
+    assert find_losses(look) == {"a": Loss("a", NOW - 30 * S)}
     assert audit.next_due_us(look) == NOW + 30 * S
     later = replace(look, now_us=NOW + 30 * S)
-    assert judge_losses(later) == {"a": Loss("a", NOW - 30 * S, given_up=True)}
+    assert find_losses(later) == {"a": Loss("a", NOW - 30 * S, given_up=True)}
     assert audit.next_due_us(later) is None
 
 
 def test_a_second_loss_ends_the_waiting_at_once() -> None:
-    assert all(loss.given_up for loss in judge_losses(cluster("cd", lost="ab")).values())
+    assert all(loss.given_up for loss in find_losses(cluster("cd", lost="ab")).values())
 
 
 def test_a_lost_bookie_without_copies_does_not_count_as_a_second_loss() -> None:
-    judged = judge_losses(cluster("cd", lost="ab", given_up="a", holding="b"))
+    judged = find_losses(cluster("cd", lost="ab", given_up="a", holding="b"))
     assert judged["a"].given_up
     assert not judged["b"].given_up
 
 
 def test_a_bookie_that_returned_or_is_unknown_is_not_lost() -> None:
     look = cluster("abcd")
-    assert judge_losses(replace(look, losses={"a": Loss("a", 1, True), "x": Loss("x", 1, True)})) == {}
+    assert find_losses(replace(look, losses={"a": Loss("a", 1, True), "x": Loss("x", 1, True)})) == {}
 
 
 def test_no_bookie_is_given_up_while_repair_is_off() -> None:
     look = cluster("cd", lost="ab", enabled=False, now_us=NOW + 1_000 * S)
-    assert not any(loss.given_up for loss in judge_losses(look).values())
+    assert not any(loss.given_up for loss in find_losses(look).values())
     assert audit.next_due_us(look) is None
 
 
 def test_a_clock_that_was_set_back_does_not_prolong_the_delay() -> None:
     look = cluster("bcd", lost="a", now_us=NOW - 500 * S)
-    assert judge_losses(look)["a"].since_us == NOW - 500 * S
+    assert find_losses(look)["a"].since_us == NOW - 500 * S
 
 
 def test_copies_are_moved_from_drained_and_given_up_bookies() -> None:
@@ -228,8 +228,8 @@ def test_one_target_gets_a_limited_number_of_tasks_and_the_rest_waits() -> None:
 
 def test_other_tasks_do_not_delay_the_replacement_of_a_lost_bookie() -> None:
     others = [CopyTask(i, "a", "a", CopyReason.UNREPLICATED) for i in range(1, 2 * audit.TASKS_MAX)]
-    assert audit.room_for(others) == audit.TASKS_MAX
-    assert audit.room_for([replace(task, reason=CopyReason.LOST) for task in others]) == 0
+    assert audit.capacity_for(others) == audit.TASKS_MAX
+    assert audit.capacity_for([replace(task, reason=CopyReason.LOST) for task in others]) == 0
     assert audit.load_of(others) == Counter()
 
 

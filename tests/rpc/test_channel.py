@@ -14,14 +14,14 @@ import grpc
 import grpc.aio
 import pytest
 
-from magnetar.client._transport.broker_error import BrokerRefusal
+from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.rpc import BROKER_SERVICE, GrpcRpc
 from magnetar.etcd import etcd_pb2
 from magnetar.ledger.transport.bookie_rpc import LacQuery
 from magnetar.ledger.transport.grpc_bookie import GrpcBookie
-from magnetar.metadata.backends.etcd_channel import STATUS, Connection, Unanswered
+from magnetar.metadata.backends.etcd_channel import STATUS, Connection, NoResponse
 from magnetar.metadata.backends.etcd_codec import StoreIdentity
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
 from magnetar.rpc.channel import error_metadata, error_of, is_cancelled, open_channel
 from magnetar.v1 import admin_pb2, common_pb2
@@ -48,7 +48,7 @@ def silent_address() -> Iterator[str]:
 
 async def client_to_broker(address: str) -> None:
     rpc = GrpcRpc()
-    with suppress(BrokerRefusal):
+    with suppress(BrokerError):
         await rpc.call(address, f"{BROKER_SERVICE}Resolve", b"", 1.0)
     await rpc.close()
 
@@ -56,7 +56,7 @@ async def client_to_broker(address: str) -> None:
 async def broker_to_broker(address: str) -> None:
     peers = Peers()
     request = admin_pb2.DescribeTopicRequest()
-    with suppress(Refused):
+    with suppress(RpcError):
         await peers.call(address, f"{ADMIN_SERVICE}DescribeTopic", request, admin_pb2.DescribeTopicResponse, 1.0)
     await peers.close()
 
@@ -69,7 +69,7 @@ async def broker_to_bookie(address: str) -> None:
 
 async def server_to_metadata(address: str) -> None:
     connection = Connection(0, address, StoreIdentity(), None)
-    with suppress(Unanswered):
+    with suppress(NoResponse):
         await connection.ask(STATUS, etcd_pb2.StatusRequest(), 1.0)
     await connection.disconnect(0.0)
 
@@ -89,7 +89,7 @@ async def test_a_broker_can_ask_many_more_others_than_it_keeps_connections(
     peers = Peers(lambda _: open_channel(silent_address))
     request, method = admin_pb2.ReportLoadsRequest(), f"{ADMIN_SERVICE}ReportLoads"
     calls = (peers.call(f"broker{n}:1", method, request, admin_pb2.ReportLoadsResponse) for n in range(9))
-    assert {type(end) for end in await asyncio.gather(*calls, return_exceptions=True)} == {Refused}
+    assert {type(end) for end in await asyncio.gather(*calls, return_exceptions=True)} == {RpcError}
     await peers.close()
 
 
@@ -229,8 +229,8 @@ class Names(asyncio.DatagramProtocol):
         question = data[12 : data.index(b"\0", 12) + 5]
         is_ipv4 = question[-4:-2] == b"\0\x01"
         header = data[:2] + struct.pack(">HHHHH", 0x8180, 1, is_ipv4, 0, 0)
-        answer = struct.pack(">HHHIH", 0xC00C, 1, 1, 0, 4) + socket.inet_aton(self.address)
-        self._transport.sendto(header + question + answer * is_ipv4, client)
+        response = struct.pack(">HHHIH", 0xC00C, 1, 1, 0, 4) + socket.inet_aton(self.address)
+        self._transport.sendto(header + question + response * is_ipv4, client)
 
 
 async def test_a_server_that_returns_with_another_address_behind_its_name_is_found_soon() -> None:

@@ -41,7 +41,7 @@ async def publish(produce: Callable[[], ProduceClient], shard: int) -> AsyncIter
             for _ in range(times):
                 previous, last = last, last + count
                 await client.publish(batch(last, previous, count, keys=keys, size=size))
-                await client.answers(1)
+                await client.responses(1)
 
         yield send
 
@@ -83,13 +83,13 @@ async def test_reads_that_the_cache_answers_are_counted_and_those_that_ask_booki
     async with ProduceClient(calls) as producer, ConsumeClient(calls) as consumer:
         await producer.open(shard)
         await producer.publish(batch(0, size=400_000))
-        await producer.answers(1)
+        await producer.responses(1)
         await consumer.open(shard)
         await consumer.delivery()
         assert counted() == [1, 0]
         for number in (1, 2, 3):
             await producer.publish(batch(number, number - 1, size=400_000))
-            await producer.answers(1)
+            await producer.responses(1)
         await consumer.open_reader(shard, 2)
         while (await consumer.delivery()).handle != 2:
             pass
@@ -257,7 +257,7 @@ async def test_others_do_not_get_what_a_consumer_has_that_only_opens_its_shard_a
     consume: Consume, publish: Publish, shard: int, monkeypatch: pytest.MonkeyPatch, key_ordered: bool
 ) -> None:
     """Its client may have heard of a new owner that is none."""
-    monkeypatch.setattr(subscription, "REUNION_S", 3600.0)
+    monkeypatch.setattr(subscription, "RECONNECT_GRACE_S", 3600.0)
     await publish(10, keys=[b"a"] * 10)
     async with consume() as first, consume() as second:
         await first.open(shard, consumer="first", key_ordered=key_ordered)
@@ -380,7 +380,7 @@ async def test_a_reader_reads_from_its_position_and_follows_the_tail(
         assert await client.caught_up() == await client.caught_up(2) == 40
         assert not (await broker.shard(TOPIC, shard)).subscriptions
         await client.send(acks=[broker_pb2.Ack(handle=1, request_id=5, ranges=[])])
-        assert (await client.answer(5)).error.reason == common_pb2.ERROR_REASON_INVALID_ARGUMENT
+        assert (await client.response(5)).error.reason == common_pb2.ERROR_REASON_INVALID_ARGUMENT
         await client.close(2)
         await client.open_reader(shard, 2, metadata_pb2.StartPosition(offset=40))
 
@@ -392,9 +392,9 @@ async def test_a_consumer_that_is_ahead_of_the_log_must_look_up_the_owner(
     await publish(10)
     async with consume() as client:
         await client.open(shard)
-        answer = await client.ack((9, 11), request_id=5)
-        assert answer is not None
-        assert answer.error.reason == common_pb2.ERROR_REASON_NOT_OWNER
+        response = await client.ack((9, 11), request_id=5)
+        assert response is not None
+        assert response.error.reason == common_pb2.ERROR_REASON_NOT_OWNER
 
 
 async def test_a_reader_cannot_start_beyond_the_end(consume: Consume, publish: Publish, shard: int) -> None:
@@ -476,14 +476,14 @@ async def test_acknowledgements_are_refused_that_wait_for_a_handle_which_does_no
     unknown = broker_pb2.OpenSubscription(handle=1, topic=TOPIC, shard_id=shard, subscription="audit", type=7)  # type: ignore[arg-type]
     async with consume() as client:
         await client.send(open=[unknown], acks=[broker_pb2.Ack(handle=1, request_id=5)])
-        assert (await client.answer(5)).error.reason == common_pb2.ERROR_REASON_UNAVAILABLE
+        assert (await client.response(5)).error.reason == common_pb2.ERROR_REASON_UNAVAILABLE
         unknown.type = QUEUE
         await client.send(
             open=[unknown],
             acks=[broker_pb2.Ack(handle=1, request_id=6)],
             close=[broker_pb2.CloseConsumer(handle=1, request_id=7)],
         )
-        assert (await client.answer(6)).error.reason == common_pb2.ERROR_REASON_UNAVAILABLE
+        assert (await client.response(6)).error.reason == common_pb2.ERROR_REASON_UNAVAILABLE
 
 
 @pytest.mark.slow
@@ -530,9 +530,9 @@ async def test_acknowledgements_are_answered_when_they_are_durable(
             )
         await client.open_reader(shard, 2)
         await client.offsets(10, handle=2)
-        assert not client.answers
+        assert not client.responses
         cluster.disk.set()
-        results = [await client.answer(i) for i in range(2, 6)]
+        results = [await client.response(i) for i in range(2, 6)]
         assert not any(result.HasField("error") for result in results)
 
 
@@ -549,9 +549,9 @@ async def test_closing_a_consumer_is_answered_after_its_acknowledgements(
         await client.send(close=[broker_pb2.CloseConsumer(handle=1, request_id=7)])
         await client.open(shard, 2)
         assert await client.offsets(6, handle=2) == [4, 5, 6, 7, 8, 9]
-        assert 7 not in client.answers
+        assert 7 not in client.responses
         cluster.disk.set()
-        assert not (await client.answer(7)).HasField("error")
+        assert not (await client.response(7)).HasField("error")
 
 
 async def test_a_client_that_ended_its_side_still_gets_answers_to_its_acknowledgements(
@@ -564,7 +564,7 @@ async def test_a_client_that_ended_its_side_still_gets_answers_to_its_acknowledg
         item = broker_pb2.Ack(handle=1, request_id=3, ranges=[common_pb2.Range(start=0, end=10)])
         await client.send(acks=[item])
         await client.done()
-        assert not (await client.answer(3)).HasField("error")
+        assert not (await client.response(3)).HasField("error")
         assert await client.receive() is None
 
 
@@ -679,8 +679,8 @@ async def test_an_operator_sees_the_consumers_and_why_nothing_is_delivered(
 ) -> None:
     async def described() -> admin_pb2.SubscriptionDescription:
         request = admin_pb2.DescribeSubscriptionRequest(topic=TOPIC, subscription="audit")
-        answer = await calls.admin("DescribeSubscription", request, admin_pb2.DescribeSubscriptionResponse)
-        return answer.subscription
+        response = await calls.admin("DescribeSubscription", request, admin_pb2.DescribeSubscriptionResponse)
+        return response.subscription
 
     async with consume() as client:
         await client.open(shard, consumer="worker", messages=4, size_bytes=1000)
@@ -712,9 +712,9 @@ class Handle:
         self.looks = self.deliveries = 0
         session._consumers[number] = self  # type: ignore[assignment]
 
-    def has_room(self, room: bool) -> None:
-        self.is_paused = not room
-        if room:
+    def has_capacity(self, capacity: bool) -> None:
+        self.is_paused = not capacity
+        if capacity:
             self.looks += 1
             asyncio.get_running_loop().call_soon(self._deliver)
 
@@ -723,7 +723,7 @@ class Handle:
             self.deliveries += 1
             self._session._had_turn[self._number] = None
             if self._session.outbox._marks.add(BUFFER_BYTES_MAX // 8):
-                self._session._room_changed(False)
+                self._session._capacity_changed(False)
 
 
 @pytest.mark.slow
@@ -732,7 +732,7 @@ async def test_of_thousands_of_handles_a_few_look_at_their_shards_when_a_client_
     session = ConsumeSession(unused, unused)
     handles = [Handle(session, number) for number in range(1000)]
     session.outbox._marks.add(BUFFER_BYTES_MAX)
-    session._room_changed(False)
+    session._capacity_changed(False)
     assert all(handle.is_paused for handle in handles)
     for _ in range(500):
         while session.outbox.size_bytes:

@@ -73,8 +73,8 @@ async def test_openings_in_progress_on_one_stream_are_bounded(
     monkeypatch.setattr(consume, "HANDLES_MAX", handles_max)
     shard = (await calls.resolve()).shards[0].shard_id
     # The broker cannot claim the shard, so openings wait, also those of handles that are closed.
-    store_answers = asyncio.Event()
-    cluster.store.fault_of = lambda operations: before(store_answers.wait)
+    store_responses = asyncio.Event()
+    cluster.store.fault_of = lambda operations: before(store_responses.wait)
     async with ConsumeClient(calls) as client:
         handles = range(handles_max // 2)
         for _ in range(3):
@@ -82,7 +82,7 @@ async def test_openings_in_progress_on_one_stream_are_bounded(
                 open=openings(shard, handles), close=[broker_pb2.CloseConsumer(handle=handle) for handle in handles]
             )
         error = await ended(client)
-    store_answers.set()
+    store_responses.set()
     assert error.reason == VIOLATION
     assert error.message == f"too many consumers are opening on this stream: wait for responses max=`{handles_max}`"
 
@@ -92,15 +92,15 @@ async def test_producers_that_are_opening_on_one_stream_are_bounded(
 ) -> None:
     monkeypatch.setattr(produce, "HANDLES_MAX", 3)
     shard = (await calls.resolve()).shards[0].shard_id
-    store_answers = asyncio.Event()
-    cluster.store.fault_of = lambda operations: before(store_answers.wait)
+    store_responses = asyncio.Event()
+    cluster.store.fault_of = lambda operations: before(store_responses.wait)
     async with ProduceClient(calls) as client:
         for _ in range(3):
             await client.send_open(shard)
             await client.send(close=broker_pb2.CloseProducer(handle=1))
         await client.send_open(shard)
         error = await ended(client)
-    store_answers.set()
+    store_responses.set()
     assert error.reason == VIOLATION
     assert error.message == "too many producers are opening on this stream: wait for responses max=`3`"
 
@@ -176,7 +176,7 @@ def test_selections_count_towards_the_buffer() -> None:
 
 
 class SlowLog:
-    """A log of one entry whose read ends when the test sets `answer`."""
+    """A log of one entry whose read ends when the test sets `response`."""
 
     shard_id = 1
     end_offset = 1
@@ -185,11 +185,11 @@ class SlowLog:
     def __init__(self) -> None:
         self.on_end: list[Callable[[], None]] = []
         self.reading = asyncio.Event()
-        self.answer: asyncio.Future[list[StoredEntry]] = asyncio.get_running_loop().create_future()
+        self.response: asyncio.Future[list[StoredEntry]] = asyncio.get_running_loop().create_future()
 
     async def read(self, offset: int, *, max_bytes: int, tail: bool) -> list[StoredEntry]:
         self.reading.set()
-        return await self.answer
+        return await self.response
 
 
 async def test_a_read_is_dropped_if_the_buffer_has_become_full_meanwhile() -> None:
@@ -201,7 +201,7 @@ async def test_a_read_is_dropped_if_the_buffer_has_become_full_meanwhile() -> No
     task.start()
     await log.reading.wait()
     core.pause(0, True)
-    log.answer.set_result([entry_of_one_batch()])
+    log.response.set_result([entry_of_one_batch()])
     while core.reading is not None:  # noqa: ASYNC110  # the pump's own turns
         await asyncio.sleep(0)
     assert len(core.batches) == 0

@@ -53,9 +53,9 @@ async def test_a_request_without_fields_is_refused_with_a_message(calls: Calls) 
 @pytest.mark.parametrize("method", ["Produce", "Consume"])
 async def test_a_malformed_frame_ends_its_stream_with_the_reason(calls: Calls, method: str) -> None:
     response = broker_pb2.ProduceResponse if method == "Produce" else broker_pb2.ConsumeResponse
-    greeting = common_pb2.Hello(protocol_min=2, protocol_max=2)
+    handshake = common_pb2.Hello(protocol_min=2, protocol_max=2)
     request = broker_pb2.ProduceRequest if method == "Produce" else broker_pb2.ConsumeRequest
-    for frames in ([JUNK], [request(hello=greeting).SerializeToString(), JUNK]):
+    for frames in ([JUNK], [request(hello=handshake).SerializeToString(), JUNK]):
         call = calls.channel.stream_stream(f"/magnetar.v1.BrokerService/{method}")()
         for frame in frames:
             await call.write(frame)
@@ -80,16 +80,16 @@ async def test_random_frames_never_crash_the_server(calls: Calls, produce: Calla
                     pass
             sent = batch(round_number, round_number - 1, producer_id=b"g" * 16)
             await good.publish(sent)
-            [(_, first, _, offset)] = await good.answers(1)
+            [(_, first, _, offset)] = await good.responses(1)
             assert first == round_number
             assert offset >= round_number
         for service, method in UNARY:
             data = rng.randbytes(rng.randrange(40))
-            [answer] = await asyncio.gather(calls.raw(service, method, data), return_exceptions=True)
-            failed = isinstance(answer, grpc.aio.AioRpcError) and answer.code() is grpc.StatusCode.INTERNAL
+            [response] = await asyncio.gather(calls.raw(service, method, data), return_exceptions=True)
+            failed = isinstance(response, grpc.aio.AioRpcError) and response.code() is grpc.StatusCode.INTERNAL
             assert not failed, (method, data)
         await good.publish(batch(40, 39, producer_id=b"g" * 16))
-        await good.answers(1)
+        await good.responses(1)
 
 
 def valid_frame(rng: random.Random, shard: int) -> bytes:

@@ -19,7 +19,7 @@ def test_all_items_that_wait_go_into_one_frame() -> None:
     recorded.outbox.opened(broker_pb2.SubscriptionOpened(handle=1, active=True))
     recorded.outbox.deliver(1, delivery(5))
     recorded.outbox.deliver(2, delivery(8))
-    recorded.outbox.answer(broker_pb2.AckResult(request_id=4))
+    recorded.outbox.response(broker_pb2.AckResult(request_id=4))
     recorded.outbox.caught_up(1, 8)
     recorded.outbox.failed(2, invalid_argument("no"))
     assert recorded.items == 6
@@ -34,7 +34,7 @@ def test_all_items_that_wait_go_into_one_frame() -> None:
         selection=b"\x05",
         redeliveries=[0, 4],
     )
-    assert [answer.request_id for answer in frame.acks] == [4]
+    assert [response.request_id for response in frame.acks] == [4]
     assert frame.notices[0].caught_up_to == 8
     assert (frame.errors[0].handle, frame.errors[0].error.reason) == (2, common_pb2.ERROR_REASON_INVALID_ARGUMENT)
 
@@ -52,7 +52,7 @@ def test_clients_read_the_items_of_one_handle_in_order() -> None:
     recorded.outbox.activated(1)
     recorded.outbox.deliver(1, delivery(1))
     recorded.outbox.deliver(2, delivery(2))
-    recorded.outbox.answer_in_order(1, broker_pb2.AckResult(request_id=9))
+    recorded.outbox.respond_in_order(1, broker_pb2.AckResult(request_id=9))
     recorded.outbox.deliver(1, delivery(3, epoch=2))
     first, second, third = recorded.frames()
     assert (len(first.notices), len(first.deliveries)) == (1, 0)
@@ -71,7 +71,7 @@ def test_a_caught_up_notice_is_dropped_if_a_delivery_comes_first() -> None:
     assert [(notice.handle, notice.caught_up_to) for notice in frame.notices] == [(2, 4), (1, 7)]
     recorded.outbox.deliver(1, delivery(7))
     assert [len(frame.notices) for frame in recorded.frames()] == [0]
-    assert recorded.outbox.answers == 0
+    assert recorded.outbox.responses == 0
 
 
 def test_a_client_does_not_hear_that_it_has_what_was_dropped() -> None:
@@ -97,13 +97,13 @@ def test_a_full_outbox_stays_full_until_half_is_written() -> None:
     size_bytes = BUFFER_BYTES_MAX // 8
     for offset in range(8):
         recorded.outbox.deliver(1, delivery(offset, size_bytes))
-    assert (recorded.outbox.full, recorded.room) == (True, [False])
+    assert (recorded.outbox.full, recorded.capacity) == (True, [False])
     for left in range(7, 0, -1):
         frame = recorded.outbox.next_frame()
         assert frame is not None
         assert recorded.outbox.full == (left > 2), "what is being written still counts"
         recorded.outbox.written(frame[1])
-    assert recorded.room == [False, True]
+    assert recorded.capacity == [False, True]
 
 
 def test_dropped_deliveries_are_counted_and_never_sent() -> None:

@@ -42,7 +42,7 @@ async def test_a_chain_is_stored_as_it_was_sent(broker: Broker, produce: Produce
         assert (opened.last_sequence, list(opened.recent), opened.window_bytes) == (-1, [], WINDOW_BYTES_MAX)
         sent = [batch(9, -1, 10), batch(10, 9), batch(14, 10, 4, keys=[b"a", b"b", b"a", b"c"])]
         await client.publish(*sent)
-        assert await client.answers(3) == [(1, 0, 9, 0), (1, 10, 10, 10), (1, 11, 14, 11)]
+        assert await client.responses(3) == [(1, 0, 9, 0), (1, 10, 10, 10), (1, 11, 14, 11)]
     assert await stored_batches(broker, shard) == sent
 
 
@@ -52,9 +52,9 @@ async def test_a_batch_sent_again_is_answered_with_its_offset_and_not_stored_aga
     async with produce() as client:
         await client.open(shard)
         await client.publish(batch(9, -1, 10), batch(14, 9, 5))
-        await client.answers(2)
+        await client.responses(2)
         await client.publish(batch(9, -1, 10), batch(14, 9, 5), batch(15, 14))
-        assert await client.answers(3) == [(1, 0, 9, 0), (1, 10, 14, 10), (1, 15, 15, 15)]
+        assert await client.responses(3) == [(1, 0, 9, 0), (1, 10, 14, 10), (1, 15, 15, 15)]
     assert len(await stored_batches(broker, shard)) == 3
 
 
@@ -64,7 +64,7 @@ async def test_a_batch_sent_twice_at_once_is_answered_twice_and_stored_once(
     async with produce() as client:
         await client.open(shard)
         await client.publish(batch(0), batch(0), batch(1, 0), batch(0))
-        assert sorted(await client.answers(4)) == [(1, 0, 0, 0), (1, 0, 0, 0), (1, 0, 0, 0), (1, 1, 1, 1)]
+        assert sorted(await client.responses(4)) == [(1, 0, 0, 0), (1, 0, 0, 0), (1, 0, 0, 0), (1, 1, 1, 1)]
     assert len(await stored_batches(broker, shard)) == 2
 
 
@@ -79,7 +79,7 @@ async def test_a_gap_closes_the_handle_after_earlier_batches_are_answered(
         assert (error.handle, error.error.reason, error.sequence) == (1, common_pb2.ERROR_REASON_OUT_OF_ORDER, 5)
         assert (await client.open(shard)).last_sequence == 0
         await client.publish(batch(1, 0))
-        assert await client.answers(2) == [(1, 0, 0, 0), (1, 1, 1, 1)]
+        assert await client.responses(2) == [(1, 0, 0, 0), (1, 1, 1, 1)]
     assert len(await stored_batches(broker, shard)) == 2
 
 
@@ -88,13 +88,13 @@ async def test_opening_on_another_stream_is_a_barrier(produce: Produce, shard: i
         await old.open(shard)
         await old.publish(batch(0), batch(1, 0))
         opened = await new.open(shard, handle=7)
-        await old.answers(2)
+        await old.responses(2)
         assert opened.last_sequence == 1
         assert [(r.first_sequence, r.first_offset) for r in opened.recent] == [(0, 0), (1, 1)]
         await old.publish(batch(2, 1))
         assert (await old.error()).error.reason == common_pb2.ERROR_REASON_OUT_OF_ORDER
         await new.publish(batch(2, 1), handle=7)
-        assert await new.answers(1) == [(7, 2, 2, 2)]
+        assert await new.responses(1) == [(7, 2, 2, 2)]
 
 
 async def test_a_newer_registration_fences_the_older_and_lasts_through_a_takeover(
@@ -108,7 +108,7 @@ async def test_a_newer_registration_fences_the_older_and_lasts_through_a_takeove
         assert (await old.error()).error.reason == common_pb2.ERROR_REASON_PRODUCER_FENCED
         await new.open(shard, producer_id=producer_id, epoch=second.epoch, name="p")
         await new.publish(batch(0, producer_id=producer_id, epoch=second.epoch))
-        await new.answers(1)
+        await new.responses(1)
         third = await calls.register("p")
         await old.open(shard, handle=2, producer_id=producer_id, epoch=third.epoch, name="p")
         await new.publish(batch(1, 0, producer_id=producer_id, epoch=second.epoch))
@@ -161,7 +161,7 @@ async def test_a_batch_of_slots_outside_its_shard_is_refused_unless_it_is_a_dupl
         assert (error.error.reason, error.sequence) == (common_pb2.ERROR_REASON_WRONG_SHARD, 1)
         await client.open(low.shard_id)
         await client.publish(batch(0, keys=[outside]))
-        assert await client.answers(2) == [(1, 0, 0, 0), (1, 0, 0, 0)]
+        assert await client.responses(2) == [(1, 0, 0, 0), (1, 0, 0, 0)]
 
 
 async def test_damaged_batches_and_batches_of_another_producer_are_malformed(produce: Produce, shard: int) -> None:
@@ -204,7 +204,7 @@ async def test_a_too_large_batch_is_refused_and_a_large_message_is_not(
     async with ProduceClient(calls) as client:
         await client.open(shard)
         await client.publish(batch(0, size=1 << 17))
-        assert await client.answers(1) == [(1, 0, 0, 0)]
+        assert await client.responses(1) == [(1, 0, 0, 0)]
         for number, data in enumerate([batch(1, 0, size=1 << 18), batch(10, 0, 10, size=1 << 15)], 2):
             await client.open(shard, number)
             await client.publish(data, handle=number)
@@ -243,11 +243,11 @@ async def test_a_protocol_violation_ends_its_stream_and_no_other(
         await good.open(shard)
         for frame in frames:
             await bad.send(**frame)
-        answer = await bad.receive()
-        assert answer.error.reason == common_pb2.ERROR_REASON_PROTOCOL_VIOLATION
+        response = await bad.receive()
+        assert response.error.reason == common_pb2.ERROR_REASON_PROTOCOL_VIOLATION
         assert await bad.receive() is None
         await good.publish(batch(0))
-        assert await good.answers(1) == [(1, 0, 0, 0)]
+        assert await good.responses(1) == [(1, 0, 0, 0)]
 
 
 async def test_a_frame_whose_columns_differ_in_length_is_malformed(produce: Produce, shard: int) -> None:
@@ -280,7 +280,7 @@ async def test_batches_sent_before_the_client_ends_its_side_are_answered(produce
         await client.open(shard)
         await client.publish(*(batch(i, i - 1) for i in range(100)))
         await client.done()
-        assert len(await client.answers(100)) == 100
+        assert len(await client.responses(100)) == 100
         assert await client.receive() is None
 
 
@@ -289,18 +289,18 @@ async def test_a_closed_handle_can_be_opened_again_and_another_is_untouched(prod
         await client.open(shard, 1)
         await client.open(shard, 2, producer_id=OTHER)
         await client.publish(batch(0))
-        await client.answers(1)
+        await client.responses(1)
         await client.send(close=broker_pb2.CloseProducer(handle=1))
         assert (await client.open(shard, 1)).last_sequence == 0
         await client.publish(batch(0, producer_id=OTHER), handle=2)
-        assert await client.answers(1) == [(2, 0, 0, 1)]
+        assert await client.responses(1) == [(2, 0, 0, 1)]
 
 
 async def test_a_client_that_disconnects_leaves_nothing_behind(broker: Broker, produce: Produce, shard: int) -> None:
     async with produce() as client:
         await client.open(shard)
         await client.publish(batch(0))
-        await client.answers(1)
+        await client.responses(1)
     served = await broker.shard(TOPIC, shard)
     await eventually(lambda: not served.in_use)
     assert broker.budget.used_bytes == 0
@@ -318,7 +318,7 @@ async def test_the_next_owner_recognises_duplicates(
         await client.open(shard)
         for i in range(40):
             await client.publish(batch(i, i - 1))
-        await client.answers(40)
+        await client.responses(40)
         # The broker's session ends unnoticed: the other broker takes over the shard and fences its ledger.
         monkeypatch.setattr(broker.served, "release_fenced", asyncio.Event().wait)
         other = await cluster.start_broker("broker1")
@@ -332,7 +332,7 @@ async def test_the_next_owner_recognises_duplicates(
             error = (await client.error()).error
             assert (error.reason, error.owner) == (common_pb2.ERROR_REASON_NOT_OWNER, other.address)
             await next_client.publish(batch(39, 38), batch(40, 39))
-            assert await next_client.answers(2) == [(1, 39, 39, 39), (1, 40, 40, 40)]
+            assert await next_client.responses(2) == [(1, 39, 39, 39), (1, 40, 40, 40)]
     assert broker.served.get(shard) is None
 
 
@@ -342,7 +342,7 @@ async def test_a_next_owner_whose_clock_is_ahead_recognises_duplicates(
     async with produce() as client:
         await client.open(shard)
         await client.publish(batch(0))
-        await client.answers(1)
+        await client.responses(1)
         cluster.ahead_us = 2 * UNNAMED_IDLE_US
         other = await cluster.start_broker("broker1")
         await broker.ownership.close()
@@ -358,7 +358,7 @@ async def test_a_broker_without_a_session_asks_bookies_whether_it_was_replaced(
     async with produce() as client:
         await client.open(shard)
         await client.publish(batch(0))
-        await client.answers(1)
+        await client.responses(1)
         other = await cluster.start_broker("broker1")
         await broker.served.release_fenced()
         assert broker.served.get(shard) is not None
@@ -375,14 +375,14 @@ async def test_a_graceful_stop_answers_accepted_batches_before_it_sends_clients_
     async with produce() as client:
         await client.open(shard)
         await client.publish(batch(0))
-        await client.answers(1)
+        await client.responses(1)
         cluster.disk.clear()
         await client.publish(*(batch(i, i - 1) for i in range(1, 200)))
         await eventually(lambda: broker.budget.used_bytes > 0)
         stopping = asyncio.ensure_future(broker.stop())
         cluster.brokers.remove(broker)
         cluster.disk.set()
-        assert [first for _, first, _, _ in await client.answers(199)] == list(range(1, 200))
+        assert [first for _, first, _, _ in await client.responses(199)] == list(range(1, 200))
         assert (await client.error()).error.reason == common_pb2.ERROR_REASON_NOT_OWNER
         await stopping
     later = await cluster.start_broker("broker1")
@@ -409,8 +409,8 @@ async def test_a_stream_waits_while_its_shard_is_over_budget_and_others_continue
         await eventually(lambda: (broker.served.get(free) or _missing()).pending.used_bytes > 0)
         assert broker.budget.used_bytes < 1 << 19
         cluster.disk.set()
-        assert await going.answers(1) == [(1, 0, 0, 0)]
-        assert len(await waiting.answers(8)) == 8
+        assert await going.responses(1) == [(1, 0, 0, 0)]
+        assert len(await waiting.responses(8)) == 8
 
 
 async def test_opening_a_producer_does_not_create_a_missing_topic(calls: Calls, produce: Produce) -> None:

@@ -28,7 +28,7 @@ async def test_a_producer_learns_at_a_child_what_the_parents_stored(
     async with produce() as client:
         await client.open(shard)
         await client.publish(batch(9, count=10))
-        await client.answers(1)
+        await client.responses(1)
     low, high = await cut(cluster, broker, [shard], HALVES)
     async with produce() as client:
         opened = await client.open(low)
@@ -36,7 +36,7 @@ async def test_a_producer_learns_at_a_child_what_the_parents_stored(
         assert (parent.first_slot, parent.last_slot, parent.last_sequence) == (0, 32_767, 9)
         assert (opened.last_sequence, list(opened.recent)) == (-1, [])
         await client.publish(batch(12, count=3))
-        assert await client.answers(1) == [(1, 10, 12, 10)]
+        assert await client.responses(1) == [(1, 10, 12, 10)]
     (joined,) = await cut(cluster, broker, [low, high], [(0, 65_535)])
     async with produce() as client:
         opened = await client.open(joined)
@@ -50,7 +50,7 @@ async def test_a_sealed_shard_sends_producers_away_and_is_consumed_wherever_it_i
     async with ProduceClient(connect(broker)) as client:
         await client.open(shard)
         await client.publish(*(batch(number, number - 1) for number in range(10)))
-        await client.answers(10)
+        await client.responses(10)
     await cut(cluster, broker, [shard], HALVES)
     other = await cluster.start_broker("broker1")
     await eventually(lambda: len(broker.view.brokers()) == 2)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from magnetar.bookie.storage.rocksdb import _SideFile
 from magnetar.ledger.transport.bookie_rpc import STORED, AddResult, AddStatus, EntryOutcome
 from magnetar.ledger.transport.bookie_wire import (
-    UnexpectedAnswer,
+    UnexpectedResponse,
     add_results_from_frame,
     frame_of_add_results,
     lac_results_from_frame,
@@ -57,11 +57,13 @@ RESULTS = pb.ReadEntriesResponse(
 
 @given(data=st.binary(max_size=80) | damaged(RESULTS))
 def test_read_results_of_a_bookie_have_an_entry_for_each_have(data: bytes) -> None:
-    with suppress(DecodeError, UnexpectedAnswer):
+    with suppress(DecodeError, UnexpectedResponse):
         for message in pb.ReadEntriesResponse.FromString(data).results:
-            answers = read_result_from_message(message).answers
-            assert answers
-            assert all((answer.entry is not None) == (answer.outcome is EntryOutcome.HAVE) for answer in answers)
+            responses = read_result_from_message(message).responses
+            assert responses
+            assert all(
+                (response.entry is not None) == (response.outcome is EntryOutcome.HAVE) for response in responses
+            )
 
 
 @pytest.mark.slow

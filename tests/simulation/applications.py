@@ -38,7 +38,7 @@ NARROW_BYTES = 1_500
 RESHARDING = "resharding"
 AGAIN_S = 0.05
 """It is started again after up to this time."""
-CUT_S = 0.5
+RESHARD_S = 0.5
 """It waits so long at most until a shard is sealed."""
 SENDS = 0.5
 """Share of its lives in which it sends new messages."""
@@ -146,7 +146,7 @@ class _Resharding(_Checkpointing):
             cut = asyncio.create_task(self._cut(client, merged=1 - MERGED))
             if rng.random() < SENDS:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(CUT_S):
+                    async with asyncio.timeout(RESHARD_S):
                         await actor.world.moments.next("state", applied=False)
                 await self._die_sending(producer, self._some_new(AT_ONCE))
             await cut

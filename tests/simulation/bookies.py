@@ -21,8 +21,8 @@ from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
     AddStatus,
-    EntryAnswer,
     EntryOutcome,
+    EntryReply,
     LacQuery,
     LacResult,
     ReadGroup,
@@ -49,9 +49,9 @@ class SimulatedBookie:
 
     def __init__(self, network: Network, process: Process, bookie_id: str, reachable: Reachable) -> None:
         self._bookie_id = bookie_id
-        self._adds = _Lane(network, process, bookie_id, reachable, "add", _no_add)
-        self._reads = _Lane(network, process, bookie_id, reachable, "read", _no_read)
-        self._lacs = _Lane(network, process, bookie_id, reachable, "read_lac", _no_lac)
+        self._adds = _ShardProducer(network, process, bookie_id, reachable, "add", _no_add)
+        self._reads = _ShardProducer(network, process, bookie_id, reachable, "read", _no_read)
+        self._lacs = _ShardProducer(network, process, bookie_id, reachable, "read_lac", _no_lac)
 
     @property
     def bookie_id(self) -> str:
@@ -67,11 +67,11 @@ class SimulatedBookie:
         return self._lacs.call(query)
 
     def close(self) -> None:
-        for lane in (self._adds, self._reads, self._lacs):
-            lane.close()
+        for shard_producer in (self._adds, self._reads, self._lacs):
+            shard_producer.close()
 
 
-class _Lane:
+class _ShardProducer:
     """One stream, and the calls that wait for an answer on it."""
 
     def __init__(
@@ -151,9 +151,9 @@ class _Lane:
         boundaries = self._reachable.boundaries
         had = boundaries.stored(self._bookie_id, item.ledger_id) if boundaries is not None else frozenset()
         done = getattr(self._handlers, self._method)(item)
-        done.add_done_callback(lambda done: self._answer(circuit, number, item, done.result(), had))
+        done.add_done_callback(lambda done: self._response(circuit, number, item, done.result(), had))
 
-    def _answer(self, circuit: Circuit, number: int, item: Any, result: Any, had: frozenset[int]) -> None:
+    def _response(self, circuit: Circuit, number: int, item: Any, result: Any, had: frozenset[int]) -> None:
         if self._reachable.boundaries is not None:
             self._reachable.boundaries.answered(self._bookie_id, item, result, had)
         circuit.to_opener(self._answered, number, result)
@@ -164,11 +164,11 @@ class _Lane:
 
 
 def _no_add(message: str) -> AddResult:
-    return AddResult(AddStatus.NO_ANSWER, message)
+    return AddResult(AddStatus.NO_RESPONSE, message)
 
 
 def _no_read(message: str) -> ReadResult:
-    return ReadResult((EntryAnswer(EntryOutcome.UNKNOWN),), message)
+    return ReadResult((EntryReply(EntryOutcome.UNKNOWN),), message)
 
 
 def _no_lac(message: str) -> LacResult:

@@ -111,10 +111,10 @@ class Boundaries:
 
     def _read(self, bookie: str, group: ReadGroup, result: ReadResult, had: frozenset[int]) -> None:
         stored = had.intersection(self._stored(bookie, group.ledger_id))
-        for number, answer in enumerate(result.answers):
-            if answer.outcome is EntryOutcome.PROVABLY_NOT and group.first_entry + number in stored:
+        for number, response in enumerate(result.responses):
+            if response.outcome is EntryOutcome.PROVABLY_NOT and group.first_entry + number in stored:
                 self._fail(f"negative: {bookie} denies what it has: {group.ledger_id}:{group.first_entry + number}")
-        if group.fence and any(answer.outcome is not EntryOutcome.UNKNOWN for answer in result.answers):
+        if group.fence and any(response.outcome is not EntryOutcome.UNKNOWN for response in result.responses):
             self._fence(bookie, group.ledger_id)
 
     def _told_lac(self, bookie: str, query: Any, result: LacResult, had: frozenset[int]) -> None:

@@ -32,7 +32,7 @@ from simulation.workload import KEPT, TOPICS, TRIMMED, Workload, check_dense, pl
 from simulation.world import World
 
 from magnetar.client import EARLIEST, LATEST, StreamConsumer
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
 from magnetar.client.client import Client
 from magnetar.client.errors import InvalidArgument
 from magnetar.metadata.model.codec import decode_drained, decode_ledger, decode_page, decode_shard, decode_topic
@@ -188,7 +188,7 @@ async def check_shares(client: Client, oracle: Oracle, takeovers: Counter[int]) 
         for message in held:
             first.ack(message)
         taking.append(asyncio.create_task(_take(first, oracle, received, takeovers)))
-        while not _are_even([consumer._intake.open_feeds for consumer in sharing]):
+        while not _are_even([consumer._topic_consumer.open_fetchers for consumer in sharing]):
             if oracle.now() > deadline:
                 oracle.fail("shares: the shards of a stream are not spread over its consumers")
             await asyncio.sleep(0.1)
@@ -199,9 +199,9 @@ async def check_shares(client: Client, oracle: Oracle, takeovers: Counter[int]) 
         await asyncio.wait(taking)
 
 
-def _are_even(feeds: list[list[SubscriptionFeed]]) -> bool:
-    shares = [sum(feed.is_active for feed in each) for each in feeds]
-    return {sum(shares)} == set(map(len, feeds)) and max(shares) - min(shares) <= 1
+def _are_even(fetchers: list[list[SubscriptionFetcher]]) -> bool:
+    shares = [sum(fetcher.is_active for fetcher in each) for each in fetchers]
+    return {sum(shares)} == set(map(len, fetchers)) and max(shares) - min(shares) <= 1
 
 
 async def _take(

@@ -24,14 +24,14 @@ PAUSE_S = 1.5
 CALM_PAUSE_S = 0.3
 """While nothing else goes wrong."""
 CALL_S = 5.0
-CUT_S = 0.02
+RESHARD_S = 0.02
 """A cut takes about twice as long: clients make calls in the midst of it, so many times."""
 HURRIES = 3
 AT_ONCE = 0.3
 """Share of the cuts that another one of the same topic follows at once: some messages go through both."""
 BESIDE = 0.2
 """Share of those beside which the same topic is cut elsewhere."""
-ANSWER_S = 0.01
+RESPONSE_S = 0.01
 DEAF = 0.5
 """Share of the cuts beside which connections of clients break, and of the connections that do."""
 RESTARTED = 0.5
@@ -111,8 +111,8 @@ class Cuts:
             request.parts = rng.choice([2, 2, 3, 4])
         else:
             request.key = f"k{rng.randrange(KEYS)}"  # Mostly of another shard: then it is refused.
-        answer = await self._asked("SplitShard", request)
-        return None if answer is None else admin_pb2.SplitShardResponse.FromString(answer).cut
+        response = await self._asked("SplitShard", request)
+        return None if response is None else admin_pb2.SplitShardResponse.FromString(response).cut
 
     async def _merge(self, topic: str, shards: list[LayoutShard]) -> admin_pb2.CutDescription | None:
         first = self._rng.randrange(len(shards) - 1)
@@ -120,15 +120,15 @@ class Cuts:
         request = admin_pb2.MergeShardsRequest(
             topic=topic, shard_ids=[shard.shard_id for shard in some], mark=self._rng.randbytes(16)
         )
-        answer = await self._asked("MergeShards", request)
-        return None if answer is None else admin_pb2.MergeShardsResponse.FromString(answer).cut
+        response = await self._asked("MergeShards", request)
+        return None if response is None else admin_pb2.MergeShardsResponse.FromString(response).cut
 
     async def _disturb(self) -> None:
         """Clients make calls in the midst of a cut, and some do not hear the answers."""
         for _ in range(HURRIES):
-            await asyncio.sleep(self._rng.random() * CUT_S)
+            await asyncio.sleep(self._rng.random() * RESHARD_S)
             self._workload.hurry()
-        await asyncio.sleep(self._rng.random() * ANSWER_S)
+        await asyncio.sleep(self._rng.random() * RESPONSE_S)
         if self._rng.random() < DEAF:
             world = self._world
             for one, other in world.network.connected():
@@ -140,7 +140,7 @@ class Cuts:
         with suppress(TimeoutError):
             async with asyncio.timeout(CALL_S):
                 await self._world.moments.next("state", applied=False)
-            await asyncio.sleep(self._restarts.random() * ANSWER_S)
+            await asyncio.sleep(self._restarts.random() * RESPONSE_S)
             self._world.kill_client(applications.REPEATING)
 
     async def _silence_store(self) -> None:
@@ -169,7 +169,9 @@ class Cuts:
             address = self._world.address(self._rng.choice(self._world.brokers()))
             channel = SimulatedChannel(self._world.network, self._process, self._world.listeners, address)
             try:
-                answer = await channel.unary_unary(ADMIN_SERVICE + method)(request.SerializeToString(), timeout=CALL_S)
+                response = await channel.unary_unary(ADMIN_SERVICE + method)(
+                    request.SerializeToString(), timeout=CALL_S
+                )
             except AioRpcError as error:
                 self._world.transcript.note("cutter", method, "failed:", error.details())
                 refused = error_of(error)
@@ -177,5 +179,5 @@ class Cuts:
                     return None
             else:
                 self._world.transcript.note("cutter", method, "made", request)
-                return bytes(answer)
+                return bytes(response)
         return None

@@ -14,7 +14,7 @@ from magnetar.client import EARLIEST, LATEST, Backoff, DeadLetter, Message, Queu
 from magnetar.client._core.dead_letters import DELIVERIES, REASON, UNSEEN_AFTER_MIN
 from magnetar.client._fetcher.dead_letter_producer import LOST
 from magnetar.client.client import Client
-from magnetar.client.consumer import intake_of
+from magnetar.client.consumer import topic_consumer_of
 
 JOBS = "public/default/jobs"
 DEAD = f"{JOBS}.work.dead"
@@ -56,7 +56,7 @@ class Jobs:
         )
         return hasten(queue)
 
-    def answer(self, queue: QueueConsumer, message: Message) -> None:
+    def response(self, queue: QueueConsumer, message: Message) -> None:
         if message.payload.startswith(b"bad"):
             queue.nack(message)
         else:
@@ -66,7 +66,7 @@ class Jobs:
 
 def hasten(queue: QueueConsumer) -> QueueConsumer:
     """A message whose dead letter was not stored comes again within a run."""
-    letters = intake_of(queue).letters
+    letters = topic_consumer_of(queue).letters
     assert letters is not None
     letters._delay_s = AGAIN_S
     return queue
@@ -129,7 +129,7 @@ class Working:
                 for message in await queue.receive_batch(AT_ONCE, timeout=RECEIVE_S):
                     if message.payload.startswith(b"bad-kills"):
                         await self._actor.die()
-                    self._jobs.answer(queue, message)
+                    self._jobs.response(queue, message)
                 if self._actor.rng.random() < 0.05:
                     return
                 await self._actor.pause()
@@ -168,7 +168,7 @@ async def _finish(client: Client, jobs: Jobs) -> None:
         while True:
             messages = await queue.receive_batch(AT_ONCE, timeout=RECEIVE_S)
             for message in messages:
-                jobs.answer(queue, message)
+                jobs.response(queue, message)
             if not messages and not (await counted(client, JOBS, "work")).backlog_messages:
                 break
 

@@ -22,7 +22,7 @@ from simulation.oracle import Oracle
 from magnetar.client import EARLIEST, QuotaExceeded
 from magnetar.client.client import Client
 from magnetar.managed_log.cursors.cursor import Cursor
-from magnetar.managed_log.segments.retention import KeepingRules
+from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.subscriptions.ttl import Expiry
 
@@ -75,7 +75,7 @@ class Expiring:
     def _observe(self) -> None:
         pass_below = Expiry.pass_below
 
-        def observed(expiry: Expiry, offset: int, rules: KeepingRules, *, spares_pending: bool) -> set[str]:
+        def observed(expiry: Expiry, offset: int, rules: RetentionRules, *, spares_pending: bool) -> set[str]:
             shard_log = expiry._log
             if shard_log.record.topic != TOPIC:
                 return pass_below(expiry, offset, rules, spares_pending=spares_pending)
@@ -89,7 +89,7 @@ class Expiring:
 
         Expiry.pass_below = observed  # type: ignore[method-assign]
 
-    def _taken(self, places: list[Place], rules: KeepingRules, pending: BitMap64) -> None:
+    def _taken(self, places: list[Place], rules: RetentionRules, pending: BitMap64) -> None:
         self._lost.update(places)
         if rules.drops_oldest or not places:
             return

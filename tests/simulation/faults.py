@@ -204,10 +204,10 @@ async def slow_host(world: World, rng: random.Random) -> None:
 
 async def lossy_metadata(world: World, rng: random.Random) -> None:
     faults = world.metadata.faults
-    faults.lost_request, faults.lost_answer = rng.random() * 0.2, rng.random() * 0.2
+    faults.lost_request, faults.lost_response = rng.random() * 0.2, rng.random() * 0.2
     faults.reset = rng.random() * 0.2
     await asyncio.sleep(_long(rng))
-    faults.lost_request = faults.lost_answer = faults.reset = 0.0
+    faults.lost_request = faults.lost_response = faults.reset = 0.0
 
 
 async def lose_session(world: World, rng: random.Random) -> None:

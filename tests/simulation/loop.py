@@ -3,7 +3,7 @@
 Rules:
 
 1. Nothing here reads a clock or a random source but the seed. Time stands still while anything is ready, but for
-   TURN_S a callback, and then jumps to the next timer.
+   TIME_SLICE_S a callback, and then jumps to the next timer.
 2. A process runs its callbacks in the order asyncio promises: first in, first out. Which process runs next, and for how
    many callbacks, the seed decides: that is all the freedom real processes have.
 3. A callback belongs to the process in whose context it was scheduled. Those of a killed process never run again, so
@@ -27,7 +27,7 @@ from heapq import heappop, heappush
 from typing import Any, TypeVar
 from weakref import ref
 
-TURN_S = 0.000_02
+TIME_SLICE_S = 0.000_02
 """What a callback takes, so that busy processes see time pass."""
 TURNS_MAX = 12
 """Callbacks of one process before another may run."""
@@ -282,7 +282,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
                 handle = next_ready()
                 callback = handle._callback
                 if callback is not None:
-                    self._now += TURN_S
+                    self._now += TIME_SLICE_S
                     try:
                         handle._context.run(callback, *handle._args)
                     except Exception as error:

@@ -49,7 +49,7 @@ class MetadataFaults:
 
     def __init__(self) -> None:
         self.lost_request = 0.0
-        self.lost_answer = 0.0
+        self.lost_response = 0.0
         self.reset = 0.0
         self.behind: set[str] = set()
         """Processes whose streams, watches and keepalives, get no answers, though their calls do."""
@@ -57,7 +57,7 @@ class MetadataFaults:
         """By process: the prefix of the keys that it reads from the past, and the store as it was then."""
 
     def mend(self) -> None:
-        self.lost_request = self.lost_answer = self.reset = 0.0
+        self.lost_request = self.lost_response = self.reset = 0.0
         self.behind.clear()
         self.stale.clear()
 
@@ -83,16 +83,16 @@ class MetadataServer:
         return past if key.startswith(prefix) else self.store
 
     def perform(
-        self, work: Callable[[], Coroutine[Any, Any, T]], answer: Callable[[T | None, Exception | None], None]
+        self, work: Callable[[], Coroutine[Any, Any, T]], response: Callable[[T | None, Exception | None], None]
     ) -> None:
         """The store never suspends: the call is done at once."""
         coroutine = work()
         try:
             coroutine.send(None)
         except StopIteration as done:
-            answer(done.value, None)
+            response(done.value, None)
         except (MetadataError, ValueError) as error:
-            answer(None, error)
+            response(None, error)
         else:
             raise AssertionError("the memory store suspended")
 
@@ -160,46 +160,46 @@ class SimulatedMetadata:
         if self._closed:
             raise MetadataError("the metadata store is closed")
         server, faults = self._server, self._server.faults
-        answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        response: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         note = self._network.transcript.note
         if server.rng.random() < faults.lost_request:
             note(self._process.name, name, what, "lost before it arrived")
         else:
-            self._network.post(self._process.name, server.process, self._arrived, name, what, work, answer)
-        deadline = self._network.loop.call_later(CALL_S, self._no_answer, name, what, answer)
+            self._network.post(self._process.name, server.process, self._arrived, name, what, work, response)
+        deadline = self._network.loop.call_later(CALL_S, self._no_response, name, what, response)
         try:
-            return await answer
+            return await response
         finally:
             deadline.cancel()
 
-    def _no_answer(self, name: str, what: object, answer: asyncio.Future[Any]) -> None:
+    def _no_response(self, name: str, what: object, response: asyncio.Future[Any]) -> None:
         self._network.transcript.note(self._process.name, name, what, "no answer")
         error = MetadataUnavailable(f"the metadata store did not answer: call=`{name}` key=`{what}`")
-        _complete(answer, None, error)
+        _complete(response, None, error)
 
     def _arrived(
-        self, name: str, what: object, work: Callable[[], Coroutine[Any, Any, T]], answer: asyncio.Future[T]
+        self, name: str, what: object, work: Callable[[], Coroutine[Any, Any, T]], response: asyncio.Future[T]
     ) -> None:
         server = self._server
 
         def performed(result: T | None, error: Exception | None) -> None:
             succeeded = result.succeeded if isinstance(result, TxnResult) else error is None
             self._network.transcript.note(self._process.name, name, what, "done" if succeeded else "refused")
-            if server.rng.random() < server.faults.lost_answer:
+            if server.rng.random() < server.faults.lost_response:
                 self._network.transcript.note(self._process.name, name, what, "answer lost")
             else:
-                self._network.post(server.process.name, self._process, _complete, answer, result, error)
+                self._network.post(server.process.name, self._process, _complete, response, result, error)
 
         server.perform(work, performed)
 
 
-def _complete(answer: asyncio.Future[Any], result: Any, error: Exception | None) -> None:
-    if answer.done():
+def _complete(response: asyncio.Future[Any], result: Any, error: Exception | None) -> None:
+    if response.done():
         return
     if error is None:
-        answer.set_result(result)
+        response.set_result(result)
     else:
-        answer.set_exception(error)
+        response.set_exception(error)
 
 
 class SimulatedWatch:

@@ -153,17 +153,17 @@ class Network:
 class Pipe:
     """Frames in order from one host to a process. Runs in the context of the one that receives."""
 
-    __slots__ = ("_due", "_network", "_source", "_target", "_under_way")
+    __slots__ = ("_due", "_in_flight", "_network", "_source", "_target")
 
     def __init__(self, network: Network, source: str, target: Process) -> None:
         self._network = network
         self._source = source
         self._target = target
-        self._under_way: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
+        self._in_flight: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
         self._due = 0.0
 
     def send(self, deliver: Callable[..., None], *arguments: Any) -> None:
-        self._under_way.append((deliver, arguments))
+        self._in_flight.append((deliver, arguments))
         self._arrive_later()
 
     def _arrive_later(self) -> None:
@@ -175,16 +175,16 @@ class Pipe:
 
     def lose_some(self) -> None:
         """Of what is under way, any number of the first arrive."""
-        kept = int(self._network.rng.random() * (len(self._under_way) + 1))
-        while len(self._under_way) > kept:
-            self._under_way.pop()
+        kept = int(self._network.rng.random() * (len(self._in_flight) + 1))
+        while len(self._in_flight) > kept:
+            self._in_flight.pop()
 
     def _arrive(self) -> None:
         network = self._network
         if network.is_cut(self._source, self._target.name):
             network.hold(self._source, self._target.name, self._arrive_later)
-        elif self._under_way:
-            deliver, arguments = self._under_way.popleft()
+        elif self._in_flight:
+            deliver, arguments = self._in_flight.popleft()
             deliver(*arguments)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from magnetar.pipelines.sinks import Conflict, SinkAway, SinkRefused
+from magnetar.pipelines.sinks import Conflict, SinkRejected, SinkUnavailable
 
 AWAY, REFUSES = 0.2, 0.02
 """Shares of the calls that fail before they do anything, and of the writes that are refused."""
@@ -37,7 +37,7 @@ class SimulatedTable:
     def write(self, writer: str, after: int, last: int, rows: Any) -> None:
         self._fail(AWAY)
         if self.fails and self._rng.random() < REFUSES:
-            raise SinkRefused("the table does not take these rows")
+            raise SinkRejected("the table does not take these rows")
         if self._numbers.get(writer, 0) != after:
             raise Conflict("another write was faster")
         self._numbers[writer] = last
@@ -46,4 +46,4 @@ class SimulatedTable:
 
     def _fail(self, share: float) -> None:
         if self.fails and self._rng.random() < share:
-            raise SinkAway("the table is away")
+            raise SinkUnavailable("the table is away")

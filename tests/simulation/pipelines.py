@@ -46,7 +46,7 @@ from magnetar.pipelines._sql import queries  # noqa: F401  # Now, and not in eac
 from magnetar.pipelines._state import checkpoint  # Now, and not in each run.
 from magnetar.pipelines._state.changelog import state_topic
 from magnetar.pipelines._tools.admin import reset_pipeline
-from magnetar.pipelines.sinks import SinkRefused
+from magnetar.pipelines.sinks import SinkRejected
 
 NAME, ROWS, COUNTS, WINDOWS = "simulated", "rows", "counts", "windows"
 STATE = state_topic(NAME)
@@ -62,7 +62,7 @@ PART_BYTES = 400
 """Of a part of a commit in half of the runs."""
 LAG_S = 10.0
 """The rows of some keys have times that are up to so much older."""
-CUTS_MAX = 10
+RESHARDS_MAX = 10
 SOON_S, UNNOTICED_S = 4.0, 15.0
 CUTS_S = (1.0, 4.0, 10.0)
 THREAD_S = (0.0, 0.001, 0.02)
@@ -184,7 +184,7 @@ class PipelineSimulation(Simulation):
             running = world.spawn(process, self._run(name, process), name)
             gone = asyncio.ensure_future(world.gone(process))
             await asyncio.wait({running, gone}, return_when=asyncio.FIRST_COMPLETED)
-            if running.done() and (error := running.exception()) is not None and not isinstance(error, SinkRefused):
+            if running.done() and (error := running.exception()) is not None and not isinstance(error, SinkRejected):
                 self._fail(f"run: {name} ended: {error!r}")
             await asyncio.sleep(self._rng.choice([0.01, 1.0, 5.0]) * self._rng.random())
 
@@ -222,7 +222,7 @@ class PipelineSimulation(Simulation):
     async def _cut(self, client: Client) -> None:
         """Splits and merges the shards of the topic."""
         rng, topics, pause_s = self._rng, client.admin.topics, self._rng.choice(CUTS_S)
-        for _ in range(CUTS_MAX):
+        for _ in range(RESHARDS_MAX):
             await asyncio.sleep(rng.expovariate(1 / pause_s))
             if self._is_over:
                 return

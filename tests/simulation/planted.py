@@ -113,7 +113,7 @@ def cursor_deltas_answered_before_the_linking_txn() -> None:
             return
         self.covered_offset = covered_offset
         self.table.stored_are(floors)
-        self._answer()
+        self._response()
         await self._shard.change(self._make_current)
         if self._writer is not None:
             self._writer.abandon()

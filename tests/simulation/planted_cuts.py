@@ -8,7 +8,7 @@ from typing import Any
 
 from magnetar.catalog import layout as shard_layout
 from magnetar.client._fetcher.ancestors import Ancestors
-from magnetar.client._producer import router as client_lanes
+from magnetar.client._producer import router as client_shard_producers
 from magnetar.client._producer.batching import Batch, PendingBatches
 from magnetar.managed_log.closing_task import ClosingTask
 from magnetar.metadata.cluster import shards
@@ -23,13 +23,13 @@ from magnetar.shard.subscriptions.subscription import Subscription
 
 
 def child_begins_at_its_first_parents_end() -> None:
-    heritage = reshard_task.heritage
+    inherited_state = reshard_task.inherited_state
 
     def planted(plan: Any, parents: Sequence[Any], subscriptions: Iterable[Any], now_us: int) -> Any:
         ends = [replace(parent, end_offset=parents[0].end_offset) for parent in parents]
-        return heritage(plan, ends, subscriptions, now_us)
+        return inherited_state(plan, ends, subscriptions, now_us)
 
-    reshard_task.heritage = planted
+    reshard_task.inherited_state = planted
 
 
 def child_without_inherited_sequences() -> None:
@@ -47,14 +47,14 @@ def inherited_sequences_without_their_epoch() -> None:
 
 
 def cut_that_does_not_compare_the_topic() -> None:
-    cut_txn = reshard_task.cut_txn
+    reshard_txn = reshard_task.reshard_txn
 
     def planted(keyspace: Any, topic_revision: int, topic: Any, parents: Any, children: Any) -> Any:
-        txn = cut_txn(keyspace, topic_revision, topic, parents, children)
+        txn = reshard_txn(keyspace, topic_revision, topic, parents, children)
         key = keyspace.topic(topic.topic)
         return replace(txn, compares=tuple(c for c in txn.compares if c.key != key))
 
-    reshard_task.cut_txn = planted
+    reshard_task.reshard_txn = planted
 
 
 def newer_epoch_of_a_range_counts() -> None:
@@ -103,7 +103,7 @@ def drained_before_it_is_durable() -> None:
 
 def followed_under_other_seeks() -> None:
     def planted(self: StreamDispatch, consumer: int) -> bool:
-        return not self.is_barred or consumer in self._followed
+        return not self.is_blocked or consumer in self._followed
 
     StreamDispatch._may_serve = planted  # type: ignore[method-assign]
 
@@ -129,8 +129,8 @@ def uncovered_batch_that_keeps_its_old_sequence() -> None:
     PendingBatches.remove_stored = planted  # type: ignore[method-assign]
 
 
-def lanes_joined_one_after_the_other() -> None:
-    client_lanes.sorted = lambda moved, key: moved  # type: ignore[attr-defined]  # It sorts nothing else.
+def shard_producers_joined_one_after_the_other() -> None:
+    client_shard_producers.sorted = lambda moved, key: moved  # type: ignore[attr-defined]  # It sorts nothing else.
 
 
 def takeover_that_appends_to_a_sealed_shard() -> None:
@@ -180,8 +180,8 @@ def seek_that_passes_over_a_child() -> None:
 
 
 def child_that_forgets_its_parents_time() -> None:
-    heritage = reshard_task.heritage
-    reshard_task.heritage = lambda *arguments: replace(heritage(*arguments), last_time_us=0)
+    inherited_state = reshard_task.inherited_state
+    reshard_task.inherited_state = lambda *arguments: replace(inherited_state(*arguments), last_time_us=0)
 
 
 def acknowledgement_from_before_a_seek() -> None:
@@ -209,7 +209,7 @@ PLANTS: dict[str, Callable[[], None]] = {
     "shard that retires before its parent": shard_that_retires_before_its_parent,
     "acknowledgement that leaves ancestors": acknowledgement_that_leaves_ancestors,
     "uncovered batch that keeps its old sequence": uncovered_batch_that_keeps_its_old_sequence,
-    "lanes joined one after the other": lanes_joined_one_after_the_other,
+    "lanes joined one after the other": shard_producers_joined_one_after_the_other,
     "late cursor that begins at the end": late_cursor_that_begins_at_the_end,
     "seek that passes over a child": seek_that_passes_over_a_child,
     "child that forgets its parents' time": child_that_forgets_its_parents_time,

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Any
 
 from magnetar.client._fetcher.nacks import NackGroup, ShardNacks
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed
-from magnetar.managed_log.cursors.redeliveries import Returned
-from magnetar.managed_log.segments.retention import KeepingRules
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
+from magnetar.managed_log.cursors.redeliveries import Redeliveries
+from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.assignment_task import AssignmentTask
@@ -27,17 +27,17 @@ def delays_lost_at_a_takeover() -> None:
 
 
 def redelivery_before_the_count_is_stored() -> None:
-    give_back = Returned.give_back
+    give_back = Redeliveries.give_back
 
-    def planted(self: Returned, change: Any, *, to_store: bool) -> None:
+    def planted(self: Redeliveries, change: Any, *, to_store: bool) -> None:
         give_back(self, change, to_store=False)
 
-    Returned.give_back = planted  # type: ignore[method-assign]
+    Redeliveries.give_back = planted  # type: ignore[method-assign]
 
 
 def buffered_messages_behind_a_failed_one() -> None:
     """The user gets them, and then the failed one of the same key again."""
-    SubscriptionFeed.withhold = lambda self, slots: None  # type: ignore[method-assign]
+    SubscriptionFetcher.withhold = lambda self, slots: None  # type: ignore[method-assign]
 
 
 def nacks_that_are_not_named_again() -> None:
@@ -64,7 +64,7 @@ def several_suspects_at_a_time() -> None:
 def ttl_takes_what_consumers_have() -> None:
     pass_below = Expiry.pass_below
 
-    def planted(self: Expiry, offset: int, rules: KeepingRules, *, spares_pending: bool) -> set[str]:
+    def planted(self: Expiry, offset: int, rules: RetentionRules, *, spares_pending: bool) -> set[str]:
         return pass_below(self, offset, rules, spares_pending=False)
 
     Expiry.pass_below = planted  # type: ignore[method-assign]

@@ -69,7 +69,7 @@ REMOVED = 0.3
 """Share of the runs in which a bookie is removed at the end."""
 NO_BOOKIE = "bookie99"
 
-Answer = TypeVar("Answer", bound=Message)
+Response = TypeVar("Response", bound=Message)
 
 
 class Workers:
@@ -208,13 +208,17 @@ class Rebalancing:
     async def _apply(self, plan: rebalance_pb2.PlanRebalanceResponse, rate: int) -> str:
         """The operation's id; empty if it was refused, or nothing is known. Asked twice, it is one."""
         request = self._request(plan, rate)
-        answer = await self._ask("ApplyRebalance", request, rebalance_pb2.ApplyRebalanceResponse)
-        if answer is None or self._rng.random() < 0.2:
+        response = await self._ask("ApplyRebalance", request, rebalance_pb2.ApplyRebalanceResponse)
+        if response is None or self._rng.random() < 0.2:
             again = await self._ask("ApplyRebalance", request, rebalance_pb2.ApplyRebalanceResponse)
-            if answer and again and answer.operation.operation.operation_id != again.operation.operation.operation_id:
-                self._fail(f"operation: one order was carried out twice: {answer} {again}")
-            answer = again or answer
-        return answer.operation.operation.operation_id if answer else ""
+            if (
+                response
+                and again
+                and response.operation.operation.operation_id != again.operation.operation.operation_id
+            ):
+                self._fail(f"operation: one order was carried out twice: {response} {again}")
+            response = again or response
+        return response.operation.operation.operation_id if response else ""
 
     def _request(self, plan: rebalance_pb2.PlanRebalanceResponse, rate: int) -> rebalance_pb2.ApplyRebalanceRequest:
         return rebalance_pb2.ApplyRebalanceRequest(
@@ -248,8 +252,8 @@ class Rebalancing:
     async def _roll_back(self) -> None:
         name = self._some_operation(ended=self._rng.random() < 0.8)
         if name:
-            answer = await self._take_back(name, self._rng.choice(RATES))
-            if answer is not None and not self._copies.operations[name].ended_us:
+            response = await self._take_back(name, self._rng.choice(RATES))
+            if response is not None and not self._copies.operations[name].ended_us:
                 self._fail(f"operation: one that had not ended is rolled back: {self._copies.operations[name]}")
 
     async def _take_back(self, name: str, rate: int) -> rebalance_pb2.RollBackRebalanceResponse | None:
@@ -353,13 +357,13 @@ class Rebalancing:
         return await self._ask("ConfigureRepair", request, repair_pb2.ConfigureRepairResponse) is not None
 
     async def _undrained(self) -> bool:
-        answers = [
+        responses = [
             await self._ask(
                 "UndrainBookie", repair_pb2.UndrainBookieRequest(bookie_id=bookie), repair_pb2.UndrainBookieResponse
             )
             for bookie in self._world.bookies()
         ]
-        return None not in answers
+        return None not in responses
 
     async def _all_end(self) -> None:
         """Those that are paused end when they are resumed, or cancelled."""
@@ -395,11 +399,11 @@ class Rebalancing:
         if not moved:
             return
         await self._ended_though_killed()
-        answer = await self._take_back(moved, FAST)
-        if answer is None:
+        response = await self._take_back(moved, FAST)
+        if response is None:
             return
         await self._ended_though_killed()
-        moves = self._copies.moves_of(answer.operation.operation.operation_id)
+        moves = self._copies.moves_of(response.operation.operation.operation_id)
         for ledger_id in {move.ledger_id for move in moves if move.state is MoveState.DONE}:
             # Twice, and by no other process.
             changes = len(self._copies.history[ledger_id]) - lengths[ledger_id]
@@ -416,10 +420,10 @@ class Rebalancing:
             return
         await self._until("shards are not moved", self._ended)
         self._check_arrived(moved)
-        answer = await self._take_back(moved, 0)
-        if answer is not None:
+        response = await self._take_back(moved, 0)
+        if response is not None:
             await self._until("shards are not moved back", self._ended)
-            self._check_arrived(answer.operation.operation.operation_id)
+            self._check_arrived(response.operation.operation.operation_id)
 
     def _check_arrived(self, name: str) -> None:
         """Those that rest meanwhile, and so have no owner, are left out."""
@@ -457,8 +461,8 @@ class Rebalancing:
 
     async def _empty(self, bookie: str) -> bool:
         request = repair_pb2.DrainBookieRequest(bookie_id=bookie)
-        answer = await self._ask("DrainBookie", request, repair_pb2.DrainBookieResponse)
-        return answer is not None and not answer.ledgers
+        response = await self._ask("DrainBookie", request, repair_pb2.DrainBookieResponse)
+        return response is not None and not response.ledgers
 
     async def _is_removed(self, bookie: str) -> bool:
         if await self._world.metadata.store.get(self._world.keyspace.cookie(bookie)) is None:
@@ -499,13 +503,13 @@ class Rebalancing:
     async def _compared(self, ledger_id: int) -> bool:
         """What cannot be read now is asked for again."""
         request = rebalance_pb2.VerifyLedgerRequest(ledger_id=ledger_id)
-        answer = await self._ask("VerifyLedger", request, rebalance_pb2.VerifyLedgerResponse)
+        response = await self._ask("VerifyLedger", request, rebalance_pb2.VerifyLedgerResponse)
         if ledger_id not in self._copies.ledgers:
             return True
-        if answer is None or any("did not return it" in problem for problem in answer.problems):
+        if response is None or any("did not return it" in problem for problem in response.problems):
             return False
-        if answer.problems:
-            self._fail(f"verify: copies differ: ledger={ledger_id} {list(answer.problems)}")
+        if response.problems:
+            self._fail(f"verify: copies differ: ledger={ledger_id} {list(response.problems)}")
         return True
 
     # --- asking ---
@@ -514,7 +518,7 @@ class Rebalancing:
         if await self._call(method, request) is not None:
             self._fail(f"operator: {method} should have been refused: {request}")
 
-    async def _ask(self, method: str, request: Message, kind: type[Answer]) -> Answer | None:
+    async def _ask(self, method: str, request: Message, kind: type[Response]) -> Response | None:
         """None: it was refused, or nothing is known."""
         data = await self._call(method, request)
         return None if data is None else kind.FromString(data)

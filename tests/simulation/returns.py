@@ -26,11 +26,11 @@ from typing import Any
 from simulation.entropy import EPOCH_S
 from simulation.oracle import Oracle
 
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed
-from magnetar.client.consumer import intake_of
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
+from magnetar.client.consumer import topic_consumer_of
 from magnetar.managed_log.cursor_ledger import CursorLedger
 from magnetar.managed_log.cursors.cursor import Cursor, CursorTable
-from magnetar.managed_log.cursors.redeliveries import CursorReturned
+from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
 from magnetar.managed_log.log import ManagedLog
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.v1 import broker_pb2
@@ -120,17 +120,17 @@ class Returns:
         """Its user got the message and still has it. Another consumer gave it back."""
         if consumer not in self._receivers[place] or self._nacked[place][0] is consumer:
             return False
-        feed = intake_of(consumer).feeds.get(place[0])
-        return feed is not None and any(start <= place[1] < end for start, end in feed._progress.held())
+        fetcher = topic_consumer_of(consumer).fetchers.get(place[0])
+        return fetcher is not None and any(start <= place[1] < end for start, end in fetcher._progress.held())
 
-    def arrives(self, feed: SubscriptionFeed, delivery: broker_pb2.Delivery) -> None:
+    def arrives(self, fetcher: SubscriptionFetcher, delivery: broker_pb2.Delivery) -> None:
         """A delivery comes to a client, which drops the messages that it holds already."""
         for failed in self._failed.values():
             for shard, offset in list(failed):
                 if (
-                    shard == feed.shard_id
-                    and any(feed.belongs_to(intake_of(one)) for one in self._receivers[shard, offset])
-                    and any(start <= offset < end for start, end in feed._progress.held())
+                    shard == fetcher.shard_id
+                    and any(fetcher.belongs_to(topic_consumer_of(one)) for one in self._receivers[shard, offset])
+                    and any(start <= offset < end for start, end in fetcher._progress.held())
                     and offset - delivery.first_offset
                     in selection.indices(delivery.selection, parse_header(delivery.batch).count)
                 ):
@@ -171,14 +171,14 @@ class Returns:
 
 def observe_arrivals(queues: Mapping[tuple[str, str], Returns | None]) -> None:
     """`queues`: by topic and subscription."""
-    delivered = SubscriptionFeed.delivered
+    delivered = SubscriptionFetcher.delivered
 
-    def observed(feed: SubscriptionFeed, delivery: broker_pb2.Delivery) -> None:
-        if (returns := queues.get((feed.topic, feed._consumer.subscription))) is not None:
-            returns.arrives(feed, delivery)
-        delivered(feed, delivery)
+    def observed(fetcher: SubscriptionFetcher, delivery: broker_pb2.Delivery) -> None:
+        if (returns := queues.get((fetcher.topic, fetcher._consumer.subscription))) is not None:
+            returns.arrives(fetcher, delivery)
+        delivered(fetcher, delivery)
 
-    SubscriptionFeed.delivered = observed  # type: ignore[method-assign]
+    SubscriptionFetcher.delivered = observed  # type: ignore[method-assign]
 
 
 @dataclass(slots=True)
@@ -188,7 +188,7 @@ class Storing:
 
     table: CursorTable
     cursor: Cursor
-    change: CursorReturned
+    change: CursorRedelivery
     answered: asyncio.Future[None]
     is_taken: bool = False
 
@@ -196,10 +196,10 @@ class Storing:
 def observe(oracle: Oracle) -> None:
     """Number 4, for all queues from now on."""
     give_back, deliver = ManagedLog.give_back, QueueDispatch._deliver_pending
-    take, answer = CursorTable.take, CursorLedger._answer
+    take, response = CursorTable.take, CursorLedger._response
     storing: list[Storing] = []
 
-    def given_back(shard_log: ManagedLog, name: str, change: CursorReturned) -> asyncio.Future[None]:
+    def given_back(shard_log: ManagedLog, name: str, change: CursorRedelivery) -> asyncio.Future[None]:
         answered = give_back(shard_log, name, change)
         if change.count:
             storing.append(Storing(shard_log._cursors.table, shard_log.cursors[name], change, answered))
@@ -212,7 +212,7 @@ def observe(oracle: Oracle) -> None:
 
     def durable(ledger: CursorLedger) -> None:
         storing[:] = [one for one in storing if not (one.is_taken and one.table is ledger.table)]
-        answer(ledger)
+        response(ledger)
 
     def delivered(core: QueueDispatch, consumer: Any, batch: Any, bits: int) -> Any:
         storing[:] = [one for one in storing if not one.answered.done()]
@@ -225,4 +225,4 @@ def observe(oracle: Oracle) -> None:
     ManagedLog.give_back = given_back  # type: ignore[method-assign]
     QueueDispatch._deliver_pending = delivered  # type: ignore[method-assign]
     CursorTable.take = taken  # type: ignore[method-assign]
-    CursorLedger._answer = durable  # type: ignore[method-assign]
+    CursorLedger._response = durable  # type: ignore[method-assign]

@@ -156,7 +156,7 @@ class ServedCall:
         self._server = server
         self._method = method
         self._peer = peer
-        self._inbox = Mailbox()
+        self._receive_queue = Mailbox()
         self._window = Window()
         self._status: tuple[grpc.StatusCode, str, Any] | None = None
         self._gone = False
@@ -178,7 +178,7 @@ class ServedCall:
         if self._request is not None:
             request, self._request = self._request, None
             return request
-        frame = await self._inbox.get()
+        frame = await self._receive_queue.get()
         if frame is None:
             return grpc.aio.EOF
         if self.circuit is not None:
@@ -213,7 +213,7 @@ class ServedCall:
 
     def receive(self, frame: bytes) -> None:
         self._server.arrived(self, self._peer, self._method, frame)
-        self._inbox.put(frame)
+        self._receive_queue.put(frame)
 
     def give(self, size: int) -> None:
         self._window.give(size)
@@ -221,7 +221,7 @@ class ServedCall:
     def lost(self) -> None:
         self._gone = True
         self._window.close()
-        self._inbox.end(asyncio.InvalidStateError("the call is over"))
+        self._receive_queue.end(asyncio.InvalidStateError("the call is over"))
         if self.task is not None:
             self.task.cancel()
 
@@ -237,9 +237,9 @@ class ServedCall:
         else:
             self._finish(None, task.result())
 
-    def _finish(self, status: Any, answer: bytes | None) -> None:
+    def _finish(self, status: Any, response: bytes | None) -> None:
         if self.circuit is not None:
-            self.circuit.to_opener(self._client.finished, status, answer)
+            self.circuit.to_opener(self._client.finished, status, response)
             self.circuit.hang_up(1)
 
 
@@ -258,9 +258,9 @@ class ClientCall:
         self.window = Window()
         self._translate = translate
         self._address = address
-        self._inbox = Mailbox()
+        self._receive_queue = Mailbox()
         self._broken: Exception | None = None
-        self._answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._network = network
         self._process = process
         self._server = listeners.at.get(address)
@@ -280,10 +280,10 @@ class ClientCall:
         served.circuit = self._circuit
         self._circuit.to_answerer(served.begin, self, request)
 
-    async def answer(self, timeout_s: float) -> bytes:
+    async def response(self, timeout_s: float) -> bytes:
         try:
             async with asyncio.timeout(timeout_s):
-                return await self._answer
+                return await self._response
         except TimeoutError:
             raise self._translate(_error(grpc.StatusCode.DEADLINE_EXCEEDED, "too late")) from None
         finally:
@@ -299,7 +299,7 @@ class ClientCall:
             raise self._broken
 
     async def read(self) -> bytes | None:
-        frame = await self._inbox.get()
+        frame = await self._receive_queue.get()
         if frame is not None and self._circuit is not None and self._served is not None:
             self._circuit.to_answerer(self._served.give, len(frame))
         return frame
@@ -312,15 +312,15 @@ class ClientCall:
 
     def receive(self, frame: bytes) -> None:
         self._network.transcript.note(self._process.name, "<-", self._address, self._method[-7:], len(frame))
-        self._inbox.put(frame)
+        self._receive_queue.put(frame)
 
-    def finished(self, status: Any, answer: bytes | None) -> None:
+    def finished(self, status: Any, response: bytes | None) -> None:
         if status is not None:
             self._break(self._translate(_error(*status)))
             return
-        if not self._answer.done():
-            self._answer.set_result(answer or b"")
-        self._inbox.end(None)
+        if not self._response.done():
+            self._response.set_result(response or b"")
+        self._receive_queue.end(None)
         self.window.close()
 
     def _lost(self) -> None:
@@ -332,11 +332,11 @@ class ClientCall:
     def _break(self, refused: Exception) -> None:
         if self._broken is None:
             self._broken = refused
-            self._inbox.end(refused)
+            self._receive_queue.end(refused)
             self.window.close()
-            if not self._answer.done():
-                self._answer.set_exception(refused)
-                self._answer.exception()
+            if not self._response.done():
+                self._response.set_exception(refused)
+                self._response.exception()
 
     def _hang_up(self) -> None:
         if self._circuit is not None:
@@ -354,14 +354,14 @@ class SimulatedRpc:
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
         call = self._call(address, method)
         call.open(request)
-        return await call.answer(timeout_s)
+        return await call.response(timeout_s)
 
     def stream(self, address: str, method: str) -> ClientCall:
         call = self._call(address, method)
         call.open(None)
         return call
 
-    def answers(self, address: str, method: str, request: bytes) -> ClientCall:
+    def responses(self, address: str, method: str, request: bytes) -> ClientCall:
         call = self._call(address, method)
         call.open(request)
         return call
@@ -392,7 +392,7 @@ class SimulatedChannel:
                 self._network, self._process, self._listeners, self._address, method, translate=lambda error: error
             )
             call.open(request)
-            return await call.answer(timeout)
+            return await call.response(timeout)
 
         return call
 

@@ -33,7 +33,7 @@ from magnetar.client import (
     SubscriptionNotFound,
 )
 from magnetar.client.client import Client
-from magnetar.client.consumer import Consumer, QueueConsumer, intake_of
+from magnetar.client.consumer import Consumer, QueueConsumer, topic_consumer_of
 from magnetar.client.message import Message
 from magnetar.client.producer import Producer
 from magnetar.metadata.model.codec import decode_topic
@@ -458,7 +458,7 @@ class Consuming:
                         place, certain = place_of(message), partial(actor.world.certain_since, message.id.shard)
                         self._returns.received(place, message.redelivery_count, consumer, opened_at, certain)
                 if messages and actor.take():
-                    await self._answer(consumer, messages, answered)
+                    await self._response(consumer, messages, answered)
                 if self._subscription == "seeks" and actor.rng.random() < 0.15 and actor.take():
                     await self._seek(consumer)
                 if actor.rng.random() < 0.05:
@@ -501,7 +501,7 @@ class Consuming:
         again = self._subscription != "seeks" and (shard, offset) in answered
         self._oracle.received(shard, offset, opened_at, again=again, certain=partial(world.certain_since, shard))
 
-    async def _answer(self, consumer: Consumer, messages: list[Message], answered: set[tuple[int, int]]) -> None:
+    async def _response(self, consumer: Consumer, messages: list[Message], answered: set[tuple[int, int]]) -> None:
         """Acknowledges all, some, or gives back."""
         rng = self._actor.rng
         if isinstance(consumer, QueueConsumer):
@@ -536,17 +536,17 @@ class Consuming:
         """At once, with a delay, or as the consumer decides."""
         rng, now, returns = self._actor.rng, self._actor.oracle.now(), self._returns
         delay = None if returns is None else rng.choice([None, 0.0, 1.0, 4.0])
-        world, answers = self._actor.world, []
+        world, responses = self._actor.world, []
         alone = {shard: world.served_alone(shard) != 0 for shard, _ in map(place_of, messages)}
-        name = intake_of(consumer).consumer_name
+        name = topic_consumer_of(consumer).consumer_name
         world.moments.gives_back(self._actor.name, messages[0].id.shard)
         for message in messages:
             if returns is not None and world.has_pending(name, self._subscription, *place_of(message)):
                 returns.gives_back(place_of(message), consumer, message.redelivery_count)
-            answers.append(consumer.nack(message, delay))
+            responses.append(consumer.nack(message, delay))
         if rng.random() < 0.5:
-            for message, answer in zip(messages, answers, strict=True):
-                await answer
+            for message, response in zip(messages, responses, strict=True):
+                await response
                 if returns is not None and delay:
                     shard, offset = place_of(message)
                     # Else another consumer has it, and it did not fail.
@@ -573,7 +573,10 @@ class Consuming:
         await consumer.seek(position)
         world = self._actor.world
         was_cut = position is EARLIEST and world.boundaries.lineages.was_cut(self._topic)
-        heard = {feed.shard_id: feed._progress.times_sought for feed in intake_of(consumer).subscription_feeds}
+        heard = {
+            fetcher.shard_id: fetcher._progress.times_sought
+            for fetcher in topic_consumer_of(consumer).subscription_fetchers
+        }
         number = max(heard.values(), default=0)
         for shard, offset in targets.items():
             cursor = world.cursor(shard, self._subscription)

@@ -28,7 +28,7 @@ from simulation.rpc import Listeners, SimulatedChannel, SimulatedRpc, server_at
 from simulation.transcript import Transcript
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.bookie.storage.cookies import BookieRefusal
+from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.broker.broker import Broker
 from magnetar.client.client import Client
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
@@ -54,7 +54,7 @@ CLIENT_TIMEOUT_S = 60.0
 SHARE_AFTER_S = 2.0
 DAY_US = 24 * 3_600 * 1_000_000
 
-NOT_YET = (MetadataError, BookieRefusal, IdInUse)
+NOT_YET = (MetadataError, BookieStartError, IdInUse)
 """What a server may end with at its start: it is started again."""
 
 

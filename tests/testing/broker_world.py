@@ -18,7 +18,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.metadata.model.levels import FEATURES
-from magnetar.node.authorization import Gate
+from magnetar.node.authorization import Authorizer
 from magnetar.node.settings import BrokerSettings
 from magnetar.rpc.channel import error_of
 from magnetar.v1 import admin_pb2, broker_pb2, common_pb2
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 TOPIC = "public/default/orders"
 PATIENCE_S = 20.0
 
-AnswerT = TypeVar("AnswerT", bound=Message)
+ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 class Cluster(BookieCluster):
@@ -53,12 +53,12 @@ class Cluster(BookieCluster):
         name: str = "broker0",
         *,
         registry: CollectorRegistry | None = None,
-        gate: Gate | None = None,
+        gate: Authorizer | None = None,
         encrypted: ServerCertificate | None = None,
         **settings: Any,
     ) -> Broker:
         from magnetar.broker.broker import Broker
-        from magnetar.kafka.server import KafkaDoor
+        from magnetar.kafka.server import KafkaServer
         from magnetar.roles.schedule_client import schedule_client
 
         directory = self.new_directory()
@@ -75,7 +75,7 @@ class Cluster(BookieCluster):
             gate=gate,
             schedule_target=schedule_client,
             encrypted=encrypted,
-            kafka=KafkaDoor(self.store, KEYSPACE, None, encrypted and encrypted.context)
+            kafka=KafkaServer(self.store, KEYSPACE, None, encrypted and encrypted.context)
             if "kafka_listen" in settings
             else None,
         )
@@ -131,8 +131,8 @@ class Calls:
         self.channel = channel
 
     async def raw(self, service: str, method: str, data: bytes) -> bytes:
-        answer: bytes = await self.channel.unary_unary(f"/magnetar.v1.{service}/{method}")(data)
-        return answer
+        response: bytes = await self.channel.unary_unary(f"/magnetar.v1.{service}/{method}")(data)
+        return response
 
     async def resolve(self, topic: str = TOPIC, create: bool = True, **role: Any) -> broker_pb2.Layout:
         request = broker_pb2.ResolveRequest(topic=topic, create=create, **role)
@@ -146,8 +146,8 @@ class Calls:
             await self.raw("BrokerService", "RegisterProducer", request.SerializeToString())
         )
 
-    async def admin(self, method: str, request: Message, answer: type[AnswerT]) -> AnswerT:
-        return answer.FromString(await self.raw("AdminService", method, request.SerializeToString()))
+    async def admin(self, method: str, request: Message, response: type[ResponseT]) -> ResponseT:
+        return response.FromString(await self.raw("AdminService", method, request.SerializeToString()))
 
     async def create_topic(
         self, topic: str = TOPIC, shards: int = 1, partitions: int = 0
@@ -232,7 +232,7 @@ class ProduceClient(Stream):
     async def publish(self, *batches: bytes, handle: int = 1) -> None:
         await self.send(batches=broker_pb2.ProduceBatches(handles=[handle] * len(batches), batches=batches))
 
-    async def answers(self, count: int) -> list[tuple[int, int, int, int]]:
+    async def responses(self, count: int) -> list[tuple[int, int, int, int]]:
         """What is reported as stored next: handle, first and last sequence, first offset."""
         await self.until(lambda: len(self.stored) >= count or bool(self.errors))
         assert len(self.stored) >= count, self.errors

@@ -30,7 +30,7 @@ class ConsumeClient(Stream):
         super().__init__(calls, "Consume", broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse)
         self.opened: list[broker_pb2.SubscriptionOpened] = []
         self.deliveries: list[broker_pb2.Delivery] = []
-        self.answers: dict[int, broker_pb2.AckResult] = {}
+        self.responses: dict[int, broker_pb2.AckResult] = {}
         self.errors: list[broker_pb2.ConsumerError] = []
         self.notices: list[broker_pb2.ConsumerNotice] = []
         self.frames: list[broker_pb2.ConsumeResponse] = []
@@ -122,7 +122,7 @@ class ConsumeClient(Stream):
             positions=positions,  # type: ignore[arg-type]
         )
         await self.send(acks=[item])
-        return await self.answer(request_id) if request_id else None
+        return await self.response(request_id) if request_id else None
 
     async def nack(
         self,
@@ -143,24 +143,24 @@ class ConsumeClient(Stream):
             positions=positions,  # type: ignore[arg-type]
         )
         await self.send(nacks=[item])
-        return await self.answer(request_id) if request_id else None
+        return await self.response(request_id) if request_id else None
 
     async def seek(
         self, position: metadata_pb2.StartPosition, handle: int = 1, request_id: int = 99, mark: bytes = b""
     ) -> broker_pb2.AckResult:
         """With a mark it seeks the whole subscription."""
         await self.send(seeks=[broker_pb2.Seek(handle=handle, request_id=request_id, position=position, mark=mark)])
-        return await self.answer(request_id)
+        return await self.response(request_id)
 
     async def close(
         self, handle: int = 1, request_id: int = 98, taken: Iterable[tuple[int, int]] = ()
     ) -> broker_pb2.AckResult:
         await self.send(close=[broker_pb2.CloseConsumer(handle=handle, request_id=request_id, taken=ranges_of(taken))])
-        return await self.answer(request_id)
+        return await self.response(request_id)
 
-    async def answer(self, request_id: int) -> broker_pb2.AckResult:
-        await self.until(lambda: request_id in self.answers)
-        return self.answers.pop(request_id)
+    async def response(self, request_id: int) -> broker_pb2.AckResult:
+        await self.until(lambda: request_id in self.responses)
+        return self.responses.pop(request_id)
 
     async def offsets(self, count: int, batch_size: int = 10, handle: int = 1) -> list[int]:
         """The offsets of the next deliveries on the handle, in order of arrival: at least `count`."""
@@ -215,6 +215,6 @@ class ConsumeClient(Stream):
             self.frames.append(frame)
             self.opened.extend(frame.opened)
             self.deliveries.extend(frame.deliveries)
-            self.answers.update((answer.request_id, answer) for answer in frame.acks)
+            self.responses.update((response.request_id, response) for response in frame.acks)
             self.errors.extend(frame.errors)
             self.notices.extend(frame.notices)

@@ -17,10 +17,10 @@ PASSED_ON = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
 
 def main(connection: socket.socket, command: str, arguments: list[str]) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON)
-    status, answers = os.pipe()
+    status, responses = os.pipe()
     request = {"command": command, "arguments": arguments, "environment": dict(os.environ), "folder": os.getcwd()}
-    socket.send_fds(connection, [json.dumps(request).encode()], [0, 1, 2, answers])
-    os.close(answers)
+    socket.send_fds(connection, [json.dumps(request).encode()], [0, 1, 2, responses])
+    os.close(responses)
     pid = int.from_bytes(os.read(status, NUMBER_BYTES))
 
     def pass_on(number: int, _: object) -> None:

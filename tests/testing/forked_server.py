@@ -48,10 +48,10 @@ class ForkedServer(subprocess.Popen[Any]):
             "environment": dict(env or os.environ),
             "folder": str(cwd or Path.cwd()),
         }
-        self._status, answers = os.pipe()
+        self._status, responses = os.pipe()
         given = [own if one == -1 else one for own, one in enumerate((stdin, stdout, stderr))]
-        socket.send_fds(_forking_process(), [json.dumps(request).encode()], [*given, answers])
-        os.close(answers)
+        socket.send_fds(_forking_process(), [json.dumps(request).encode()], [*given, responses])
+        os.close(responses)
         for end_of_server, our_end in ((stdin, to_stdin), (stdout, from_stdout), (stderr, from_stderr)):
             if our_end != -1:
                 os.close(end_of_server)
@@ -143,14 +143,14 @@ def _import_commands() -> None:
 
 
 def _start_and_report(request: dict[str, Any], descriptors: list[int], by_import: dict[str, str]) -> None:
-    *standard, answers = descriptors
+    *standard, responses = descriptors
     if pid := os.fork():
         for descriptor in standard:
             os.close(descriptor)
-        os.write(answers, pid.to_bytes(NUMBER_BYTES))
-        os.write(answers, os.waitpid(pid, 0)[1].to_bytes(NUMBER_BYTES))
+        os.write(responses, pid.to_bytes(NUMBER_BYTES))
+        os.write(responses, os.waitpid(pid, 0)[1].to_bytes(NUMBER_BYTES))
         os._exit(0)
-    os.close(answers)
+    os.close(responses)
     for number, descriptor in enumerate(standard):
         os.dup2(descriptor, number)
         os.close(descriptor)

@@ -58,13 +58,13 @@ class GroupClient(RawKafkaClient):
             "member_id": self.member_id, "protocol_type": "consumer",
             "protocols": [{"name": "range", "metadata": b"\0\1\0\0\0\1\0\6orders\0\0\0\0"}],
         }  # fmt: skip
-        answer = await self.ask(ApiKey.JOIN_GROUP, **request | changes)
-        if answer["error_code"] == ErrorCode.MEMBER_ID_REQUIRED:
-            self.member_id = answer["member_id"]
+        response = await self.ask(ApiKey.JOIN_GROUP, **request | changes)
+        if response["error_code"] == ErrorCode.MEMBER_ID_REQUIRED:
+            self.member_id = response["member_id"]
             return await self.join(**changes)
-        if answer["error_code"] == ErrorCode.NONE:
-            self.member_id, self.generation = answer["member_id"], answer["generation_id"]
-        return answer
+        if response["error_code"] == ErrorCode.NONE:
+            self.member_id, self.generation = response["member_id"], response["generation_id"]
+        return response
 
     async def sync(self, **assignments):
         assigned = [{"member_id": member, "assignment": data} for member, data in assignments.items()]
@@ -81,16 +81,16 @@ class GroupClient(RawKafkaClient):
 
     async def commit(self, offset, topic="orders", partition=0):
         partitions = [{"partition_index": partition, "committed_offset": offset, "committed_metadata": "mark"}]
-        answer = await self.ask(
+        response = await self.ask(
             ApiKey.OFFSET_COMMIT, group_id=GROUP, member_id=self.member_id,
             generation_id_or_member_epoch=self.generation, topics=[{"name": topic, "partitions": partitions}],
         )  # fmt: skip
-        return answer["topics"][0]["partitions"][0]["error_code"]
+        return response["topics"][0]["partitions"][0]["error_code"]
 
     async def committed(self, topic="orders", partition=0):
         asked = [{"name": topic, "partition_indexes": [partition]}]
-        answer = await self.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=asked)
-        [found] = answer["topics"][0]["partitions"]
+        response = await self.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=asked)
+        [found] = response["topics"][0]["partitions"]
         # Also for a topic that was deleted: a consumer in Java ends for good at an error of a partition.
-        assert answer["error_code"] == found["error_code"] == ErrorCode.NONE
+        assert response["error_code"] == found["error_code"] == ErrorCode.NONE
         return found["committed_offset"]

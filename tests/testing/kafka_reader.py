@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from magnetar.kafka.handlers.fetch import FetchRequests
 from magnetar.kafka.handlers.list_offsets import OffsetRequests
 from magnetar.kafka.handlers.produce import ProduceRequests
-from magnetar.kafka.network.response_memory import UnreadAnswers
+from magnetar.kafka.network.response_memory import UnreadResponses
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.protocol.apis import ApiKey, KafkaConnection, KafkaRequest
@@ -24,7 +24,7 @@ class KafkaReader:
     def __init__(self, broker: Broker) -> None:
         self.connection = KafkaConnection()
         self.converted = ConvertedBatches()
-        self.unread = UnreadAnswers()
+        self.unread = UnreadResponses()
         readable = ReadablePartitions(broker)
         self._handlers = {
             **ProduceRequests(broker).handlers(),
@@ -33,16 +33,16 @@ class KafkaReader:
         }
 
     async def call(self, key: int, **body: Any) -> Any:
-        answer: Any = await self._handlers[key](KafkaRequest(key, 9, "test", body, self.connection))
-        return await answer if isinstance(answer, asyncio.Future) else answer
+        response: Any = await self._handlers[key](KafkaRequest(key, 9, "test", body, self.connection))
+        return await response if isinstance(response, asyncio.Future) else response
 
     async def publish(self, records: bytes, partition: int = 0, topic: str = "orders") -> int:
         """The first offset."""
         data = [{"name": topic, "partition_data": [{"index": partition, "records": memoryview(records)}]}]
-        answer = await self.call(ApiKey.PRODUCE, acks=-1, timeout_ms=30_000, topic_data=data)
-        (partition_answer,) = answer["responses"][0]["partition_responses"]
-        assert partition_answer["error_code"] == 0
-        offset: int = partition_answer["base_offset"]
+        response = await self.call(ApiKey.PRODUCE, acks=-1, timeout_ms=30_000, topic_data=data)
+        (partition_response,) = response["responses"][0]["partition_responses"]
+        assert partition_response["error_code"] == 0
+        offset: int = partition_response["base_offset"]
         return offset
 
     async def fetch(
@@ -59,14 +59,14 @@ class KafkaReader:
             {"partition": number, "fetch_offset": offset, "partition_max_bytes": partition_bytes}
             for number, offset in enumerate(offsets)
         ]
-        answer = await self.call(
+        response = await self.call(
             ApiKey.FETCH,
             min_bytes=min_bytes,
             max_wait_ms=max_wait_ms,
             max_bytes=max_bytes,
             topics=[{"topic": topic, "partitions": partitions}],
         )
-        (found,) = answer["responses"]
+        (found,) = response["responses"]
         result: list[dict[str, Any]] = found["partitions"]
         return result
 
@@ -79,6 +79,6 @@ class KafkaReader:
     async def offset_at(self, timestamp: int, partition: int = 0, topic: str = "orders") -> tuple[int, int, int]:
         """Error, offset and timestamp."""
         asked = [{"partition_index": partition, "timestamp": timestamp}]
-        answer = await self.call(ApiKey.LIST_OFFSETS, topics=[{"name": topic, "partitions": asked}])
-        (found,) = answer["topics"][0]["partitions"]
+        response = await self.call(ApiKey.LIST_OFFSETS, topics=[{"name": topic, "partitions": asked}])
+        (found,) = response["topics"][0]["partitions"]
         return found.get("error_code", 0), found.get("offset", -1), found.get("timestamp", -1)

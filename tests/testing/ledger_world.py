@@ -13,15 +13,15 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from magnetar.bookie.admission import (
+    AdmissionResult,
     Conditions,
     Fence,
     Item,
-    Judgement,
     ReadConditions,
     Remove,
-    judge,
-    judge_lac,
-    judge_read,
+    admit,
+    admit_lac_read,
+    admit_read,
     needed_lookups,
     unknown_lac,
     unknown_read,
@@ -56,8 +56,8 @@ from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
     AddStatus,
-    EntryAnswer,
     EntryOutcome,
+    EntryReply,
     LacQuery,
     LacResult,
     ReadGroup,
@@ -134,7 +134,7 @@ class SimBookie:
         match request:
             case AddGroup():
                 try:
-                    return self._judge(check_add(request)).verdicts[0]  # type: ignore[return-value]
+                    return self._admit(check_add(request)).verdicts[0]  # type: ignore[return-value]
                 except DamagedEnvelope as damage:
                     return AddResult(AddStatus.MALFORMED, str(damage))
             case ReadGroup():
@@ -143,11 +143,13 @@ class SimBookie:
             case LacQuery():
                 refusal = self._fence(request) if request.fence else ""
                 state = self._state(request.ledger_id)
-                return unknown_lac(refusal) if refusal else judge_lac(request.token, state, self._read_conditions())
+                return (
+                    unknown_lac(refusal) if refusal else admit_lac_read(request.token, state, self._read_conditions())
+                )
 
     def delete(self, ledger_id: int) -> None:
         """As the collector does with a ledger that no record assigns to this bookie."""
-        self._judge(Remove(ledger_id, now_us=1))
+        self._admit(Remove(ledger_id, now_us=1))
 
     def wipe(self) -> None:
         """Its disk was replaced by an empty one."""
@@ -155,26 +157,26 @@ class SimBookie:
         self.marks.clear()
 
     def _fence(self, request: ReadGroup | LacQuery) -> str:
-        verdict = self._judge(Fence(request.ledger_id, request.epoch, request.token)).verdicts[0]
+        verdict = self._admit(Fence(request.ledger_id, request.epoch, request.token)).verdicts[0]
         return verdict.refusal  # type: ignore[union-attr]
 
-    def _judge(self, item: Item) -> Judgement:
+    def _admit(self, item: Item) -> AdmissionResult:
         ledger_id = item.ledger_id  # type: ignore[union-attr]
         states = {ledger_id: self._state(ledger_id)}
         stored = {key: self.entries.get(key) for key in needed_lookups([item], states)}
         conditions = Conditions(self.floor, self.read_only, False, self.collecting)
-        judgement = judge([item], states, stored, conditions)
-        writes = judgement.writes
+        admission = admit([item], states, stored, conditions)
+        writes = admission.writes
         for deleted in writes.deleted:
             self.entries = {key: data for key, data in self.entries.items() if key[0] != deleted}
         self.entries.update({(ledger, entry): data for ledger, entry, data in writes.entries})
         self.marks.update(writes.marks)
-        return judgement
+        return admission
 
     def _read(self, group: ReadGroup) -> ReadResult:
         ids = range(group.first_entry, group.last_entry + 1)
         values = [verified(self.entries.get((group.ledger_id, i)), group.ledger_id, i) for i in ids]
-        return judge_read(group.token, values, self.marks.get(group.ledger_id), self._read_conditions())
+        return admit_read(group.token, values, self.marks.get(group.ledger_id), self._read_conditions())
 
     def damage(self, entry_id: int) -> None:
         data = self.entries[LEDGER, entry_id]
@@ -207,9 +209,9 @@ class Call:
     def unanswered(self) -> Result:
         match self.request:
             case AddGroup():
-                return AddResult(AddStatus.NO_ANSWER, "connection lost")
+                return AddResult(AddStatus.NO_RESPONSE, "connection lost")
             case ReadGroup():
-                return ReadResult((EntryAnswer(EntryOutcome.UNKNOWN),), "connection lost")
+                return ReadResult((EntryReply(EntryOutcome.UNKNOWN),), "connection lost")
             case LacQuery():
                 return LacResult(EntryOutcome.UNKNOWN, message="connection lost")
 
@@ -223,7 +225,7 @@ class Actor:
         self.wake_at = inf
         self.over = False
 
-    def answer(self, call: Call, result: Result) -> None:
+    def response(self, call: Call, result: Result) -> None:
         raise NotImplementedError
 
     def tick(self) -> None:
@@ -309,7 +311,7 @@ class WriterActor(Actor):
             self.core.add(payload)
         self._did(self.core.flush(self.world.now))
 
-    def answer(self, call: Call, result: Result) -> None:
+    def response(self, call: Call, result: Result) -> None:
         assert isinstance(result, AddResult)
         self._did(self.core.answered(call.sequence, result, self.world.now))
 
@@ -329,7 +331,7 @@ class WriterActor(Actor):
         assert applied is None
         self.commits[0] = (commit, self.world.compare_and_set(commit.old, commit.new))
 
-    def answer_commit(self) -> None:
+    def response_commit(self) -> None:
         _, applied = self.commits.pop(0)
         assert applied is not None
         self._did(self.core.committed(CommitOutcome.COMMITTED if applied else CommitOutcome.LOST, self.world.now))
@@ -358,7 +360,7 @@ class RecovererActor(Actor):
         self.undecided: Undecided | None = None
         self._did(self.core.begin(world.now))
 
-    def answer(self, call: Call, result: Result) -> None:
+    def response(self, call: Call, result: Result) -> None:
         match result:
             case AddResult():
                 self._did(self.core.add_answered(call.sequence, result, self.world.now))
@@ -400,9 +402,9 @@ class ReaderActor(Actor):
         self.outcome: Found | NotFound | None = None
         self._did(self.core.begin(world.now))
 
-    def answer(self, call: Call, result: Result) -> None:
+    def response(self, call: Call, result: Result) -> None:
         assert isinstance(result, ReadResult)
-        self._did(self.core.answered(call.sequence, result.answers, result.message, self.world.now))
+        self._did(self.core.answered(call.sequence, result.responses, result.message, self.world.now))
 
     def tick(self) -> None:
         self.wake_at = inf
@@ -513,17 +515,17 @@ class World:
         assert call.result is None
         call.result = self.bookies[call.bookie].handle(call.request)
 
-    def answer(self, call: Call) -> None:
+    def response(self, call: Call) -> None:
         assert call.result is not None
         self.calls.remove(call)
-        self.note(f"  {call.bookie} answers {call.actor.name}: {_answer_text(call)}")
-        call.actor.answer(call, call.result)
+        self.note(f"  {call.bookie} answers {call.actor.name}: {_response_text(call)}")
+        call.actor.response(call, call.result)
         self.check()
 
     def lose(self, call: Call) -> None:
         """No answer, whether it was handled or not."""
         self.calls.remove(call)
-        call.actor.answer(call, call.unanswered())
+        call.actor.response(call, call.unanswered())
         self.check()
 
     def deliver(self, actor: str = "", bookie: str = "", count: int | None = None) -> None:
@@ -532,7 +534,7 @@ class World:
             if call in self.calls:
                 if call.result is None:
                     self.handle(call)
-                self.answer(call)
+                self.response(call)
 
     def run(self, actor: str = "", without: Sequence[str] = ()) -> None:
         """Delivers until no call is open except those to the bookies `without`."""
@@ -542,7 +544,7 @@ class World:
                 return
             if calls[0].result is None:
                 self.handle(calls[0])
-            self.answer(calls[0])
+            self.response(calls[0])
         raise AssertionError("the actors never stop calling")
 
     def pass_time(self, seconds: float) -> None:
@@ -599,7 +601,7 @@ class World:
         return [value for value in values if isinstance(value, bytes)]
 
 
-def _answer_text(call: Call) -> str:
+def _response_text(call: Call) -> str:
     match call.result:
         case AddResult(status, _):
             return status.name
@@ -607,9 +609,9 @@ def _answer_text(call: Call) -> str:
             return f"lac {lac}, last entry {last}"
         case LacResult(outcome):
             return outcome.name
-        case ReadResult(answers):
+        case ReadResult(responses):
             assert isinstance(call.request, ReadGroup)
-            return _runs([answer.outcome for answer in answers], call.request.first_entry)
+            return _runs([response.outcome for response in responses], call.request.first_entry)
         case _:
             raise AssertionError("not handled")
 

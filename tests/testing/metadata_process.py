@@ -58,17 +58,17 @@ class MetadataProcess:
         assert self._process is not None
         self._process.send_signal(signal.SIGCONT)
 
-    def call(self, method: str, request: Any, answer: Callable[[], Any]) -> Any:
+    def call(self, method: str, request: Any, response: Callable[[], Any]) -> Any:
         with grpc.insecure_channel(self.address) as channel:
-            return answer().FromString(
+            return response().FromString(
                 channel.unary_unary(f"/etcdserverpb.{method}")(
                     request.SerializeToString(), timeout=WAIT_S, wait_for_ready=True
                 )
             )
 
     def revision(self) -> int:
-        answer = self.call("KV/Range", pb.RangeRequest(key=b"x"), pb.RangeResponse)
-        return int(answer.header.revision)
+        response = self.call("KV/Range", pb.RangeRequest(key=b"x"), pb.RangeResponse)
+        return int(response.header.revision)
 
     def delete_all(self) -> None:
         self.call("KV/DeleteRange", pb.DeleteRangeRequest(key=b"\0", range_end=b"\0"), pb.DeleteRangeResponse)

@@ -8,9 +8,9 @@ from magnetar.v1 import broker_pb2
 
 class RecordedOutbox:
     def __init__(self) -> None:
-        self.room: list[bool] = []
+        self.capacity: list[bool] = []
         self.items = 0
-        self.outbox = Outbox(self._count_item, self.room.append)
+        self.outbox = Outbox(self._count_item, self.capacity.append)
 
     def _count_item(self) -> None:
         self.items += 1

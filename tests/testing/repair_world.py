@@ -209,7 +209,7 @@ class RepairWorld(BookieCluster):
             entries: list[bytes | None] = []
             while len(entries) <= record.last_entry:
                 read = ReadGroup(record.ledger_id, record.epoch, record.token, len(entries), record.last_entry)
-                entries += [answer.entry for answer in (await self.local(name).read(read)).answers]
+                entries += [response.entry for response in (await self.local(name).read(read)).responses]
             found[name] = entries
         return found
 

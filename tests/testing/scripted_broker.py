@@ -256,7 +256,7 @@ class ScriptedCluster:
             shard.owner._dispatch(shard)
         return child
 
-    def answer(self, shard: Shard) -> None:
+    def response(self, shard: Shard) -> None:
         """Confirm what was stored silently, to each producer that is open."""
         for producer in shard.producers.values():
             stream, handle = producer.stream  # type: ignore[misc]
@@ -667,8 +667,8 @@ class ScriptedBroker:
             session = stream.sessions.get(close.handle)
             if session is not None:
                 self._detach(session)
-            answer = broker_pb2.AckResult(request_id=close.request_id, error=self.cluster.on_close())
-            stream.send(broker_pb2.ConsumeResponse(acks=[answer]))
+            response = broker_pb2.AckResult(request_id=close.request_id, error=self.cluster.on_close())
+            stream.send(broker_pb2.ConsumeResponse(acks=[response]))
         for topic in self.cluster.topics.values():
             for shard in topic.shards.values():
                 for state in shard.subscriptions.values():

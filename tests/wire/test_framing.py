@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from magnetar.ledger.transport.bookie_rpc import AddGroup, EntryAnswer, EntryOutcome, ReadResult
+from magnetar.ledger.transport.bookie_rpc import AddGroup, EntryOutcome, EntryReply, ReadResult
 from magnetar.ledger.transport.bookie_wire import (
     adds_from_frame,
     encode_read_result,
@@ -48,8 +48,8 @@ def test_groups_of_adds_are_read_back(groups: list[list[bytes]]) -> None:
 @PROPERTY
 @given(ENTRIES)
 def test_answers_with_entries_are_read_back(entries: list[bytes]) -> None:
-    have = [EntryAnswer(EntryOutcome.HAVE, entry) for entry in entries]
-    result = ReadResult((*have, EntryAnswer(EntryOutcome.UNKNOWN)), "the last one is damaged")
+    have = [EntryReply(EntryOutcome.HAVE, entry) for entry in entries]
+    result = ReadResult((*have, EntryReply(EntryOutcome.UNKNOWN)), "the last one is damaged")
     [read] = pb.ReadEntriesResponse.FromString(frame_of_items([encode_read_result(7, result)])).results
     assert read.request_id == 7
     assert read_result_from_message(read) == result

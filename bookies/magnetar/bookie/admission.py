@@ -28,8 +28,8 @@ from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
     AddStatus,
-    EntryAnswer,
     EntryOutcome,
+    EntryReply,
     LacResult,
     ReadResult,
 )
@@ -120,7 +120,7 @@ class Conditions(NamedTuple):
 
 
 @dataclass(slots=True)
-class Judgement:
+class AdmissionResult:
     """Verdicts in the order of the items; the writes that must be durable before they are sent; the new states."""
 
     verdicts: list[Verdict] = field(default_factory=list)
@@ -130,7 +130,7 @@ class Judgement:
 
 
 def needed_lookups(items: Sequence[Item], states: Mapping[int, LedgerStatus]) -> list[tuple[int, int]]:
-    """The stored entries that `judge` must see. Appends need none: their ids are above all that is stored."""
+    """The stored entries that `admit` must see. Appends need none: their ids are above all that is stored."""
     keys: list[tuple[int, int]] = []
     for item in items:
         if isinstance(item, Add):
@@ -141,14 +141,14 @@ def needed_lookups(items: Sequence[Item], states: Mapping[int, LedgerStatus]) ->
     return keys
 
 
-def judge(
+def admit(
     items: Sequence[Item],
     states: Mapping[int, LedgerStatus],
     stored: Mapping[tuple[int, int], bytes | Damaged | None],
     conditions: Conditions,
-) -> Judgement:
+) -> AdmissionResult:
     """Judges one group. `states` holds every ledger of the items, `stored` what `needed_lookups` asked for."""
-    return _Judge(states, stored, conditions).judge(items)
+    return _Admission(states, stored, conditions).admit(items)
 
 
 class _Ledger:
@@ -161,7 +161,7 @@ class _Ledger:
         self.added: dict[int, bytes] = {}
 
 
-class _Judge:
+class _Admission:
     def __init__(
         self,
         states: Mapping[int, LedgerStatus],
@@ -172,12 +172,12 @@ class _Judge:
         self._stored = stored
         self._conditions = conditions
         self._ledgers: dict[int, _Ledger] = {}
-        self._result = Judgement()
+        self._result = AdmissionResult()
 
-    def judge(self, items: Sequence[Item]) -> Judgement:
+    def admit(self, items: Sequence[Item]) -> AdmissionResult:
         result = self._result
         result.verdicts = [
-            self._add(item, self._ledger(item.ledger_id)) if isinstance(item, Add) else self._judge_control(item)
+            self._add(item, self._ledger(item.ledger_id)) if isinstance(item, Add) else self._admit_control(item)
             for item in items
         ]
         writes = result.writes
@@ -189,7 +189,7 @@ class _Judge:
         }
         return result
 
-    def _judge_control(self, item: MalformedAdd | Control) -> Verdict:
+    def _admit_control(self, item: MalformedAdd | Control) -> Verdict:
         match item:
             case MalformedAdd():
                 return item.result
@@ -361,8 +361,8 @@ class ReadConditions:
 
 BEING_COLLECTED = "the ledger is being collected"
 
-_UNKNOWN = EntryAnswer(EntryOutcome.UNKNOWN)
-_PROVABLY_NOT = EntryAnswer(EntryOutcome.PROVABLY_NOT)
+_UNKNOWN = EntryReply(EntryOutcome.UNKNOWN)
+_PROVABLY_NOT = EntryReply(EntryOutcome.PROVABLY_NOT)
 
 
 def unknown_read(message: str) -> ReadResult:
@@ -373,7 +373,7 @@ def unknown_lac(message: str) -> LacResult:
     return LacResult(EntryOutcome.UNKNOWN, message=message)
 
 
-def judge_read(
+def admit_read(
     token: bytes,
     values: Sequence[bytes | Damaged | None],
     mark: LedgerMark | Damaged | None,
@@ -388,30 +388,30 @@ def judge_read(
         return unknown_read(BEING_COLLECTED)
     reason = _why_unknown(mark, conditions)
     absent = _UNKNOWN if reason else _PROVABLY_NOT
-    answers: list[EntryAnswer] = []
+    responses: list[EntryReply] = []
     message = ""
     for value in values:
         if isinstance(value, bytes):
-            answers.append(EntryAnswer(EntryOutcome.HAVE, value))
+            responses.append(EntryReply(EntryOutcome.HAVE, value))
         elif value is None:
-            answers.append(absent)
+            responses.append(absent)
             message = message or reason
         else:
-            answers.append(_UNKNOWN)
+            responses.append(_UNKNOWN)
             message = value.message
-    return ReadResult(tuple(answers), message)
+    return ReadResult(tuple(responses), message)
 
 
 def headers_of(result: ReadResult) -> ReadResult:
     """The same answers with only the headers of their envelopes."""
-    answers = tuple(
-        answer if answer.entry is None else EntryAnswer(answer.outcome, answer.entry[:HEADER_SIZE])
-        for answer in result.answers
+    responses = tuple(
+        response if response.entry is None else EntryReply(response.outcome, response.entry[:HEADER_SIZE])
+        for response in result.responses
     )
-    return ReadResult(answers, result.message)
+    return ReadResult(responses, result.message)
 
 
-def judge_lac(token: bytes, state: LedgerStatus, conditions: ReadConditions) -> LacResult:
+def admit_lac_read(token: bytes, state: LedgerStatus, conditions: ReadConditions) -> LacResult:
     mark = state.mark
     if isinstance(mark, Damaged):
         return unknown_lac(mark.message)

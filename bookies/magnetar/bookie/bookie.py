@@ -27,7 +27,7 @@ from magnetar.bookie.local import LocalBookie
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.reads import Reads
 from magnetar.bookie.service import BookieService
-from magnetar.bookie.storage.cookies import GAPS_KNOWN_BELOW, BookieRefusal, Identity, establish_identity
+from magnetar.bookie.storage.cookies import GAPS_KNOWN_BELOW, BookieStartError, Identity, establish_identity
 from magnetar.bookie.storage.directory import DirectoryInUse, DirectoryLock
 from magnetar.bookie.storage.disk import DiskGauge, DiskState, gauge_of
 from magnetar.bookie.storage.disk_forecast import DiskForecast
@@ -44,7 +44,7 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BookieRegistration, BookieState
 from magnetar.metadata.store import Change, KeyValue, MetadataError, MetadataStore
 from magnetar.metadata.watch_prefix import Follower
-from magnetar.node.authorization import Gate, certificates_only
+from magnetar.node.authorization import Authorizer, certificates_only
 from magnetar.node.lifecycle import Stack
 from magnetar.node.registration import IdInUse, Registration
 from magnetar.node.server import InternalPort, PortCertificate, serve
@@ -146,7 +146,7 @@ class Bookie:
         *,
         registry: CollectorRegistry | None = None,
         serve: bool = True,
-        gate: Gate | None = None,
+        authorizer: Authorizer | None = None,
         certificate: PortCertificate | None = None,
         http_address: str = "",
         gauge: DiskGauge | None = None,
@@ -159,8 +159,8 @@ class Bookie:
         """Returns when the bookie is registered. Without `serve`, only `local()` reaches it. `certificate`: what
         `internal_listen` needs.
 
-        Raises BookieRefusal with cause and remedy, ListenError, MetadataUnavailable. A failed fsync ends the process by
-        `die`, and another unexpected error by `crash`.
+        Raises BookieStartError with cause and remedy, ListenError, MetadataUnavailable. A failed fsync ends the process
+        by `die`, and another unexpected error by `crash`.
         """
         stack = Stack()
         try:
@@ -181,7 +181,7 @@ class Bookie:
                 certificate,
             )
             bookie._stack = stack
-            await bookie._start(serve, gate)
+            await bookie._start(serve, authorizer)
         except BaseException as error:
             if isinstance(error, StoreFailed):
                 die(str(error))
@@ -305,14 +305,14 @@ class Bookie:
             await self._report()
         await self.collector.recover_space(self._disk.usage)
 
-    async def _start(self, serve_grpc: bool, gate: Gate | None) -> None:
+    async def _start(self, serve_grpc: bool, authorizer: Authorizer | None) -> None:
         self._measure()
         self._commits.start()
         self._stack.push("local callers", self._close_locals)
         self._stack.push("queue", self._commits.close)
         self._stack.push("handlers", self.handlers.close)
         if serve_grpc:
-            await self._serve(gate)
+            await self._serve(authorizer)
         await self.check_disk()
         await self._drain.start()
         self._stack.push("drain", self._drain.close)
@@ -324,18 +324,20 @@ class Bookie:
             "bookie started", bookie=self.id, address=self._address, incomplete_below=self.identity.incomplete_below
         )
 
-    async def _serve(self, gate: Gate | None) -> None:
+    async def _serve(self, authorizer: Authorizer | None) -> None:
         settings = self.settings
         services = [BookieService(self.id, settings.cluster, self.handlers, self._status).service()]
         if settings.listen:
-            plain = await serve(services, settings.listen, gate=gate)
+            plain = await serve(services, settings.listen, authorizer=authorizer)
             self._stack.push("service", lambda: plain.stop(STOP_GRACE_S))
             host = settings.listen.rpartition(":")[0]
             self._address = settings.advertised_address or f"{host}:{plain.port}"
         if settings.internal_listen:
             assert self._certificate is not None, "internal_listen needs a certificate"
             port = InternalPort(settings.internal_listen, settings.internal_host, self._certificate)
-            internal, self._internal_address = await port.serve(services, gate or certificates_only(settings.cluster))
+            internal, self._internal_address = await port.serve(
+                services, authorizer or certificates_only(settings.cluster)
+            )
             self._stack.push("internal service", lambda: internal.stop(STOP_GRACE_S))
             self._address = self._address or self._internal_address
 
@@ -348,7 +350,7 @@ class Bookie:
         try:
             await self._registration.register()
         except IdInUse as error:
-            raise BookieRefusal(str(error)) from None
+            raise BookieStartError(str(error)) from None
 
     def _drain_listed(self, items: Sequence[KeyValue]) -> None:
         # The prefix also matches the keys of bookies whose names begin with this one's.
@@ -456,16 +458,16 @@ class Bookie:
 async def _open(
     settings: BookieSettings, stack: Stack, open_store: OpenStore, lock: Callable[[Path], Lock]
 ) -> EntryStore:
-    """The store in a directory that this process has locked. Raises BookieRefusal."""
+    """The store in a directory that this process has locked. Raises BookieStartError."""
     directory = settings.data_dir
     try:
         held = lock(directory)
     except DirectoryInUse as error:
-        raise BookieRefusal(
+        raise BookieStartError(
             f"another process uses the data directory: {error}; stop it or choose another directory"
         ) from None
     except OSError as error:
-        raise BookieRefusal(
+        raise BookieStartError(
             f"the data directory cannot be used: {error.strerror} directory=`{directory}`; choose another one"
         ) from None
 
@@ -476,12 +478,12 @@ async def _open(
     try:
         store = await open_store(directory / "store", settings.memory_bytes)
     except StoreDamaged as damage:
-        raise BookieRefusal(
+        raise BookieStartError(
             f"the store is damaged: {damage}; move {directory} away and start with --repair-bookie {settings.id} "
             "if other bookies hold the data, or restore it from a backup"
         ) from None
     except StoreUnopenable as error:
-        raise BookieRefusal(f"the store cannot be opened: {error}; remove the cause and start again") from None
+        raise BookieStartError(f"the store cannot be opened: {error}; remove the cause and start again") from None
     stack.push("store", store.close)
     return store
 

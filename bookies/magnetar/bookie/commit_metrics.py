@@ -14,7 +14,7 @@ from math import inf
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from magnetar.bookie.admission import Judgement
+from magnetar.bookie.admission import AdmissionResult
 from magnetar.ledger.transport.bookie_rpc import STORED, AddResult, AddStatus
 
 _SECONDS = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
@@ -53,8 +53,8 @@ class CommitCounts:
         self.items = PlainHistogram(_ITEMS)
         self.seconds = PlainHistogram(_SECONDS)
 
-    def count_group(self, judgement: Judgement, queue_bytes: int) -> None:
-        verdicts, entries = judgement.verdicts, judgement.writes.entries
+    def count_group(self, admission: AdmissionResult, queue_bytes: int) -> None:
+        verdicts, entries = admission.verdicts, admission.writes.entries
         self.groups += 1
         self.queue_bytes = queue_bytes
         self.items.observe(len(verdicts))

@@ -28,7 +28,7 @@ from typing import Any, NoReturn
 
 import structlog
 
-from magnetar.bookie.admission import Add, Conditions, Control, Done, Item, MalformedAdd, judge, needed_lookups
+from magnetar.bookie.admission import Add, Conditions, Control, Done, Item, MalformedAdd, admit, needed_lookups
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.storage.entry_store import (
     ITEM_OVERHEAD_BYTES,
@@ -41,7 +41,7 @@ from magnetar.bookie.storage.entry_store import (
     may_be_of_the_disk,
 )
 from magnetar.ledger.transport.bookie_rpc import AddResult, AddStatus, PendingResult
-from magnetar.ledger.transport.eager_future import PromptAnswer
+from magnetar.ledger.transport.eager_future import EagerFuture
 from magnetar.rpc.wakeup import Wakeup
 
 GROUP_BYTES_MAX = 2 << 20
@@ -68,7 +68,7 @@ def crash(message: str) -> NoReturn:
     os._exit(1)
 
 
-class _Queued(PromptAnswer[list[Any]]):
+class _Queued(EagerFuture[list[Any]]):
     """Items of one call, and the answer to it. They are committed and answered together."""
 
     __slots__ = ("items", "size_bytes")
@@ -107,10 +107,10 @@ class GroupCommit:
         """Completes with the group that is being committed, if a reader waits for it."""
         self._loop = asyncio.get_running_loop()
         self._work = Wakeup()
-        self.has_room = True
+        self.has_capacity = True
         """The queue is less than half full."""
-        self._room = asyncio.Event()
-        self._room.set()
+        self._capacity = asyncio.Event()
+        self._capacity.set()
         self._closing = False
         self._task: asyncio.Task[None] | None = None
 
@@ -128,7 +128,7 @@ class GroupCommit:
         """A result for each, after the fsync that covers them all, or BUSY at once when the queue is full."""
         size_bytes = sum([add.size_bytes for add in adds])
         if self._closing or (self.held_bytes and self.held_bytes + size_bytes > self._queue_bytes_max):
-            busy: PromptAnswer[list[AddResult]] = PromptAnswer(self._loop)
+            busy: EagerFuture[list[AddResult]] = EagerFuture(self._loop)
             reason = "the bookie stops" if self._closing else "the queue is full"
             busy.set_result([AddResult(AddStatus.BUSY, reason)] * len(adds))
             return busy
@@ -141,9 +141,9 @@ class GroupCommit:
         done: list[Done] = await self._enqueue([item], ITEM_OVERHEAD_BYTES)
         return done[0]
 
-    async def room(self) -> None:
+    async def capacity(self) -> None:
         """Returns when the queue is less than half full. Call it before reading more from a network."""
-        await self._room.wait()
+        await self._capacity.wait()
 
     def remembered(self, ledger_id: int) -> LedgerStatus | None:
         """The ledger's state after the last durable group, if it is remembered."""
@@ -162,8 +162,8 @@ class GroupCommit:
         self._queue.append(queued)
         self.held_bytes += size_bytes
         if self.held_bytes * 2 >= self._queue_bytes_max:
-            self.has_room = False
-            self._room.clear()
+            self.has_capacity = False
+            self._capacity.clear()
         self._work.notify()
         return queued
 
@@ -198,19 +198,19 @@ class GroupCommit:
         states = ChainMap(await self._store.load(missing), self._states) if missing else self._states
         keys = needed_lookups(items, states)
         stored: dict[tuple[int, int], bytes | Damaged | None] = await self._store.lookup(keys) if keys else {}
-        judgement = judge(items, states, stored, self._conditions())
-        if judgement.needs_sync:
-            await self._make_durable(judgement.writes)
-        for ledger_id, state in judgement.states.items():
+        admission = admit(items, states, stored, self._conditions())
+        if admission.needs_sync:
+            await self._make_durable(admission.writes)
+        for ledger_id, state in admission.states.items():
             self._remember(ledger_id, state)
         self.held_bytes -= sum([queued.size_bytes for queued in group])
-        if not self.has_room and self.held_bytes * 2 < self._queue_bytes_max:
-            self.has_room = True
-            self._room.set()
-        verdicts = iter(judgement.verdicts)
+        if not self.has_capacity and self.held_bytes * 2 < self._queue_bytes_max:
+            self.has_capacity = True
+            self._capacity.set()
+        verdicts = iter(admission.verdicts)
         for queued in group:
             queued.set_result(list(islice(verdicts, len(queued.items))))
-        self._metrics.commits.count_group(judgement, self.held_bytes)
+        self._metrics.commits.count_group(admission, self.held_bytes)
 
     def _not_remembered(self, items: Sequence[Item]) -> list[int]:
         """The items' ledgers whose states must be loaded."""

@@ -65,11 +65,11 @@ class BookieHandlers:
         """As `add_all`, for one group."""
         future: asyncio.Future[AddResult] = asyncio.get_running_loop().create_future()
 
-        def answer(results: PendingResult[list[AddResult]]) -> None:
+        def response(results: PendingResult[list[AddResult]]) -> None:
             if not future.done():
                 future.set_result(results.result()[0])
 
-        self.add_all([group]).add_done_callback(answer)
+        self.add_all([group]).add_done_callback(response)
         return future
 
     def read(self, group: ReadGroup) -> asyncio.Future[ReadResult]:
@@ -86,13 +86,13 @@ class BookieHandlers:
         return self._call(self._read_lac(query), unknown_lac)
 
     @property
-    def has_room(self) -> bool:
-        """`room` would return at once."""
-        return self._commits.has_room
+    def has_capacity(self) -> bool:
+        """`capacity` would return at once."""
+        return self._commits.has_capacity
 
-    async def room(self) -> None:
+    async def capacity(self) -> None:
         """Returns when there is room for adds. Call it before reading more from a network."""
-        await self._commits.room()
+        await self._commits.capacity()
 
     async def ledgers(self) -> list[LedgerFacts]:
         """The ledgers that may have entries here, by id. Raises StoreDamaged if one cannot be read."""

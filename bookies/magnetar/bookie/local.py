@@ -42,7 +42,7 @@ class LocalBookie:
         return self._bookie_id
 
     def add(self, group: AddGroup) -> asyncio.Future[AddResult]:
-        if not self._waiting and self._handlers.has_room:
+        if not self._waiting and self._handlers.has_capacity:
             return self._deadlines.watch(self._handlers.add(group), _late_add)
         return self._deadlines.watch(self._wait(group), _late_add)
 
@@ -70,18 +70,18 @@ class LocalBookie:
 
     async def _feed(self) -> None:
         while self._waiting:
-            await self._handlers.room()
+            await self._handlers.capacity()
             group, future = self._waiting.popleft()
-            self._handlers.add(group).add_done_callback(partial(_answer, future))
+            self._handlers.add(group).add_done_callback(partial(_response, future))
 
 
-def _answer(future: asyncio.Future[AddResult], done: asyncio.Future[AddResult]) -> None:
+def _response(future: asyncio.Future[AddResult], done: asyncio.Future[AddResult]) -> None:
     if not future.done():
         future.set_result(done.result())
 
 
 def _late_add() -> AddResult:
-    return AddResult(AddStatus.NO_ANSWER, "the bookie did not answer in time")
+    return AddResult(AddStatus.NO_RESPONSE, "the bookie did not answer in time")
 
 
 def _late_read() -> ReadResult:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
-from magnetar.bookie.admission import ReadConditions, headers_of, judge_lac, judge_read, unknown_read, verified
+from magnetar.bookie.admission import ReadConditions, admit_lac_read, admit_read, headers_of, unknown_read, verified
 from magnetar.bookie.group_commit import GroupCommit
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.bookie.storage.entry_store import Damaged, EntryQuery, EntryRead, EntryStore
@@ -68,7 +68,7 @@ class Reads:
             loaded = (await self._store.load([ledger_id]))[ledger_id]
             await self._commits.wait_durable((ledger_id,))
         state = self._commits.remembered(ledger_id) or loaded
-        result = judge_lac(query.token, state, self._conditions(ledger_id))
+        result = admit_lac_read(query.token, state, self._conditions(ledger_id))
         if result.outcome is EntryOutcome.UNKNOWN:
             self._metrics.unknown_reads.inc()
         return result
@@ -109,27 +109,27 @@ class Reads:
             await self._commits.wait_durable(group.ledger_id for group, _ in waiting)
             for (group, future), conditions, read in zip(waiting, before, found, strict=True):
                 if not future.done():
-                    future.set_result(self._judge(group, conditions, read))
+                    future.set_result(self._admit(group, conditions, read))
         except Exception as error:
             log.exception("reading the store failed")
             for _, future in waiting:
                 if not future.done():
                     future.set_result(unknown_read(f"the read failed: error=`{error}`"))
 
-    def _judge(self, group: ReadGroup, before: ReadConditions, read: EntryRead) -> ReadResult:
+    def _admit(self, group: ReadGroup, before: ReadConditions, read: EntryRead) -> ReadResult:
         """Prefers the remembered mark: it is that of the last durable group, and the one that was read may be older."""
         conditions = self._conditions(group.ledger_id)
         conditions = ReadConditions(conditions.incomplete, before.collecting or conditions.collecting)
         remembered = self._commits.remembered(group.ledger_id)
         mark = read.mark if remembered is None else remembered.mark
         values = [verified(value, group.ledger_id, group.first_entry + n) for n, value in enumerate(read.values)]
-        result = judge_read(group.token, values, mark, conditions)
+        result = admit_read(group.token, values, mark, conditions)
         self._count(group, values, result)
         return headers_of(result) if group.headers_only else result
 
     def _count(self, group: ReadGroup, values: Sequence[bytes | Damaged | None], result: ReadResult) -> None:
         metrics = self._metrics
-        sizes = [len(answer.entry) for answer in result.answers if answer.entry is not None]
+        sizes = [len(response.entry) for response in result.responses if response.entry is not None]
         metrics.read_entries.inc(len(sizes))
         metrics.read_bytes.inc(sum(sizes))
         damaged = [(n, value) for n, value in enumerate(values, group.first_entry) if isinstance(value, Damaged)]
@@ -137,7 +137,7 @@ class Reads:
             entry_id, first = damaged[0]
             metrics.damaged.inc(len(damaged))
             self._log_damage(group.ledger_id, entry_id, first.message)
-        if any(answer.outcome is EntryOutcome.UNKNOWN for answer in result.answers):
+        if any(response.outcome is EntryOutcome.UNKNOWN for response in result.responses):
             metrics.unknown_reads.inc()
 
     def _log_damage(self, ledger_id: int, entry_id: int, problem: str) -> None:

@@ -20,7 +20,7 @@ from magnetar.bookie.streams import AddExchange, Exchange, LacExchange, ReadExch
 from magnetar.ledger.transport.bookie_rpc import PendingResult
 from magnetar.ledger.transport.bookie_wire import FRAME_BYTES_MAX, PROTOCOL_MAX, PROTOCOL_MIN
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import Refused, ServerStream, Service, malformed, parse, unavailable
+from magnetar.node.rpc import RpcError, ServerStream, Service, malformed, parse, unavailable
 from magnetar.rpc.channel import MESSAGE_BYTES_MAX
 from magnetar.rpc.version import too_old
 from magnetar.rpc.wakeup import Wakeup
@@ -30,7 +30,7 @@ from magnetar.v1 import common_pb2
 UNANSWERED_BYTES_MAX = 4 << 20
 """Memory for the answers to a stream's open calls, and for answers that are not sent yet."""
 LEDGERS_PER_FRAME = 10_000
-LAST_ANSWERS_S = 5.0
+LAST_RESPONSES_S = 5.0
 """For a client to read the answers that are ready before its stream ends with an error."""
 
 RULES: Mapping[str, Rule] = {
@@ -115,13 +115,13 @@ class BookieService:
 def check_hello(frame: Any, exchange: Exchange) -> None:
     """Raises Refused unless the frame is only a Hello, with a supported protocol version."""
     if not frame.HasField("hello") or exchange.items(frame):
-        raise Refused(
+        raise RpcError(
             common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, "the first frame of a stream must be a hello and nothing else"
         )
     offered = (frame.hello.protocol_min, frame.hello.protocol_max)
     problem = too_old("caller", offered, "bookie", (PROTOCOL_MIN, PROTOCOL_MAX))
     if problem:
-        raise Refused(common_pb2.ERROR_REASON_UNSUPPORTED_VERSION, problem)
+        raise RpcError(common_pb2.ERROR_REASON_UNSUPPORTED_VERSION, problem)
 
 
 def _ledgers_frame(ledgers: Iterable[LedgerFacts]) -> pb.ListLedgersResponse:
@@ -162,9 +162,9 @@ class _Conversation:
             while (data := await self._stream.read()) is not None:
                 await self._take(self._parse(data), writer)
             await self._wait_below(0, writer)
-        except Refused:
+        except RpcError:
             with suppress(TimeoutError):
-                async with asyncio.timeout(LAST_ANSWERS_S):
+                async with asyncio.timeout(LAST_RESPONSES_S):
                     await self._wait_written(writer)
             raise
         finally:
@@ -174,7 +174,7 @@ class _Conversation:
     def _parse(self, data: bytes) -> Sequence[Any]:
         frame: Any = parse(self._exchange.request_class, data)
         if frame.HasField("hello"):
-            raise Refused(common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, "a stream has only one hello")
+            raise RpcError(common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, "a stream has only one hello")
         items = self._exchange.items(frame)
         if not items:
             raise malformed("the frame is empty")
@@ -188,8 +188,8 @@ class _Conversation:
                 await self._wait_below(max(0, self._unanswered_max - cost), writer)
             self._unanswered += cost
             self._call(item, cost)
-        if not self._handlers.has_room:
-            await self._handlers.room()
+        if not self._handlers.has_capacity:
+            await self._handlers.capacity()
 
     def _call(self, item: Any, cost: int) -> None:
         self._exchange.call(item).add_done_callback(partial(self._answered, item.request_id, cost))
@@ -224,14 +224,14 @@ class _Conversation:
     def _next_frame(self) -> tuple[bytes, int]:
         """All ready answers that fit, and the bytes that were held for them."""
         ready, frame_bytes = self._ready, self._exchange.frame_bytes
-        answers: list[tuple[int, Any]] = []
+        responses: list[tuple[int, Any]] = []
         size_bytes = cost = 0
         while ready:
             request_id, result, result_cost = ready[0]
             size_bytes += frame_bytes(result)
-            if answers and size_bytes > FRAME_BYTES_MAX:
+            if responses and size_bytes > FRAME_BYTES_MAX:
                 break
             ready.popleft()
-            answers.append((request_id, result))
+            responses.append((request_id, result))
             cost += result_cost
-        return self._exchange.frame(answers), cost
+        return self._exchange.frame(responses), cost

@@ -21,12 +21,12 @@ from magnetar.ledger.transport.bookie_wire import (
     lac_from_message,
     read_from_message,
 )
-from magnetar.node.rpc import Refused, malformed
+from magnetar.node.rpc import RpcError, malformed
 from magnetar.v1 import bookie_pb2 as pb
 from magnetar.v1 import common_pb2
 from magnetar.wire.envelope import HEADER_SIZE
 
-ANSWER_BYTES = 256
+RESPONSE_BYTES = 256
 """Counted for an answer without entries."""
 
 
@@ -68,7 +68,7 @@ class AddExchange:
             raise malformed(str(unexpected)) from None
 
     def held_bytes(self, item: pb.AddEntriesRequest) -> int:
-        return ANSWER_BYTES * len(item.ledger_ids)
+        return RESPONSE_BYTES * len(item.ledger_ids)
 
     def frame_bytes(self, result: Sequence[AddResult]) -> int:
         return sum(ITEM_OVERHEAD_BYTES + len(one.message) for one in result)
@@ -90,15 +90,15 @@ class ReadExchange:
 
     def call(self, item: pb.ReadGroup) -> asyncio.Future[ReadResult]:
         if not self._may_fence and item.fence:
-            raise Refused(common_pb2.ERROR_REASON_NOT_AUTHORIZED, "only a broker may fence a ledger")
+            raise RpcError(common_pb2.ERROR_REASON_NOT_AUTHORIZED, "only a broker may fence a ledger")
         return self._handlers.read(read_from_message(item))
 
     def held_bytes(self, item: pb.ReadGroup) -> int:
         whole = min(item.max_bytes, READ_BYTES_MAX)
-        return ANSWER_BYTES + (min(whole, HEADER_SIZE * ENTRIES_PER_READ_MAX) if item.headers_only else whole)
+        return RESPONSE_BYTES + (min(whole, HEADER_SIZE * ENTRIES_PER_READ_MAX) if item.headers_only else whole)
 
     def frame_bytes(self, result: ReadResult) -> int:
-        return sum(ITEM_OVERHEAD_BYTES + len(answer.entry or b"") for answer in result.answers)
+        return sum(ITEM_OVERHEAD_BYTES + len(response.entry or b"") for response in result.responses)
 
     def frame(self, results: Sequence[tuple[int, ReadResult]]) -> bytes:
         return frame_of_items([encode_read_result(*result) for result in results])
@@ -118,7 +118,7 @@ class LacExchange:
         return self._handlers.read_lac(lac_from_message(item))
 
     def held_bytes(self, item: pb.LacQuery) -> int:
-        return ANSWER_BYTES
+        return RESPONSE_BYTES
 
     def frame_bytes(self, result: LacResult) -> int:
         return ITEM_OVERHEAD_BYTES + len(result.message)

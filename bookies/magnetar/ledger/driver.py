@@ -13,8 +13,8 @@ from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.ledger.transport.bookie_rpc import (
     AddResult,
     AddStatus,
-    EntryAnswer,
     EntryOutcome,
+    EntryReply,
     LacResult,
     PendingResult,
     ReadResult,
@@ -22,9 +22,9 @@ from magnetar.ledger.transport.bookie_rpc import (
 
 T = TypeVar("T")
 
-NO_ADD_ANSWER = AddResult(AddStatus.NO_ANSWER, "the call was cancelled")
-NO_READ_ANSWER = ReadResult((EntryAnswer(EntryOutcome.UNKNOWN),), "the call was cancelled")
-NO_LAC_ANSWER = LacResult(EntryOutcome.UNKNOWN, message="the call was cancelled")
+NO_ADD_RESPONSE = AddResult(AddStatus.NO_RESPONSE, "the call was cancelled")
+NO_READ_RESPONSE = ReadResult((EntryReply(EntryOutcome.UNKNOWN),), "the call was cancelled")
+NO_LAC_RESPONSE = LacResult(EntryOutcome.UNKNOWN, message="the call was cancelled")
 
 _VIOLATIONS = frozenset({ReportKind.CONFLICT, ReportKind.WRONG_TOKEN, ReportKind.DAMAGED_ENTRY})
 _NEWS = frozenset({ReportKind.ENSEMBLE_CHANGED, ReportKind.MEMBER_BACK})
@@ -32,10 +32,10 @@ _NEWS = frozenset({ReportKind.ENSEMBLE_CHANGED, ReportKind.MEMBER_BACK})
 log = structlog.get_logger("magnetar.ledger")
 
 
-def answer_of(answer: PendingResult[T], instead: T) -> T:
+def response_of(response: PendingResult[T], instead: T) -> T:
     """The answer; `instead` if there is none, because the process stops or the transport is defective."""
     try:
-        return answer.result()
+        return response.result()
     except asyncio.CancelledError:
         return instead
     except Exception as error:

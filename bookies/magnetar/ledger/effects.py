@@ -93,7 +93,7 @@ class Undecided:
     """
 
     reason: str
-    answers: Mapping[str, str]
+    responses: Mapping[str, str]
     superseded: bool = False
 
 
@@ -110,7 +110,7 @@ class NotFound:
     """No bookie returned the first entry. `proven`: every member of its write set denied it. Nothing follows."""
 
     proven: bool
-    answers: Mapping[str, str]
+    responses: Mapping[str, str]
 
 
 @dataclass(frozen=True, slots=True)

@@ -71,12 +71,12 @@ class RecoveryUndecided(LedgerError):
     answers   the last answer of each bookie
     """
 
-    def __init__(self, ledger_id: int, reason: str, answers: Mapping[str, str]) -> None:
-        each = " ".join(f"{bookie}=`{answer}`" for bookie, answer in answers.items())
+    def __init__(self, ledger_id: int, reason: str, responses: Mapping[str, str]) -> None:
+        each = " ".join(f"{bookie}=`{response}`" for bookie, response in responses.items())
         super().__init__(f"recovery is undecided: ledger=`{ledger_id}` reason=`{reason}` {each}".rstrip())
         self.ledger_id = ledger_id
         self.reason = reason
-        self.answers = dict(answers)
+        self.responses = dict(responses)
 
 
 class RecoverySuperseded(RecoveryUndecided):
@@ -88,12 +88,12 @@ class ReadError(LedgerError):
 
     WHAT = "the entry cannot be read"
 
-    def __init__(self, ledger_id: int, entry_id: int, answers: Mapping[str, str]) -> None:
-        each = " ".join(f"{bookie}=`{answer}`" for bookie, answer in answers.items())
+    def __init__(self, ledger_id: int, entry_id: int, responses: Mapping[str, str]) -> None:
+        each = " ".join(f"{bookie}=`{response}`" for bookie, response in responses.items())
         super().__init__(f"{self.WHAT}: ledger=`{ledger_id}` entry=`{entry_id}` {each}".rstrip())
         self.ledger_id = ledger_id
         self.entry_id = entry_id
-        self.answers = dict(answers)
+        self.responses = dict(responses)
 
 
 class EntryUnavailable(ReadError):

@@ -49,7 +49,7 @@ from magnetar.ledger.transport.probe import why_silent
 from magnetar.metadata.model.records import NO_ENTRY, VACANT, LedgerRecord, LedgerState
 from magnetar.wire import envelope
 
-ANSWER_S = 3.0
+RESPONSE_S = 3.0
 READ_ENTRIES = 1024
 READ_BYTES = 1 << 20
 GROUP_BYTES = 1 << 20
@@ -138,29 +138,29 @@ async def read_entry(holdings: Holdings, bookies: Bookies, entry_id: int) -> byt
 async def _read(holdings: Holdings, bookies: Bookies, first: int, last: int) -> list[bytes]:
     """The first of these entries, at least one."""
     record = holdings.record
-    answers: dict[str, str] = {}
+    responses: dict[str, str] = {}
     for bookie in holdings.holders(first):
         read = ReadGroup(record.ledger_id, record.epoch, record.token, first, last, max_bytes=READ_BYTES)
         result = await bookies.rpc(bookie).read(read)
-        answers[bookie] = result.message
+        responses[bookie] = result.message
         entries: list[bytes] = []
-        for entry_id, answer in enumerate(result.answers, first):
+        for entry_id, response in enumerate(result.responses, first):
             try:
-                envelope.verify(answer.entry or b"", record.ledger_id, entry_id)
+                envelope.verify(response.entry or b"", record.ledger_id, entry_id)
             except envelope.DamagedEnvelope as damage:
-                answers[bookie] = answers[bookie] or str(damage)
+                responses[bookie] = responses[bookie] or str(damage)
                 break
-            entries.append(answer.entry or b"")
+            entries.append(response.entry or b"")
         if entries:
             return entries
-    raise RecoveryUndecided(record.ledger_id, f"entry {first} was there, and no bookie returns it", answers)
+    raise RecoveryUndecided(record.ledger_id, f"entry {first} was there, and no bookie returns it", responses)
 
 
 async def _ask_end(
     record: LedgerRecord, bookies: Bookies, member: str, fence: bool, holdings: Holdings
 ) -> int | str | None:
     """Its last entry, None if it does not know or has none; or a text that says why it does not answer."""
-    if reason := await why_silent(bookies, member, ANSWER_S):
+    if reason := await why_silent(bookies, member, RESPONSE_S):
         return reason
     query = LacQuery(record.ledger_id, record.epoch, record.token, fence)
     result = await bookies.rpc(member).read_lac(query)
@@ -178,12 +178,12 @@ async def _read_headers(holdings: Holdings, bookies: Bookies, member: str, end: 
     following = reads = 0
     while True:
         result = await _headers(holdings.record, bookies, member, following)
-        outcomes = [answer.outcome for answer in result.answers]
+        outcomes = [response.outcome for response in result.responses]
         if result.message == DELETED_HERE and not is_closed:
             holdings.deleted.add(member)
         if outcomes == [EntryOutcome.UNKNOWN]:
             # About this entry, or about the whole call: the bookie was busy, or refuses the ledger.
-            if reason := await why_silent(bookies, member, ANSWER_S):
+            if reason := await why_silent(bookies, member, RESPONSE_S):
                 return reason
             reads += 1
             if reads < READS_MAX:
@@ -191,7 +191,7 @@ async def _read_headers(holdings: Holdings, bookies: Bookies, member: str, end: 
                 continue
             # It answers for one entry alone only if the next one is too large for the same answer.
             after = await _headers(holdings.record, bookies, member, following + 1)
-            if after.answers[0].outcome is not EntryOutcome.HAVE:
+            if after.responses[0].outcome is not EntryOutcome.HAVE:
                 return result.message or "it refuses the ledger"
         reads = 0
         held = [n for n, outcome in enumerate(outcomes, following) if outcome is EntryOutcome.HAVE]
@@ -251,8 +251,8 @@ async def _store_in(
             add = AddGroup(record.ledger_id, record.epoch, record.token, group, recovery=True, reserve=True)
             result = await bookies.rpc(bookie).add(add)
             if result.status is not AddStatus.OK:
-                answers = {bookie: f"{result.status.name} {result.message}".rstrip()}
-                raise RecoveryUndecided(record.ledger_id, f"a bookie did not store entry {first}", answers)
+                responses = {bookie: f"{result.status.name} {result.message}".rstrip()}
+                raise RecoveryUndecided(record.ledger_id, f"a bookie did not store entry {first}", responses)
         for entry_id in held:
             holdings.add(bookie, entry_id)
 

@@ -30,7 +30,7 @@ from magnetar.ledger.transport.bookie_rpc import (
 )
 from magnetar.metadata.model.records import VACANT, LedgerPurpose, LedgerRecord
 
-ANSWER_S = 3.0
+RESPONSE_S = 3.0
 READ_ENTRIES = 1024
 READ_BYTES = 1 << 20
 
@@ -48,13 +48,13 @@ async def bring_moved_entries(record: LedgerRecord, bookies: Bookies) -> None:
         return
     names = sorted(possible_members(record, bookies))
     found = dict(zip(names, await asyncio.gather(*(_ask(record, bookies, name) for name in names)), strict=True))
-    unsure = {name: answer.message for name, answer in found.items() if answer.outcome is EntryOutcome.UNKNOWN}
+    unsure = {name: response.message for name, response in found.items() if response.outcome is EntryOutcome.UNKNOWN}
     if len(unsure) >= record.ack_quorum and record.purpose is LedgerPurpose.CURSOR:
         return
     _check_known(record, unsure)
-    for name, answer in found.items():
-        if answer.outcome is EntryOutcome.HAVE and name not in record.fragments[-1].bookies:
-            reason = await _bring(record, bookies, name, answer.last_entry)
+    for name, response in found.items():
+        if response.outcome is EntryOutcome.HAVE and name not in record.fragments[-1].bookies:
+            reason = await _bring(record, bookies, name, response.last_entry)
             if reason is not None:
                 unsure[name] = reason
     _check_known(record, unsure)
@@ -68,10 +68,10 @@ def _check_known(record: LedgerRecord, unsure: Mapping[str, str]) -> None:
 
 async def _ask(record: LedgerRecord, bookies: Bookies, name: str) -> LacResult:
     try:
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(RESPONSE_S):
             return await bookies.rpc(name).read_lac(LacQuery(record.ledger_id, record.epoch, record.token))
     except TimeoutError:
-        return LacResult(EntryOutcome.UNKNOWN, message=f"no answer in {ANSWER_S:g} s")
+        return LacResult(EntryOutcome.UNKNOWN, message=f"no answer in {RESPONSE_S:g} s")
 
 
 async def _bring(record: LedgerRecord, bookies: Bookies, source: str, last: int) -> str | None:
@@ -85,19 +85,21 @@ async def _bring(record: LedgerRecord, bookies: Bookies, source: str, last: int)
         end = min(last, following + READ_ENTRIES - 1)
         group = ReadGroup(record.ledger_id, record.epoch, record.token, following, end, max_bytes=READ_BYTES)
         result = await bookies.rpc(source).read(group)
-        entries = {n: answer.entry for n, answer in enumerate(result.answers, following) if answer.entry is not None}
+        entries = {
+            n: response.entry for n, response in enumerate(result.responses, following) if response.entry is not None
+        }
         if entries:
             await _store(record, bookies, entries)
-        if any(answer.outcome is EntryOutcome.UNKNOWN for answer in result.answers):
+        if any(response.outcome is EntryOutcome.UNKNOWN for response in result.responses):
             return result.message
-        following += len(result.answers)
+        following += len(result.responses)
     return None
 
 
 async def _store(record: LedgerRecord, bookies: Bookies, entries: Mapping[int, bytes]) -> None:
     """On return an ack quorum has each of them, so a recovery does not miss it. Raises RecoveryUndecided."""
     quorum = Quorum.of(record)
-    stored, answers = 0, {}
+    stored, responses = 0, {}
     for replica, name in enumerate(record.fragments[-1].bookies):
         held = tuple(entry for n, entry in entries.items() if quorum.write_mask(n) >> replica & 1)
         if name == VACANT:
@@ -106,9 +108,9 @@ async def _store(record: LedgerRecord, bookies: Bookies, entries: Mapping[int, b
             add = AddGroup(record.ledger_id, record.epoch, record.token, held, recovery=True, reserve=True)
             result = await bookies.rpc(name).add(add)
             if result.status is not AddStatus.OK:
-                answers[name] = f"{result.status.name} {result.message}".rstrip()
+                responses[name] = f"{result.status.name} {result.message}".rstrip()
                 continue
         stored |= 1 << replica
     if not quorum.can_acknowledge(stored):
         reason = f"its record is from a backup, and too few of its bookies store entry {min(entries)}"
-        raise RecoveryUndecided(record.ledger_id, reason, answers)
+        raise RecoveryUndecided(record.ledger_id, reason, responses)

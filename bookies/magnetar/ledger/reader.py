@@ -17,7 +17,7 @@ from math import inf
 from magnetar.ledger.effects import AskEntries, Found, NotFound, ReadEffect, Wake
 from magnetar.ledger.fragments import fragment_of
 from magnetar.ledger.quorum import Quorum
-from magnetar.ledger.transport.bookie_rpc import EntryAnswer, EntryOutcome, ReadGroup
+from magnetar.ledger.transport.bookie_rpc import EntryOutcome, EntryReply, ReadGroup
 from magnetar.metadata.model.records import VACANT, LedgerRecord
 
 SLOW_S = 5.0
@@ -118,7 +118,7 @@ class ReaderCore:
         self._waiting = [bookie for bookie in self._write_set if bookie != VACANT]
         self._asked: dict[int, str] = {}
         self._silent: set[str] = set()
-        self._answers = dict.fromkeys(self._waiting, "not asked")
+        self._responses = dict.fromkeys(self._waiting, "not asked")
         self._denied: set[str] = set()
         self._hedge_at = inf
         self._hedge_s = self.limits.hedge_s
@@ -127,20 +127,20 @@ class ReaderCore:
         self._waiting = self._order.order(self._write_set, now)
         return self._ask_next(now)
 
-    def answered(self, sequence: int, answers: Sequence[EntryAnswer], message: str, now: float) -> list[ReadEffect]:
+    def answered(self, sequence: int, responses: Sequence[EntryReply], message: str, now: float) -> list[ReadEffect]:
         """A bookie answered. Its copies were verified; those that failed are UNKNOWN."""
         bookie = self._asked.pop(sequence, None)
         if bookie is None or self.done:
             return []
         entries: list[bytes] = []
-        for answer in answers:
-            if answer.outcome is not EntryOutcome.HAVE or answer.entry is None:
+        for response in responses:
+            if response.outcome is not EntryOutcome.HAVE or response.entry is None:
                 break
-            entries.append(answer.entry)
+            entries.append(response.entry)
         if entries:
             return self._found(bookie, tuple(entries), now)
-        outcome = answers[0].outcome if answers else EntryOutcome.UNKNOWN
-        self._answers[bookie] = f"{outcome.name} {message}".rstrip()
+        outcome = responses[0].outcome if responses else EntryOutcome.UNKNOWN
+        self._responses[bookie] = f"{outcome.name} {message}".rstrip()
         if outcome is EntryOutcome.PROVABLY_NOT:
             self._denied.add(bookie)
         self._order.demote(bookie)
@@ -161,9 +161,9 @@ class ReaderCore:
         if not self._waiting:
             return [] if self._asked else self._not_found()
         bookie = self._waiting.pop(0)
-        sequence = len(self._answers) - len(self._waiting)
+        sequence = len(self._responses) - len(self._waiting)
         self._asked[sequence] = bookie
-        self._answers[bookie] = "no answer"
+        self._responses[bookie] = "no answer"
         effects: list[ReadEffect] = [AskEntries(sequence, bookie, self._group(bookie))]
         if self._waiting:
             self._hedge_at = now + self._hedge_s
@@ -194,16 +194,16 @@ class ReaderCore:
     def _not_found(self) -> list[ReadEffect]:
         self.done = True
         proven = len(self._denied) == self._quorum.write_quorum
-        return [NotFound(proven, dict(self._answers))]
+        return [NotFound(proven, dict(self._responses))]
 
     def describe(self) -> str:
-        answers = " ".join(f"{bookie}=`{answer}`" for bookie, answer in self._answers.items())
-        return f"read of ledger {self.record.ledger_id} entries {self.first}..{self.last} done={self.done} {answers}"
+        responses = " ".join(f"{bookie}=`{response}`" for bookie, response in self._responses.items())
+        return f"read of ledger {self.record.ledger_id} entries {self.first}..{self.last} done={self.done} {responses}"
 
     def check(self) -> None:
         """Asserts every invariant."""
         asked = set(self._asked.values())
         assert not asked & set(self._waiting)
-        assert self._denied <= set(self._answers)
+        assert self._denied <= set(self._responses)
         assert self.done or self._asked or self._waiting, "no bookie is asked, and the read is not done"
         assert asked | set(self._waiting) <= {bookie for bookie in self._write_set if bookie != VACANT}

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 
-from magnetar.ledger.driver import NO_READ_ANSWER, answer_of, log_report
+from magnetar.ledger.driver import NO_READ_RESPONSE, log_report, response_of
 from magnetar.ledger.effects import AskEntries, Found, NotFound, ReadEffect, Report, ReportKind, Wake
 from magnetar.ledger.errors import EntryMissing, EntryUnavailable
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.ledger.reader import ReaderCore, ReadLimits, ReplicaOrder, SlowBookies
-from magnetar.ledger.transport.bookie_rpc import Bookies, EntryAnswer, EntryOutcome, ReadResult
+from magnetar.ledger.transport.bookie_rpc import Bookies, EntryOutcome, EntryReply, ReadResult
 from magnetar.metadata.model.records import LedgerRecord, LedgerState
 from magnetar.wire import envelope
 
@@ -84,7 +84,7 @@ class ReaderTask:
             return [_entry(entry_id, data) for entry_id, data in enumerate(outcome.entries, first)]
         self._metrics.failed_reads.inc()
         kind = EntryMissing if outcome.proven else EntryUnavailable
-        raise kind(self._record.ledger_id, first, outcome.answers)
+        raise kind(self._record.ledger_id, first, outcome.responses)
 
     async def _run(self, core: ReaderCore) -> Found | NotFound:
         """Every call completes within its connection's timeout, so this ends."""
@@ -115,26 +115,26 @@ class ReaderTask:
     ) -> list[ReadEffect]:
         effects: list[ReadEffect] = []
         for ask, future in sorted(done.items(), key=lambda item: item[0].sequence):
-            answers, message = self._verified(ask, answer_of(future, NO_READ_ANSWER))
-            effects += core.answered(ask.sequence, answers, message, now)
+            responses, message = self._verified(ask, response_of(future, NO_READ_RESPONSE))
+            effects += core.answered(ask.sequence, responses, message, now)
         return effects
 
-    def _verified(self, ask: AskEntries, result: ReadResult) -> tuple[list[EntryAnswer], str]:
+    def _verified(self, ask: AskEntries, result: ReadResult) -> tuple[list[EntryReply], str]:
         """The answers up to the first one that is not a verified copy, included."""
-        answers: list[EntryAnswer] = []
-        for entry_id, answer in enumerate(result.answers, ask.group.first_entry):
-            if answer.outcome is EntryOutcome.HAVE:
+        responses: list[EntryReply] = []
+        for entry_id, response in enumerate(result.responses, ask.group.first_entry):
+            if response.outcome is EntryOutcome.HAVE:
                 try:
-                    envelope.verify(answer.entry or b"", ask.group.ledger_id, entry_id)
+                    envelope.verify(response.entry or b"", ask.group.ledger_id, entry_id)
                 except envelope.DamagedEnvelope as damage:
                     detail = f"ledger=`{ask.group.ledger_id}` entry=`{entry_id}` damage=`{damage}`"
                     log_report(Report(ReportKind.DAMAGED_ENTRY, ask.bookie, detail), self._metrics)
-                    answers.append(EntryAnswer(EntryOutcome.UNKNOWN))
-                    return answers, f"damaged: {damage}"
-            answers.append(answer)
-            if answer.outcome is not EntryOutcome.HAVE:
+                    responses.append(EntryReply(EntryOutcome.UNKNOWN))
+                    return responses, f"damaged: {damage}"
+            responses.append(response)
+            if response.outcome is not EntryOutcome.HAVE:
                 break
-        return answers, result.message
+        return responses, result.message
 
 
 def _entry(entry_id: int, data: bytes) -> Entry:

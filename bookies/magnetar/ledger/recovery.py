@@ -90,7 +90,7 @@ class _Witness:
     answer      its last answer, for errors and logs
     """
 
-    __slots__ = ("answer", "asked", "attempts", "bit", "bookie", "held_at", "next_entry", "replica", "retry_at")
+    __slots__ = ("asked", "attempts", "bit", "bookie", "held_at", "next_entry", "replica", "response", "retry_at")
 
     def __init__(self, replica: int, bookie: str, next_entry: int) -> None:
         self.replica = replica
@@ -101,7 +101,7 @@ class _Witness:
         self.attempts = 0
         self.held_at = NO_ENTRY
         self.retry_at = 0.0
-        self.answer = "no answer yet" if bookie != VACANT else "no bookie in this replica slot"
+        self.response = "no answer yet" if bookie != VACANT else "no bookie in this replica slot"
 
 
 class _Tally:
@@ -180,7 +180,7 @@ class RecoveryCore:
         if self.phase is not RecoveryPhase.FENCING:
             return self._end_event(now)
         witness.asked = 0
-        witness.answer = f"lac: {result.outcome.name} {result.message}".rstrip()
+        witness.response = f"lac: {result.outcome.name} {result.message}".rstrip()
         if result.epoch > self.record.epoch:
             self._give_up(
                 f"{witness.bookie} has seen epoch {result.epoch}, this recovery has {self.record.epoch}", True
@@ -203,12 +203,12 @@ class RecoveryCore:
         if witness.asked != sequence:
             return []
         witness.asked = 0
-        for entry_id, answer in enumerate(result.answers, first):
+        for entry_id, response in enumerate(result.responses, first):
             if entry_id >= self.frontier or self.phase is RecoveryPhase.TAIL:
-                self._count(witness, entry_id, answer.outcome, answer.entry, result.message)
-        witness.next_entry = max(witness.next_entry, first + len(result.answers))
-        last = first + max(len(result.answers), 1) - 1
-        if result.answers and result.answers[-1].outcome is EntryOutcome.HAVE:
+                self._count(witness, entry_id, response.outcome, response.entry, result.message)
+        witness.next_entry = max(witness.next_entry, first + len(result.responses))
+        last = first + max(len(result.responses), 1) - 1
+        if result.responses and result.responses[-1].outcome is EntryOutcome.HAVE:
             self._horizon = max(self._horizon, last + self.limits.read_entries_max)
         else:
             witness.held_at = last
@@ -250,7 +250,7 @@ class RecoveryCore:
                 query = LacQuery(self.record.ledger_id, self.record.epoch, self.record.token, fence=True)
                 self._out.append(AskLac(self._ask(witness, 0), witness.bookie, query))
                 self._unwritten[witness.bookie] = []
-        expected = sum(witness.bit for witness in self._witnesses if self._may_answer(witness))
+        expected = sum(witness.bit for witness in self._witnesses if self._may_respond(witness))
         if not self.quorum.is_covered(self._known | expected, self._filled):
             self._give_up("too few bookies reported their lac")
 
@@ -277,7 +277,7 @@ class RecoveryCore:
         if not self._write_mask(entry_id) & witness.bit:
             return
         tally = self._tally(entry_id)
-        witness.answer = f"entry {entry_id}: {outcome.name} {message}".rstrip()
+        witness.response = f"entry {entry_id}: {outcome.name} {message}".rstrip()
         tally.unknown &= ~witness.bit
         if outcome is EntryOutcome.PROVABLY_NOT:
             tally.denied |= witness.bit
@@ -286,8 +286,8 @@ class RecoveryCore:
             try:
                 length = envelope.verify(data, self.record.ledger_id, entry_id).length
             except envelope.DamagedEnvelope as damage:
-                witness.answer = f"entry {entry_id}: damaged, {damage}"
-                self._out.append(Report(ReportKind.DAMAGED_ENTRY, witness.bookie, witness.answer))
+                witness.response = f"entry {entry_id}: damaged, {damage}"
+                self._out.append(Report(ReportKind.DAMAGED_ENTRY, witness.bookie, witness.response))
             else:
                 if tally.data is None:
                     tally.data, tally.length = data, length
@@ -430,14 +430,14 @@ class RecoveryCore:
 
     def _may_ask(self, witness: _Witness, now: float) -> bool:
         """True if it can be asked now; sets the alarm if it can be asked later."""
-        if witness.asked or not self._may_answer(witness):
+        if witness.asked or not self._may_respond(witness):
             return False
         if witness.attempts and witness.retry_at > now:
             self._wake(witness.retry_at)
             return False
         return True
 
-    def _may_answer(self, witness: _Witness) -> bool:
+    def _may_respond(self, witness: _Witness) -> bool:
         """True unless it answered UNKNOWN too often: a request is open, or another one is allowed."""
         return witness.bookie != VACANT and (witness.asked != 0 or witness.attempts < self.limits.attempts_max)
 
@@ -445,7 +445,7 @@ class RecoveryCore:
         """Gives up if no further answer can decide the entry, by a copy or by enough denials."""
         tally = self._tally(self._deciding)
         mask = self._write_mask(self._deciding) & ~tally.denied
-        if not any(witness.bit & mask and self._may_answer(witness) for witness in self._witnesses):
+        if not any(witness.bit & mask and self._may_respond(witness) for witness in self._witnesses):
             self._give_up(reason)
 
     def _perform(self, effects: Sequence[WriterEffect], now: float) -> None:
@@ -468,8 +468,8 @@ class RecoveryCore:
     def _give_up(self, reason: str, superseded: bool = False) -> None:
         if self.phase is not RecoveryPhase.DONE:
             self.phase = RecoveryPhase.DONE
-            answers = {w.bookie or f"replica {w.replica}": w.answer for w in self._witnesses}
-            self._out.append(Undecided(reason, answers, superseded))
+            responses = {w.bookie or f"replica {w.replica}": w.response for w in self._witnesses}
+            self._out.append(Undecided(reason, responses, superseded))
 
     def _wake(self, at: float) -> None:
         if at < self._wake_at:
@@ -514,7 +514,8 @@ class RecoveryCore:
             unknown = ",".join(map(str, replicas_of(tally.unknown)))
             lines.append(f"  entry {entry_id}: copy={tally.data is not None} denied=[{denied}] unknown=[{unknown}]")
         lines += [
-            f"  {w.replica} {w.bookie or '(vacant)'} asked={w.asked != 0} answer=`{w.answer}`" for w in self._witnesses
+            f"  {w.replica} {w.bookie or '(vacant)'} asked={w.asked != 0} answer=`{w.response}`"
+            for w in self._witnesses
         ]
         if self.phase is not RecoveryPhase.FENCING:
             lines.append(self._writer.describe())

@@ -7,7 +7,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from magnetar.ledger.driver import NO_ADD_ANSWER, NO_LAC_ANSWER, NO_READ_ANSWER, Alarm, answer_of, log, log_report
+from magnetar.ledger.driver import (
+    NO_ADD_RESPONSE,
+    NO_LAC_RESPONSE,
+    NO_READ_RESPONSE,
+    Alarm,
+    log,
+    log_report,
+    response_of,
+)
 from magnetar.ledger.effects import AskEntries, AskLac, Recovered, RecoveryEffect, Report, Send, Undecided, Wake
 from magnetar.ledger.ensemble import Randomness
 from magnetar.ledger.errors import RecoverySuperseded, RecoveryUndecided
@@ -78,13 +86,13 @@ class RecoveryTask:
         self._drive(self._core.bookies_changed(self._bookies.registered(), self._loop.time()))
 
     def _lac_answered(self, sequence: int, future: asyncio.Future[LacResult]) -> None:
-        self._drive(self._core.lac_answered(sequence, answer_of(future, NO_LAC_ANSWER), self._loop.time()))
+        self._drive(self._core.lac_answered(sequence, response_of(future, NO_LAC_RESPONSE), self._loop.time()))
 
     def _read_answered(self, sequence: int, future: asyncio.Future[ReadResult]) -> None:
-        self._drive(self._core.read_answered(sequence, answer_of(future, NO_READ_ANSWER), self._loop.time()))
+        self._drive(self._core.read_answered(sequence, response_of(future, NO_READ_RESPONSE), self._loop.time()))
 
     def _add_answered(self, sequence: int, future: PendingResult[AddResult]) -> None:
-        self._drive(self._core.add_answered(sequence, answer_of(future, NO_ADD_ANSWER), self._loop.time()))
+        self._drive(self._core.add_answered(sequence, response_of(future, NO_ADD_RESPONSE), self._loop.time()))
 
     def _drive(self, effects: Sequence[RecoveryEffect]) -> None:
         if self._outcome.done():
@@ -108,6 +116,6 @@ class RecoveryTask:
                     payload = None if data is None else bytes(envelope.payload(data))
                     missed = tuple(self._core.unreplicated())
                     self._outcome.set_result(RecoveredLedger(record, payload, missed))
-                case Undecided(reason, answers, superseded):
+                case Undecided(reason, responses, superseded):
                     kind = RecoverySuperseded if superseded else RecoveryUndecided
-                    self._outcome.set_exception(kind(self._core.record.ledger_id, reason, answers))
+                    self._outcome.set_exception(kind(self._core.record.ledger_id, reason, responses))

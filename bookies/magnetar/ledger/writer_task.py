@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
 from functools import partial
 
-from magnetar.ledger.driver import NO_ADD_ANSWER, NO_LAC_ANSWER, Alarm, answer_of, log, log_report
+from magnetar.ledger.driver import NO_ADD_RESPONSE, NO_LAC_RESPONSE, Alarm, log, log_report, response_of
 from magnetar.ledger.effects import Commit, Confirmed, Lost, Report, RollNeeded, Send, Wake, WriterEffect
 from magnetar.ledger.ensemble import Randomness
 from magnetar.ledger.errors import LedgerLost, LostReason, WriterClosed
@@ -216,9 +216,9 @@ class WriterTask:
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             for future in done:
                 replica, bookie = asked[future]
-                if self._lost_by(bookie, answer_of(future, NO_LAC_ANSWER)):
+                if self._lost_by(bookie, response_of(future, NO_LAC_RESPONSE)):
                     return LedgerOwnership.LOST
-                if answer_of(future, NO_LAC_ANSWER).outcome is not EntryOutcome.UNKNOWN:
+                if response_of(future, NO_LAC_RESPONSE).outcome is not EntryOutcome.UNKNOWN:
                     known |= 1 << replica & certain
         if self._lost is not None:
             return LedgerOwnership.LOST
@@ -245,8 +245,8 @@ class WriterTask:
     def _bookies_changed(self) -> None:
         self._drive(self._core.bookies_changed(self._bookies.registered(), self._loop.time()))
 
-    def _answered(self, sequence: int, answer: PendingResult[AddResult]) -> None:
-        effects = self._core.answered(sequence, answer_of(answer, NO_ADD_ANSWER), self._loop.time())
+    def _answered(self, sequence: int, response: PendingResult[AddResult]) -> None:
+        effects = self._core.answered(sequence, response_of(response, NO_ADD_RESPONSE), self._loop.time())
         if effects or self._waiters:
             self._drive(effects)
 
@@ -264,8 +264,8 @@ class WriterTask:
     def _drive(self, effects: Sequence[WriterEffect]) -> None:
         for effect in effects:
             if type(effect) is Send:
-                answer = self._bookies.rpc(effect.bookie).add(effect.group)
-                answer.add_done_callback(partial(self._listener, effect.sequence))
+                response = self._bookies.rpc(effect.bookie).add(effect.group)
+                response.add_done_callback(partial(self._listener, effect.sequence))
             elif type(effect) is Confirmed:
                 self._confirm(effect.last_entry)
             else:

@@ -81,7 +81,7 @@ class AuditSnapshot:
 # Bookies.
 
 
-def judge_losses(cluster: AuditSnapshot) -> dict[str, Loss]:
+def find_losses(cluster: AuditSnapshot) -> dict[str, Loss]:
     """The losses that must be stored. Bookies that are not among them are not lost."""
     at_once = len(cluster.missing & cluster.holding) > 1
     return {bookie: _loss(cluster, bookie, at_once) for bookie in cluster.missing}
@@ -99,7 +99,7 @@ def _loss(cluster: AuditSnapshot, bookie: str, at_once: bool) -> Loss:
 
 def next_due_us(cluster: AuditSnapshot) -> int | None:
     """When the next bookie will be given up if nothing changes."""
-    waiting = [loss.since_us for loss in judge_losses(cluster).values() if not loss.given_up]
+    waiting = [loss.since_us for loss in find_losses(cluster).values() if not loss.given_up]
     if not waiting or not cluster.settings.enabled:
         return None
     return min(waiting) + int(cluster.settings.delay_s * 1_000_000)
@@ -123,7 +123,7 @@ def load_of(tasks: Iterable[CopyTask]) -> Counter[str]:
     return Counter(task.target for task in must if task.reason is not CopyReason.REBALANCE)
 
 
-def room_for(tasks: Iterable[CopyTask]) -> int:
+def capacity_for(tasks: Iterable[CopyTask]) -> int:
     """How many more tasks the auditor may create. Only its own tasks count: any number of others must not delay the
     replacement of a lost bookie."""
     return max(0, TASKS_MAX - sum(task.reason in _MADE_HERE for task in tasks))

@@ -191,7 +191,7 @@ class AuditTask:
         Raises DamagedRecord, UnknownKey, MetadataUnavailable, and decides nothing more then.
         """
         cluster, losses = await self._read_cluster()
-        judged = audit.judge_losses(cluster)
+        judged = audit.find_losses(cluster)
         await self._write_losses(judged, losses)
         self._log_losses(judged)
         cluster = replace(cluster, losses=judged)
@@ -308,17 +308,17 @@ class AuditTask:
         if not cluster.settings.enabled:
             return
         prefix = self._keyspace.index_prefix(bookie)
-        room = audit.room_for(stored.task for stored in tasks.values())
+        capacity = audit.capacity_for(stored.task for stored in tasks.values())
         keys_read = 0
         async for page in listing.pages(self._store, prefix, after=self._index_position.pop(bookie, "")):
             for item in page.items:
                 ledger_id = self._keyspace.parse_index(item.key)[1]
-                if room <= 0:
+                if capacity <= 0:
                     return
                 if (ledger_id, bookie) not in tasks:
                     ledger = await self._records.closed_ledger(ledger_id)
                     if ledger is not None and copies.is_named(ledger.record, bookie):
-                        room -= await self._create(cluster, ledger, bookie, reason, tasks, load)
+                        capacity -= await self._create(cluster, ledger, bookie, reason, tasks, load)
             keys_read += len(page.items)
             if keys_read >= INDEX_KEYS_PER_PASS:
                 self._index_position[bookie] = page.items[-1].key
@@ -363,19 +363,24 @@ class AuditTask:
     # --- all records ---
 
     async def _sweep(self, cluster: AuditSnapshot, tasks: dict[Key, StoredTask], load: Counter[str]) -> None:
-        room = audit.room_for(stored.task for stored in tasks.values())
+        capacity = audit.capacity_for(stored.task for stored in tasks.values())
         racks = cluster.racks
         lacking_racks = 0
         async for ledger in self._records.closed_ledgers():
             lacking_racks += lacks_racks(ledger.record, racks)
-            room -= await self._sweep_ledger(cluster, ledger, tasks, load, room)
+            capacity -= await self._sweep_ledger(cluster, ledger, tasks, load, capacity)
         self._metrics.lacking_racks.set(lacking_racks)
         for stored in list(tasks.values()):
             if stored.revision and await self._records.closed_ledger(stored.task.ledger_id) is None:
                 await self._send(copies.drop_orphan(self._keyspace, stored))
 
     async def _sweep_ledger(
-        self, cluster: AuditSnapshot, ledger: StoredLedger, tasks: dict[Key, StoredTask], load: Counter[str], room: int
+        self,
+        cluster: AuditSnapshot,
+        ledger: StoredLedger,
+        tasks: dict[Key, StoredTask],
+        load: Counter[str],
+        capacity: int,
     ) -> int:
         """Returns how many tasks were created."""
         record = ledger.record
@@ -386,7 +391,7 @@ class AuditTask:
             return 0
         made = 0
         for replica_slot, reason in audit.slots_in_need(cluster, record).items():
-            if (record.ledger_id, replica_slot) not in tasks and made < room:
+            if (record.ledger_id, replica_slot) not in tasks and made < capacity:
                 made += await self._create(cluster, ledger, replica_slot, reason, tasks, load)
         return made
 

@@ -23,7 +23,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from magnetar.ledger.quorum import Quorum
-from magnetar.ledger.transport.bookie_rpc import EntryAnswer, EntryOutcome
+from magnetar.ledger.transport.bookie_rpc import EntryOutcome, EntryReply
 from magnetar.metadata.model.records import NO_ENTRY, VACANT, CopyTask, LedgerRecord
 from magnetar.metadata.txns.copies import fragments_to_fill
 from magnetar.wire.envelope import HEADER_SIZE, DamagedEnvelope, peek, verify
@@ -103,46 +103,46 @@ class Lacking:
     entries: int
 
 
-def first_group(ledger_id: int, first: int, answers: Sequence[EntryAnswer]) -> HeldEntries | Lacking:
+def first_group(ledger_id: int, first: int, responses: Sequence[EntryReply]) -> HeldEntries | Lacking:
     """The leading answers of one kind; a wrong header counts as lacking."""
     headers: list[bytes] = []
-    for entry_id, answer in enumerate(answers, first):
-        header = _header(ledger_id, entry_id, answer)
+    for entry_id, response in enumerate(responses, first):
+        header = _header(ledger_id, entry_id, response)
         if header is None:
             break
         headers.append(header)
     if headers:
         return HeldEntries(tuple(headers))
     lacking = 0
-    for entry_id, answer in enumerate(answers, first):
-        if _header(ledger_id, entry_id, answer) is not None:
+    for entry_id, response in enumerate(responses, first):
+        if _header(ledger_id, entry_id, response) is not None:
             break
         lacking += 1
     return Lacking(max(1, lacking))
 
 
-def _header(ledger_id: int, entry_id: int, answer: EntryAnswer) -> bytes | None:
-    if answer.outcome is not EntryOutcome.HAVE or answer.entry is None:
+def _header(ledger_id: int, entry_id: int, response: EntryReply) -> bytes | None:
+    if response.outcome is not EntryOutcome.HAVE or response.entry is None:
         return None
     try:
-        envelope = peek(answer.entry)
+        envelope = peek(response.entry)
     except DamagedEnvelope:
         return None
     matches = (envelope.ledger_id, envelope.entry_id) == (ledger_id, entry_id)
-    return answer.entry[:HEADER_SIZE] if matches else None
+    return response.entry[:HEADER_SIZE] if matches else None
 
 
-def verified_prefix(ledger_id: int, first: int, answers: Sequence[EntryAnswer]) -> tuple[bytes, ...]:
+def verified_prefix(ledger_id: int, first: int, responses: Sequence[EntryReply]) -> tuple[bytes, ...]:
     """The leading entries that are whole and valid."""
     entries: list[bytes] = []
-    for entry_id, answer in enumerate(answers, first):
-        if answer.outcome is not EntryOutcome.HAVE or answer.entry is None:
+    for entry_id, response in enumerate(responses, first):
+        if response.outcome is not EntryOutcome.HAVE or response.entry is None:
             break
         try:
-            verify(answer.entry, ledger_id, entry_id)
+            verify(response.entry, ledger_id, entry_id)
         except DamagedEnvelope:
             break
-        entries.append(answer.entry)
+        entries.append(response.entry)
     return tuple(entries)
 
 

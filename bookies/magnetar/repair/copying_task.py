@@ -86,7 +86,7 @@ class CopyingTask:
 
     async def _headers_at_target(self, first: int, last: int) -> HeldEntries | Lacking:
         result = await self._target.read(self._read(first, last, COMPARED_BYTES, headers_only=True))
-        return first_group(self._record.ledger_id, first, result.answers)
+        return first_group(self._record.ledger_id, first, result.responses)
 
     def _read(self, first: int, last: int, max_bytes: int, *, headers_only: bool = False) -> ReadGroup:
         record = self._record
@@ -110,7 +110,7 @@ class CopyingTask:
     async def _compare_some(self, run: Run, first: int, headers: Sequence[bytes]) -> int:
         for source in self._order(run.sources):
             read = self._read(first, first + len(headers) - 1, COMPARED_BYTES, headers_only=True)
-            group = first_group(self._record.ledger_id, first, (await self._bookies.rpc(source).read(read)).answers)
+            group = first_group(self._record.ledger_id, first, (await self._bookies.rpc(source).read(read)).responses)
             if isinstance(group, HeldEntries):
                 self._check_equal(first, headers, group.headers, source)
                 return len(group.headers)
@@ -146,15 +146,15 @@ class CopyingTask:
             raise CopyStalled(f"the target refused an entry: {result.status.name} {result.message}".rstrip())
 
     async def _fetch(self, run: Run, first: int, last: int) -> tuple[bytes, ...]:
-        answers: dict[str, str] = {}
+        responses: dict[str, str] = {}
         chunk_bytes = max(CHUNK_BYTES_MIN, min(round(self._rate() * CHUNK_S), CHUNK_BYTES_MAX))
         for source in self._order(run.sources):
             result = await self._bookies.rpc(source).read(self._read(first, last, chunk_bytes))
-            entries = verified_prefix(self._record.ledger_id, first, result.answers)
+            entries = verified_prefix(self._record.ledger_id, first, result.responses)
             if entries:
                 return entries
-            answers[source] = _describe(result)
-        facts = " ".join(f"{source}=`{answer}`" for source, answer in answers.items())
+            responses[source] = _describe(result)
+        facts = " ".join(f"{source}=`{response}`" for source, response in responses.items())
         raise CopyStalled(f"{NO_SOURCE}: ledger=`{self._record.ledger_id}` entry=`{first}` {facts}")
 
     async def _verify(self, first: int, entries: Sequence[bytes]) -> None:
@@ -168,5 +168,5 @@ class CopyingTask:
 
 
 def _describe(result: ReadResult) -> str:
-    outcome = result.answers[0].outcome.name if result.answers else "UNKNOWN"
+    outcome = result.responses[0].outcome.name if result.responses else "UNKNOWN"
     return f"{outcome} {result.message}".rstrip()

@@ -156,7 +156,7 @@ def _ends(record: LedgerRecord, slot: str) -> tuple[int, ...]:
 async def _has(bookie: BookieRpc, record: LedgerRecord, entries: Collection[int]) -> bool:
     for entry in entries:
         group = ReadGroup(record.ledger_id, record.epoch, record.token, entry, entry, headers_only=True)
-        answers = (await bookie.read(group)).answers
-        if not answers or answers[0].outcome is not EntryOutcome.HAVE:
+        responses = (await bookie.read(group)).responses
+        if not responses or responses[0].outcome is not EntryOutcome.HAVE:
             return False
     return True

@@ -218,7 +218,7 @@ class Scrubber:
                     max_bytes=READ_BYTES,
                     headers_only=True,
                 )
-                found = first_group(record.ledger_id, following, (await self._local.read(group)).answers)
+                found = first_group(record.ledger_id, following, (await self._local.read(group)).responses)
                 entries = len(found.headers) if isinstance(found, HeldEntries) else found.entries
                 if isinstance(found, HeldEntries):
                     self._count(record, entries)

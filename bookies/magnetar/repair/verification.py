@@ -116,8 +116,10 @@ async def _headers(
                 headers_only=True,
             )
             result = await bookies.rpc(member).read(read)
-            for answer in result.answers:
-                held[following] = _judge(record.ledger_id, following, answer.outcome, answer.entry, result.message)
+            for response in result.responses:
+                held[following] = _classify(
+                    record.ledger_id, following, response.outcome, response.entry, result.message
+                )
                 following += 1
     return held
 
@@ -127,7 +129,7 @@ def _runs(record: LedgerRecord, member: str, first: int, last: int) -> Iterator[
     yield from runs_of(record, whole)
 
 
-def _judge(ledger_id: int, entry_id: int, outcome: EntryOutcome, header: bytes | None, message: str) -> bytes | str:
+def _classify(ledger_id: int, entry_id: int, outcome: EntryOutcome, header: bytes | None, message: str) -> bytes | str:
     if outcome is EntryOutcome.PROVABLY_NOT:
         return "does not have it"
     if outcome is not EntryOutcome.HAVE or header is None:

@@ -18,7 +18,7 @@ from magnetar.rpc.version import VERSION
 COMPLETION = "_MAGNETAR_COMPLETE"
 """The variable with which a shell asks for the words that may come next."""
 
-_VERBS = {
+_SUBCOMMANDS = {
     "standalone": "servers.standalone",
     "metadata": "servers.metadata",
     "bookie": "servers.bookie",
@@ -32,7 +32,7 @@ _VERBS = {
 }
 """The modules of magnetar.cli that define them."""
 
-_NOUNS = {
+_GROUPS = {
     "topics": "Topics and their shards.",
     "namespaces": "What topics of a namespace have in common.",
     "subscriptions": "Durable positions in topics.",
@@ -73,7 +73,7 @@ def build_app(word: str = "") -> typer.Typer:
 
     The list of them needs no verbs of nouns.
     """
-    everything = word not in _VERBS and word not in _NOUNS
+    everything = word not in _SUBCOMMANDS and word not in _GROUPS
     is_list = word in _HELP and COMPLETION not in os.environ
     app = typer.Typer(
         name="magnetar",
@@ -84,10 +84,10 @@ def build_app(word: str = "") -> typer.Typer:
         context_settings={"help_option_names": ["--help", "-h"]},
     )
     app.callback()(_options)
-    for verb, module in _VERBS.items():
+    for verb, module in _SUBCOMMANDS.items():
         if everything or verb == word:
             app.command()(getattr(importlib.import_module(f"magnetar.cli.{module}"), verb))
-    for noun, about in _NOUNS.items():
+    for noun, about in _GROUPS.items():
         if everything or noun == word:
             verbs = typer.Typer() if is_list else importlib.import_module(_group_module(noun)).app
             app.add_typer(verbs, name=noun, help=about)

@@ -40,11 +40,11 @@ from magnetar.client._admin.results import (
     bookie_description,
     broker_state,
     cursor_description,
-    cut_description,
     health_finding,
     ledger_description,
     ledger_loss,
     repair_status,
+    reshard_description,
     subscription_description,
     subscription_type,
     topic_description,
@@ -163,13 +163,13 @@ class Topics(PolicyCalls):
             request.dry_run = True
             planned = await self._ask("SplitShard", request, admin_pb2.SplitShardResponse)
             if dry_run:
-                return cut_description(request.topic, planned.cut)
+                return reshard_description(request.topic, planned.cut)
             # Named from here on: when the request is sent again, another shard may be the busiest.
             request.shard_id = planned.cut.parents[0].shard_id
             request.dry_run = False
         request.mark = os.urandom(MARK_BYTES)
         done = await self._call("SplitShard", request, admin_pb2.SplitShardResponse)
-        return cut_description(request.topic, done.cut)
+        return reshard_description(request.topic, done.cut)
 
     async def merge(self, topic: str, shards: Iterable[int], *, dry_run: bool = False) -> CutDescription:
         """Merge neighbouring shards while they are in use: as `split`, the other way round.
@@ -186,7 +186,7 @@ class Topics(PolicyCalls):
             dry_run=dry_run,
         )
         done = await self._call("MergeShards", request, admin_pb2.MergeShardsResponse)
-        return cut_description(request.topic, done.cut)
+        return reshard_description(request.topic, done.cut)
 
     async def policy(
         self,

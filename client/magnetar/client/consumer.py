@@ -17,24 +17,24 @@ from threading import get_ident
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from magnetar.client._consumer.multi_topic import intake_of_topics
-from magnetar.client._consumer.publish_order_task import OrderedIntake
-from magnetar.client._consumer.receive_queue import Inbox, chunk_for
+from magnetar.client._consumer.multi_topic import consumer_of_topics
+from magnetar.client._consumer.publish_order_task import OrderedTopicConsumer
+from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
 from magnetar.client._consumer.start_offsets import check_message, check_offsets, first_in_each
-from magnetar.client._consumer.topic_consumer import FIRST_EPOCH, Intake
+from magnetar.client._consumer.topic_consumer import FIRST_EPOCH, TopicConsumer
 from magnetar.client._consumer.worker_task import STOP_SIGNALS, Handler, WorkerTask, calling_on
-from magnetar.client._consumer.yield_budget import Stride
+from magnetar.client._consumer.yield_budget import YieldBudget
 from magnetar.client._core.completion import Completion
 from magnetar.client._core.dead_letters import DeadLetter, reason_of
 from magnetar.client._core.lifetime import Lifetime, OnlyAsync
 from magnetar.client._core.names import checked_name, full_topic
-from magnetar.client._fetcher.ack_timeout_fetcher import TimedFeed
+from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.assignment_task import OnShards
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
 from magnetar.client._fetcher.nacks import Backoff, delay_in_s
 from magnetar.client._fetcher.progress import QueueHoldings, Seek, StreamPosition
-from magnetar.client._fetcher.shard_fetcher import ReaderFeed
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed, nothing_to_do
+from magnetar.client._fetcher.shard_fetcher import ReaderFetcher
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher, nothing_to_do
 from magnetar.client._producer.receipts import Acknowledgement, EndOf
 from magnetar.client._schema.deserializer import SchemaReader
 from magnetar.client._schema.registry import Schemas
@@ -85,22 +85,24 @@ class Receiver(OnlyAsync):
 
     _has_strides = True
 
-    def __init__(self, lifetime: Lifetime, intake: Intake, timeout_s: float, start: Start) -> None:
-        self.topic = intake.topic
+    def __init__(self, lifetime: Lifetime, topic_consumer: TopicConsumer, timeout_s: float, start: Start) -> None:
+        self.topic = topic_consumer.topic
         self._start = start
         self._lifetime = lifetime
         self._turn = lifetime.turn
-        self._stride: Stride[Message] = Stride(lifetime.turn.strides)
-        self._intake = intake
-        self._inbox = intake.inbox
+        self._yield_budget: YieldBudget[Message] = YieldBudget(lifetime.turn.strides)
+        self._topic_consumer = topic_consumer
+        self._receive_queue = topic_consumer.receive_queue
         self._timeout_s = timeout_s
         self._schemas: SchemaReader | None = None
 
     def _decode_with(self, schema: SchemaLike, schemas: Schemas) -> None:
         """Before it is opened: messages have values. Raises InvalidArgument."""
-        intake = self._intake
-        self._schemas = SchemaReader(schema, schemas, lambda: intake.changed.set(), intake.request_failed)
-        self._inbox.has_schemas = self._schemas.has_schemas
+        topic_consumer = self._topic_consumer
+        self._schemas = SchemaReader(
+            schema, schemas, lambda: topic_consumer.changed.set(), topic_consumer.request_failed
+        )
+        self._receive_queue.has_schemas = self._schemas.has_schemas
 
     # --- life ---
 
@@ -109,10 +111,10 @@ class Receiver(OnlyAsync):
         MagnetarError."""
         self._lifetime.begin()
         try:
-            await self._intake.open(self._check_layout)
+            await self._topic_consumer.open(self._check_layout)
         except BaseException:
             self._lifetime.end()
-            await self._intake.stop()
+            await self._topic_consumer.stop()
             raise
         self._lifetime.opened()
         return self
@@ -136,27 +138,27 @@ class Receiver(OnlyAsync):
         """
         if not self._lifetime.close():
             return
-        self._intake.changed.set()
+        self._topic_consumer.changed.set()
         try:
             async with asyncio.timeout(self._timeout_s):
-                await self._intake.letters_ended(self._timeout_s / 2)
-                for finish in [feed.finish() for feed in self._intake.subscription_feeds]:
+                await self._topic_consumer.letters_ended(self._timeout_s / 2)
+                for finish in [fetcher.finish() for fetcher in self._topic_consumer.subscription_fetchers]:
                     await EndOf(finish)
                     if finish.error is not None:
-                        self._intake.request_failed(finish.error)
+                        self._topic_consumer.request_failed(finish.error)
         except TimeoutError:
-            self._intake.request_failed(
+            self._topic_consumer.request_failed(
                 ClusterUnavailable(
                     f"the consumer was closed before all acknowledgements were confirmed, so messages may be delivered "
-                    f"again: topic=`{self.topic}` subscription=`{self._intake.subscription}`"
+                    f"again: topic=`{self.topic}` subscription=`{self._topic_consumer.subscription}`"
                 )
             )
         finally:
             self._lifetime.end()
             if self._schemas is not None:
                 self._schemas.stop()
-            await self._intake.stop()
-        self._intake.raise_failure()
+            await self._topic_consumer.stop()
+        self._topic_consumer.raise_failure()
 
     def _check_layout(self, layout: Layout) -> None:
         """Raises InvalidArgument if the start is not possible with the topic's shards."""
@@ -175,14 +177,14 @@ class Receiver(OnlyAsync):
         Raises TimeoutError; ClusterUnavailable if a shard was not reached within the client's timeout, and the next
         call continues; or the failure of an acknowledgement that was not awaited.
         """
-        for message in self._stride.messages:
+        for message in self._yield_budget.messages:
             return message
         if self._go_on_at_once():
-            for message in self._inbox.messages:
+            for message in self._receive_queue.messages:
                 return message
         await self._take_turns()
         following = await _within(timeout, self._next_message())
-        if following is None and self._intake.stopped.is_set():
+        if following is None and self._topic_consumer.stopped.is_set():
             raise ConsumerStopped(f"this consumer was stopped: topic=`{self.topic}`")
         if following is None:
             raise EndOfTopic(f"the reader has delivered everything up to its stop: topic=`{self.topic}`")
@@ -195,11 +197,11 @@ class Receiver(OnlyAsync):
         """
         if not 1 <= max_messages <= RECEIVE_MESSAGES_MAX:
             raise InvalidArgument(f"max_messages must be 1 to {RECEIVE_MESSAGES_MAX}: max_messages=`{max_messages}`")
-        self._intake.taken_at_once = max_messages
+        self._topic_consumer.taken_at_once = max_messages
         await self._take_turns()
         self._raise_failure()
-        shares = self._intake.shares
-        if (shares is None or not shares.is_due) and (taken := self._inbox.take(max_messages)):
+        shares = self._topic_consumer.shares
+        if (shares is None or not shares.is_due) and (taken := self._receive_queue.take(max_messages)):
             return taken
         try:
             first = await _within(timeout, self._next_message())
@@ -208,16 +210,16 @@ class Receiver(OnlyAsync):
         if first is None:
             await asyncio.sleep(0)  # A loop around this call would keep all other tasks from running.
             return []
-        return self._inbox.take(max_messages, [first])
+        return self._receive_queue.take(max_messages, [first])
 
     def __aiter__(self) -> AsyncIterator[Message]:
         return self
 
     async def __anext__(self) -> Message:
-        for message in self._stride.messages:
+        for message in self._yield_budget.messages:
             return message
         if self._go_on_at_once():
-            for message in self._inbox.messages:
+            for message in self._receive_queue.messages:
                 return message
         await self._take_turns()
         following = await self._through_outages(self._next_message)
@@ -231,58 +233,61 @@ class Receiver(OnlyAsync):
             try:
                 return await receive()
             except RetriableError as error:
-                shares = self._intake.shares
+                shares = self._topic_consumer.shares
                 if self._lifetime.over is not None or (shares is not None and error is shares.raised):
                     raise
                 log.warning("waiting for the cluster: %s", error)
 
     def batches(self) -> AsyncIterator[MessageBatch]:
         """Iterate over deliveries as columns, each from one shard: faster than single messages."""
-        self._intake.taken_at_once = RECEIVE_MESSAGES_MAX
+        self._topic_consumer.taken_at_once = RECEIVE_MESSAGES_MAX
         return _Batches(self._next_batch)
 
     async def _next_message(self) -> Message | None:
         """None: everything up to the stop was received, or `stop` was called."""
         while True:
             self._raise_failure()
-            if (shares := self._intake.shares) is not None and shares.is_due:
+            if (shares := self._topic_consumer.shares) is not None and shares.is_due:
                 await shares.announce()
                 continue  # The consumer may have failed meanwhile.
-            for message in self._inbox.messages:
+            for message in self._receive_queue.messages:
                 return message
-            if not self._inbox.load():
-                if self._intake.at_end and not self._inbox.is_waiting:
+            if not self._receive_queue.load():
+                if self._topic_consumer.at_end and not self._receive_queue.is_waiting:
                     return None
-                await self._intake.next_arrival()
+                await self._topic_consumer.next_arrival()
 
     async def _next_batch(self) -> MessageBatch | None:
         await self._take_turns()
         while True:
             self._raise_failure()
-            if (shares := self._intake.shares) is not None and shares.is_due:
+            if (shares := self._topic_consumer.shares) is not None and shares.is_due:
                 await shares.announce()
                 continue  # The consumer may have failed meanwhile.
-            batch = self._inbox.take_batch()
+            batch = self._receive_queue.take_batch()
             if batch is not None:
                 return batch
-            if self._intake.at_end and not self._inbox.is_waiting:
+            if self._topic_consumer.at_end and not self._receive_queue.is_waiting:
                 return None
-            await self._intake.next_arrival()
+            await self._topic_consumer.next_arrival()
 
     def _go_on_at_once(self) -> bool:
         """Returns whether the caller may take a message now: it has nothing to raise or wait for. Begins a stride."""
-        intake = self._intake
-        if intake.failure is not None or self._lifetime.over is not None:
+        topic_consumer = self._topic_consumer
+        if topic_consumer.failure is not None or self._lifetime.over is not None:
             return False
-        if (now := time.monotonic()) >= self._turn.ends or (intake.shares is not None and intake.shares.is_due):
+        if (now := time.monotonic()) >= self._turn.ends or (
+            topic_consumer.shares is not None and topic_consumer.shares.is_due
+        ):
             return False
         if self._has_strides:
-            self._stride.begin(now, self._inbox.messages)
+            self._yield_budget.begin(now, self._receive_queue.messages)
         return True
 
     async def _take_turns(self) -> None:
-        """Let other tasks run if this one has received for TURN_S. Nothing is taken yet that a cancellation loses."""
-        if 0.0 < self._turn.ends <= time.monotonic() and self._inbox:
+        """Let other tasks run if this one has received for TIME_SLICE_S. Nothing is taken yet that a cancellation
+        loses."""
+        if 0.0 < self._turn.ends <= time.monotonic() and self._receive_queue:
             await asyncio.sleep(0)
 
     def _raise_failure(self, *, outages: bool = True) -> None:
@@ -291,16 +296,16 @@ class Receiver(OnlyAsync):
         outages: also if a shard is out of reach. What needs no answer now is sent later.
         """
         self._lifetime.check_loop()
-        self._intake.raise_failure(outages=outages)
+        self._topic_consumer.raise_failure(outages=outages)
         self._lifetime.check_open()
 
 
 class Consumer(Receiver):
     """What stream and queue consumers share: a subscription."""
 
-    def __init__(self, lifetime: Lifetime, intake: Intake, timeout_s: float, start: Start) -> None:
-        super().__init__(lifetime, intake, timeout_s, start)
-        self.subscription = intake.subscription
+    def __init__(self, lifetime: Lifetime, topic_consumer: TopicConsumer, timeout_s: float, start: Start) -> None:
+        super().__init__(lifetime, topic_consumer, timeout_s, start)
+        self.subscription = topic_consumer.subscription
 
     def ack(self, messages: Message | MessageBatch | MessageId) -> Acknowledgement:
         """Acknowledge messages, so that they are not delivered again. `await` the result if that must be durable.
@@ -310,7 +315,11 @@ class Consumer(Receiver):
         acknowledge later, as a message keeps its whole batch in memory. A queue acknowledges only the message, or each
         one of the batch. The next call raises the failure of an acknowledgement that was not awaited.
         """
-        if self._intake.failure is not None or self._lifetime.over is not None or get_ident() != self._turn.thread:
+        if (
+            self._topic_consumer.failure is not None
+            or self._lifetime.over is not None
+            or get_ident() != self._turn.thread
+        ):
             self._raise_failure(outages=False)
         if isinstance(messages, Message):
             batch = messages.batch
@@ -322,17 +331,17 @@ class Consumer(Receiver):
         raise InvalidArgument(f"ack() takes a Message, a MessageBatch or a MessageId: `{type(messages).__name__}`")
 
     def _ack_up_to(self, id: MessageId) -> Completion:
-        feed = self._intake.feed_of(id.shard)
-        if id.offset is None or (feed is None and not self._intake.may_have_had(id.shard)):
+        fetcher = self._topic_consumer.fetcher_of(id.shard)
+        if id.offset is None or (fetcher is None and not self._topic_consumer.may_have_had(id.shard)):
             raise InvalidArgument(f"this is not the id of a message of this topic: topic=`{self.topic}` id=`{id}`")
-        if feed is None:
+        if fetcher is None:
             return nothing_to_do()  # Its shard was acknowledged to the end, and deleted.
-        if feed.generation and any(
-            message.batch.source is feed and message.batch.offsets[message.index] <= id.offset
-            for message in self._intake.created_messages()
+        if fetcher.generation and any(
+            message.batch.source is fetcher and message.batch.offsets[message.index] <= id.offset
+            for message in self._topic_consumer.created_messages()
         ):
             return nothing_to_do()  # It was received before a seek, and comes again.
-        return feed.ack_up_to(id.offset)
+        return fetcher.ack_up_to(id.offset)
 
     def stop(self) -> None:
         """Deliver nothing more: iteration ends, and `receive` raises ConsumerStopped.
@@ -341,7 +350,7 @@ class Consumer(Receiver):
         """
         if self._lifetime.is_open:
             self._lifetime.check_loop()
-            self._intake.stop_delivery()
+            self._topic_consumer.stop_delivery()
 
     async def seek(self, position: Position) -> None:
         """Move the subscription to EARLIEST, LATEST, a time or a message. The move is durable on return.
@@ -354,45 +363,45 @@ class Consumer(Receiver):
         where = start_position(position)
         shard_id = shard_of(position)
         if shard_id is None:
-            for intake in self._intake.by_topic:
-                await self._seek_all(intake, where)
+            for topic_consumer in self._topic_consumer.by_topic:
+                await self._seek_all(topic_consumer, where)
             return
-        feeds = [feed for feed in self._intake.subscription_feeds if feed.shard_id == shard_id]
-        if not feeds and not self._intake.may_have_had(shard_id):
+        fetchers = [fetcher for fetcher in self._topic_consumer.subscription_fetchers if fetcher.shard_id == shard_id]
+        if not fetchers and not self._topic_consumer.may_have_had(shard_id):
             raise InvalidArgument(f"the message is of no shard of this topic: topic=`{self.topic}` shard=`{shard_id}`")
-        await _all_sought([feed.seek(where) for feed in feeds])
+        await _all_sought([fetcher.seek(where) for fetcher in fetchers])
 
-    async def _seek_all(self, intake: Intake, where: metadata_pb2.StartPosition) -> None:
+    async def _seek_all(self, topic_consumer: TopicConsumer, where: metadata_pb2.StartPosition) -> None:
         """Move all open shards, also those that the client hears of meanwhile.
 
         The move is stored with the subscription, and brokers of sealed shards follow it. A request to them could come
         late, after the next seek, and undo it.
         """
         mark = secrets.token_bytes(MARK_BYTES)
-        seeks: dict[SubscriptionFeed, Seek] = {}
-        open_feeds = set(intake.open_feeds)
-        sealed = [feed for feed in intake.subscription_feeds if feed not in open_feeds]
-        with intake.dropping_once():
-            for feed in sealed:
-                feed.seek_above()
+        seeks: dict[SubscriptionFetcher, Seek] = {}
+        open_fetchers = set(topic_consumer.open_fetchers)
+        sealed = [fetcher for fetcher in topic_consumer.subscription_fetchers if fetcher not in open_fetchers]
+        with topic_consumer.dropping_once():
+            for fetcher in sealed:
+                fetcher.seek_above()
         try:
-            while feeds := [feed for feed in intake.open_feeds if feed not in seeks]:
-                with intake.dropping_once():
-                    seeks.update({feed: feed.seek(where, mark) for feed in feeds})
-                await _all_sought([seeks[feed] for feed in feeds])
-                await intake.learn_layout(max(seek.layout_epoch for seek in seeks.values()))
+            while fetchers := [fetcher for fetcher in topic_consumer.open_fetchers if fetcher not in seeks]:
+                with topic_consumer.dropping_once():
+                    seeks.update({fetcher: fetcher.seek(where, mark) for fetcher in fetchers})
+                await _all_sought([seeks[fetcher] for fetcher in fetchers])
+                await topic_consumer.learn_layout(max(seek.layout_epoch for seek in seeks.values()))
         finally:
             times_sought = max((seek.times_sought for seek in seeks.values()), default=0)
-            with intake.dropping_once():
-                for feed in sealed:
+            with topic_consumer.dropping_once():
+                for fetcher in sealed:
                     if times_sought:
-                        feed.seek_above(times_sought)
+                        fetcher.seek_above(times_sought)
                     else:
-                        feed.seek_failed()
+                        fetcher.seek_failed()
 
-    def _source(self, batch: MessageBatch) -> SubscriptionFeed:
+    def _source(self, batch: MessageBatch) -> SubscriptionFetcher:
         source = batch.source
-        if isinstance(source, SubscriptionFeed) and source.belongs_to(self._intake):
+        if isinstance(source, SubscriptionFetcher) and source.belongs_to(self._topic_consumer):
             return source
         raise InvalidArgument(
             "this message came from another consumer: acknowledge it there, or if that is closed, when it comes again"
@@ -409,7 +418,7 @@ class StreamConsumer(Consumer):
 
     async def close(self) -> None:
         """As for every consumer. Before that, `on_shards` is called with all shards that are left."""
-        shares = self._intake.shares
+        shares = self._topic_consumer.shares
         try:
             if shares is not None and self._lifetime.over is None:
                 self.stop()
@@ -463,7 +472,7 @@ class QueueConsumer(Consumer):
         cannot be used.
         """
         self._raise_failure()
-        worker = WorkerTask(self, self._intake, handle, concurrency, grace)
+        worker = WorkerTask(self, self._topic_consumer, handle, concurrency, grace)
         loop = asyncio.get_running_loop()
         with calling_on(stop_on, lambda: loop.call_soon_threadsafe(worker.signalled)):
             await worker.run()
@@ -482,7 +491,11 @@ class QueueConsumer(Consumer):
         allow delays yet.
         """
         delay_s = None if delay is None else delay_in_s(delay)
-        if self._intake.failure is not None or self._lifetime.over is not None or get_ident() != self._turn.thread:
+        if (
+            self._topic_consumer.failure is not None
+            or self._lifetime.over is not None
+            or get_ident() != self._turn.thread
+        ):
             self._raise_failure(outages=False)
         if not isinstance(messages, Message | MessageBatch):
             raise InvalidArgument(f"nack() takes a Message or a MessageBatch: type=`{type(messages).__name__}`")
@@ -521,20 +534,20 @@ class Reader(Receiver):
         these shards, also while shards are split and merged.
         """
         self._raise_failure(outages=False)
-        return self._intake.positions()
+        return self._topic_consumer.positions()
 
     def _check_layout(self, layout: Layout) -> None:
         super()._check_layout(layout)
-        unknown = sorted((self._intake.only or frozenset()) - _parents(layout).keys())
+        unknown = sorted((self._topic_consumer.only or frozenset()) - _parents(layout).keys())
         if unknown:
             raise InvalidArgument(f"the topic has no such shard: topic=`{self.topic}` shard=`{unknown[0]}`")
         if self._start is LATEST:
             # Sealed shards get no more messages.
-            self._intake.starts = {shard.shard_id: None for shard in layout.shards if not shard.open}
+            self._topic_consumer.starts = {shard.shard_id: None for shard in layout.shards if not shard.open}
         offsets = first_offsets(self._start)
         if offsets is not None:
             firsts = first_in_each(offsets, _parents(layout))
-            self._intake.starts = {shard_id: _first(offset) for shard_id, offset in firsts.items()}
+            self._topic_consumer.starts = {shard_id: _first(offset) for shard_id, offset in firsts.items()}
 
 
 def _first(offset: int | None) -> metadata_pb2.StartPosition | None:
@@ -547,9 +560,9 @@ def _parents(layout: Layout) -> dict[int, Sequence[int]]:
     return {shard.shard_id: shard.parents for shard in layout.shards}
 
 
-def intake_of(consumer: Consumer) -> Intake:
+def topic_consumer_of(consumer: Consumer) -> TopicConsumer:
     """For `magnetar consume --no-wait`, which asks it what still comes."""
-    return consumer._intake
+    return consumer._topic_consumer
 
 
 def stream_consumer(
@@ -564,18 +577,18 @@ def stream_consumer(
     on_shards: OnShards | None,
 ) -> StreamConsumer:
     """Raises InvalidArgument."""
-    intake = intake_of_topics(
+    topic_consumer = consumer_of_topics(
         cluster,
         lifetime,
         topic,
-        partial(SubscriptionFeed, progress=StreamPosition),
+        partial(SubscriptionFetcher, progress=StreamPosition),
         by_priority=by_priority,
         start=start_of_subscription(start),
         create=create,
         subscription=checked_name("subscription", subscription),
         on_shards=on_shards,
     )
-    return StreamConsumer(lifetime, intake, cluster.timeout_s, start)
+    return StreamConsumer(lifetime, topic_consumer, cluster.timeout_s, start)
 
 
 def queue_consumer(
@@ -603,16 +616,16 @@ def queue_consumer(
     adapts, prefetch = prefetch is None, ADAPTIVE_PREFETCH_MAX if prefetch is None else prefetch
     if not 1 <= prefetch <= PREFETCH_MAX:
         raise InvalidArgument(f"prefetch must be 1 to {PREFETCH_MAX}: prefetch=`{prefetch}`")
-    kind: Callable[..., SubscriptionFeed] = SubscriptionFeed
+    kind: Callable[..., SubscriptionFetcher] = SubscriptionFetcher
     if ack_timeout is not None:
-        kind = partial(TimedFeed, ack_timeout_s=time_in_s("ack_timeout", ack_timeout))
+        kind = partial(AckTimeoutFetcher, ack_timeout_s=time_in_s("ack_timeout", ack_timeout))
 
     def letters_for(topic: str) -> DeadLetters | None:
         if dead_letter is None:
             return None
         return DeadLetters(producing, dead_letter, topic, subscription, redelivery.last)
 
-    intake = intake_of_topics(
+    topic_consumer = consumer_of_topics(
         cluster,
         lifetime,
         topic,
@@ -631,7 +644,7 @@ def queue_consumer(
         prefetch=prefetch,
         shares_old=adapts and not key_ordered,
     )
-    return QueueConsumer(lifetime, intake, cluster.timeout_s, start)
+    return QueueConsumer(lifetime, topic_consumer, cluster.timeout_s, start)
 
 
 def reader(
@@ -650,19 +663,21 @@ def reader(
         raise InvalidArgument(f"prefetch must be 1 to {PREFETCH_MAX}: prefetch=`{prefetch}`")
     if stop is not None and stop is not LATEST:
         raise InvalidArgument(f"stop must be None or LATEST: stop=`{stop}`")
-    kind: Callable[..., Intake] = OrderedIntake if by_time else partial(Intake, inbox=Inbox())
-    intake = kind(
+    kind: Callable[..., TopicConsumer] = (
+        OrderedTopicConsumer if by_time else partial(TopicConsumer, receive_queue=ReceiveQueue())
+    )
+    topic_consumer = kind(
         cluster,
         lifetime,
         full_topic(topic),
-        ReaderFeed,
+        ReaderFetcher,
         start=start_position(EARLIEST if isinstance(start, Mapping) else start),
         create=False,
         stop_at_end=stop is LATEST,
         prefetch=prefetch,
         only=shards,
     )
-    return Reader(lifetime, intake, cluster.timeout_s, start)
+    return Reader(lifetime, topic_consumer, cluster.timeout_s, start)
 
 
 async def _all_sought(seeks: Sequence[Seek]) -> None:

@@ -99,6 +99,10 @@ class OrderRefused(MagnetarError):
     """An administrative change is not possible in the cluster's present state. Nothing was changed."""
 
 
+OperationRefused = OrderRefused
+"""The preferred name of `OrderRefused`, which has nothing to do with the order of messages."""
+
+
 class SchemaMismatch(MagnetarError):
     """A value does not fit its schema, or a schema does not fit the earlier ones of its topic."""
 

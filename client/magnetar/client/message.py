@@ -108,7 +108,7 @@ class BatchSource(Protocol):
     def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
         """Give a message of a queue back; without a delay, the consumer's backoff counts. reason: for a dead letter."""
 
-    def give_back(self, batch: MessageBatch) -> None:
+    def release(self, batch: MessageBatch) -> None:
         """The user has not got these messages of a queue, or has not worked on them."""
 
     def interrupted(self, batch: MessageBatch, index: int) -> None:
@@ -616,7 +616,7 @@ class Origin:
     def ack(self, *arguments: object) -> NoReturn:
         raise self.refusal()
 
-    ack_batch = nack = give_back = interrupted = extend = took = untook = dropped = passed = check_loop = ack
+    ack_batch = nack = release = interrupted = extend = took = untook = dropped = passed = check_loop = ack
 
 
 def unpickled(

@@ -32,7 +32,7 @@ from magnetar.client._producer.batching import (
     total_cost,
 )
 from magnetar.client._producer.receipts import MessageIds, Receipt, SpanEnded
-from magnetar.client._producer.router import Lanes
+from magnetar.client._producer.router import Router
 from magnetar.client._producer.scheduled import ScheduledSends, due_time_us
 from magnetar.client._producer.sequences import Numbering
 from magnetar.client._producer.validation import (
@@ -146,7 +146,7 @@ class Producer(OnlyAsync):
         self._lifetime = lifetime
         self._turn = lifetime.turn
         self._timeout_s = cluster.timeout_s
-        self._lanes = Lanes(
+        self._router = Router(
             cluster,
             lifetime,
             self.topic,
@@ -191,11 +191,11 @@ class Producer(OnlyAsync):
         """On return the topic exists, and brokers refuse older producers of the name. Raises MagnetarError."""
         self._lifetime.begin()
         try:
-            await self._lanes.open()
+            await self._router.open()
             if self._schema is not None:
                 await self._schema.register(self.topic)
         except BaseException:
-            await self._lanes.stop()
+            await self._router.stop()
             self._lifetime.end()
             raise
         self._lifetime.opened()
@@ -237,7 +237,7 @@ class Producer(OnlyAsync):
             await self._scheduled.stop()
         finally:
             try:
-                await self._lanes.stop()
+                await self._router.stop()
             finally:
                 self._lifetime.end()
 
@@ -260,15 +260,15 @@ class Producer(OnlyAsync):
         Raises QueueFull while `max_pending_bytes` are unconfirmed, MessageTooLarge, InvalidArgument, ProducerFenced,
         ClientClosed, or the failure of an earlier message whose receipt was never awaited. Then this one is not sent.
         """
-        lanes = self._lanes
-        if self._lifetime.over is not None or lanes.failed or get_ident() != self._turn.thread:
+        shard_producers = self._router
+        if self._lifetime.over is not None or shard_producers.failed or get_ident() != self._turn.thread:
             self._raise_failure()
         if (
             properties is not None
             or event_time is not None
             or sequence is not None
             or self._checks_each
-            or lanes.waiting
+            or shard_producers.waiting
             or type(payload) is not bytes
         ):
             return self._send_checked(payload, key, properties, event_time, sequence)
@@ -276,28 +276,28 @@ class Producer(OnlyAsync):
         # calls cost as much as all the rest.
         if key is None:
             cost = len(payload) + MESSAGE_OVERHEAD
-            if (pending := lanes.pending + cost) > lanes.max_pending or cost > MESSAGE_BYTES_MAX:
+            if (pending := shard_producers.pending + cost) > shard_producers.max_pending or cost > MESSAGE_BYTES_MAX:
                 return self._send_checked(payload, key)
             batch = self._keyless
             if (index := len(batch.payloads)) >= self._max_messages or (size := batch.size + cost) > batch.limit:
                 batch = self._keyless_batch(cost)
-                index, size, pending = len(batch.payloads), batch.size + cost, lanes.pending + cost
+                index, size, pending = len(batch.payloads), batch.size + cost, shard_producers.pending + cost
         else:
             key_bytes, slot, outbox = self._route(key)
             cost = len(payload) + len(key_bytes) + MESSAGE_OVERHEAD
-            if (pending := lanes.pending + cost) > lanes.max_pending or cost > MESSAGE_BYTES_MAX:
+            if (pending := shard_producers.pending + cost) > shard_producers.max_pending or cost > MESSAGE_BYTES_MAX:
                 return self._send_checked(payload, key)
             batch = outbox.open
             if (index := len(batch.payloads)) >= self._max_messages or (size := batch.size + cost) > batch.limit:
                 batch = outbox.batch_for(cost, slot) if self._lingers else outbox.begin(slot)
-                index, size, pending = len(batch.payloads), batch.size + cost, lanes.pending + cost
+                index, size, pending = len(batch.payloads), batch.size + cost, shard_producers.pending + cost
             if len(keys := batch.keys) != index:
                 batch.pad_keys(index)
             keys.append(key_bytes)
             batch.slots.append(slot)
         batch.payloads.append(payload)
         batch.size = size
-        lanes.pending = pending
+        shard_producers.pending = pending
         receipt = _new(Receipt)
         receipt._batch, receipt._index, receipt._seen = batch, index, None
         return receipt
@@ -352,7 +352,7 @@ class Producer(OnlyAsync):
             )
         except QueueFull:
             message, cost = self._checked(payload, key, properties, event_time, sequence)
-            await self._take_room(cost, sequence)
+            await self._take_capacity(cost, sequence)
             receipt = self._enqueue(message, cost)
         return await receipt
 
@@ -418,12 +418,12 @@ class Producer(OnlyAsync):
     async def _drain(self) -> None:
         """Wait until everything that was sent before this call is confirmed, or has failed."""
         self._scheduled.end_linger()  # It waits for no other shard.
-        await self._lanes.drain()
+        await self._router.drain()
         await self._scheduled.drain()
 
     def _unseen(self) -> MagnetarError | None:
         """The failure of a message whose receipt was not awaited, once."""
-        return self._lanes.unseen() or self._scheduled.unseen()
+        return self._router.unseen() or self._scheduled.unseen()
 
     # --- into batches ---
 
@@ -436,13 +436,13 @@ class Producer(OnlyAsync):
         sequence: int | None = None,
     ) -> Receipt:
         message, cost = self._checked(payload, key, properties, event_time, sequence)
-        lanes = self._lanes
-        if lanes.waiting or lanes.pending + cost > lanes.max_pending:
-            lanes.check_room(cost)
-        lanes.pending += cost
+        shard_producers = self._router
+        if shard_producers.waiting or shard_producers.pending + cost > shard_producers.max_pending:
+            shard_producers.check_capacity(cost)
+        shard_producers.pending += cost
         return self._enqueue(message, cost)
 
-    def _send_without_room(
+    def _send_without_capacity(
         self,
         payload: Value,
         key: str | bytes | None,
@@ -453,7 +453,7 @@ class Producer(OnlyAsync):
         """For a blocking producer, when `send_nowait` raises QueueFull: it has accepted the message, and then another
         thread was faster."""
         message, cost = self._checked(payload, key, properties, event_time, sequence)
-        self._lanes.pending += cost
+        self._router.pending += cost
         return self._enqueue(message, cost)
 
     def _checked(
@@ -489,27 +489,27 @@ class Producer(OnlyAsync):
             try:
                 self._number(sequence)
             except InvalidArgument:
-                self._lanes.give_back_room(cost)
+                self._router.release_capacity(cost)
                 raise
         if sequence is not None:
             if key is None:
-                slot = self._lanes.slot_for_keyless()
-            batch = self._lanes.outbox_for(slot).numbered_batch_for(cost, sequence, slot)
+                slot = self._router.slot_for_keyless()
+            batch = self._router.outbox_for(slot).numbered_batch_for(cost, sequence, slot)
         elif key is not None:
-            batch = self._lanes.outbox_for(slot).batch_for(cost, slot)
+            batch = self._router.outbox_for(slot).batch_for(cost, slot)
         else:
             batch = self._keyless
             if batch.size + cost > batch.limit or len(batch.payloads) >= self._max_messages:
                 batch = self._keyless_batch(cost)
         return Receipt(batch, batch.append(cost, payload, key, slot, properties, event_time_us))
 
-    async def _take_room(self, cost: int, sequence: int | None = None) -> None:
+    async def _take_capacity(self, cost: int, sequence: int | None = None) -> None:
         """Wait for room, and take it. Raises why the producer ended meanwhile."""
-        if self._lanes.has_room(cost):
-            self._lanes.pending += cost
+        if self._router.has_capacity(cost):
+            self._router.pending += cost
             return
         try:
-            await self._lanes.wait_for_room(cost)
+            await self._router.wait_for_capacity(cost)
         except asyncio.CancelledError:
             if self._numbering is not None and sequence is not None:
                 self._numbering.cancelled(sequence)
@@ -520,7 +520,7 @@ class Producer(OnlyAsync):
         if self._numbering is None:
             if not self.name:
                 raise InvalidArgument("sequence= needs a producer with a name: producer(topic, name=...)")
-            if self._lanes.has_counted():
+            if self._router.has_counted():
                 raise InvalidArgument(
                     "this producer has sent messages without a sequence: pass sequence= with every message of the name"
                 )
@@ -539,14 +539,14 @@ class Producer(OnlyAsync):
         """
         base = 0
         for payloads, keys, cost in chunks:
-            await self._take_room(cost, sequence)
+            await self._take_capacity(cost, sequence)
             if sequence is not None:
                 spans += self._put_numbered(payloads, keys, cost, sequence)
             elif keys is None:
                 spans += self._put_keyless(payloads, cost)
-            elif len(self._lanes.outboxes) == 1:
+            elif len(self._router.outboxes) == 1:
                 slots = self._slots_of(keys)
-                spans += self._lanes.outboxes[0].put_many(payloads, keys, slots, slots[0], cost)
+                spans += self._router.outboxes[0].put_many(payloads, keys, slots, slots[0], cost)
                 if order:
                     order.extend(range(base, base + len(payloads)))
             else:
@@ -557,10 +557,10 @@ class Producer(OnlyAsync):
     def _put_keyless(self, payloads: Sequence[bytes], cost: int) -> list[Span]:
         batch = self._keyless
         if batch.limit < 0:
-            slot = self._lanes.slot_for_keyless()
-            outbox = self._lanes.outbox_for(slot)
+            slot = self._router.slot_for_keyless()
+            outbox = self._router.outbox_for(slot)
         else:
-            slot, outbox = batch.slot, self._lanes.outbox_of(batch.shard)
+            slot, outbox = batch.slot, self._router.outbox_of(batch.shard)
         spans = outbox.put_many(payloads, None, (), slot, cost)
         # A keyless batch has one slot. The next message begins another batch unless this one still has room.
         self._keyless = outbox.open if spans[0][0] is outbox.open else sealed_batch()
@@ -573,15 +573,15 @@ class Producer(OnlyAsync):
         try:
             self._number(sequence, len(payloads))
         except InvalidArgument:
-            self._lanes.give_back_room(cost)
+            self._router.release_capacity(cost)
             raise
         if keys is None:
-            slot = self._lanes.slot_for_keyless()
-            return self._lanes.outbox_for(slot).put_many(payloads, None, (), slot, cost, sequence)
-        slots, outboxes = self._slots_of(keys), self._lanes.outboxes
+            slot = self._router.slot_for_keyless()
+            return self._router.outbox_for(slot).put_many(payloads, None, (), slot, cost, sequence)
+        slots, outboxes = self._slots_of(keys), self._router.outboxes
         spans: list[Span] = []
         start = 0
-        for outbox, neighbours in groupby(self._lanes.numbers_of(slots)):
+        for outbox, neighbours in groupby(self._router.numbers_of(slots)):
             stop = start + sum(1 for _ in neighbours)
             some, their_keys = payloads[start:stop], keys[start:stop]
             their_cost = total_cost(some, their_keys)
@@ -596,9 +596,9 @@ class Producer(OnlyAsync):
     ) -> array[int]:
         """Add each message to the outbox of its shard. Returns its number in the spans, where `base` came before."""
         slots = self._slots_of(keys)
-        outboxes = self._lanes.outboxes
+        outboxes = self._router.outboxes
         indices: list[list[int]] = [[] for _ in outboxes]
-        for index, outbox in enumerate(self._lanes.numbers_of(slots)):
+        for index, outbox in enumerate(self._router.numbers_of(slots)):
             indices[outbox].append(index)
         numbers = array("Q", bytes(8 * len(payloads)))
         number = base
@@ -618,7 +618,7 @@ class Producer(OnlyAsync):
     def _slots_of(self, keys: Sequence[bytes | None]) -> array[int]:
         if None not in keys:
             return slots_of(keys)  # type: ignore[arg-type]  # there is no None
-        keyless = self._lanes.slot_for_keyless()
+        keyless = self._router.slot_for_keyless()
         return array("H", [keyless if key is None else slot_of(key) for key in keys])
 
     # --- where messages go ---
@@ -631,7 +631,7 @@ class Producer(OnlyAsync):
         if route is None:
             key_bytes = key_to_bytes(key)
             slot = slot_of(key_bytes)
-            route = key_bytes, slot, self._lanes.outbox_for(slot)
+            route = key_bytes, slot, self._router.outbox_for(slot)
             if len(key_bytes) > MESSAGE_BYTES_MAX:
                 raise too_large(len(key_bytes))
             if len(self._routes) >= ROUTES_MAX:
@@ -642,11 +642,11 @@ class Producer(OnlyAsync):
 
     def _keyless_batch(self, cost: int) -> Batch:
         """A batch for the next keyless message, if the present one is sent, or has room for one more at most."""
-        batch, lanes = self._keyless, self._lanes
-        if batch.size + cost <= batch.limit and len(batch.payloads) < lanes.batching.max_messages:
-            return lanes.outbox_of(batch.shard).batch_for(cost, batch.slot)
-        slot = lanes.slot_for_keyless()
-        self._keyless = lanes.outbox_for(slot).batch_for(cost, slot)
+        batch, shard_producers = self._keyless, self._router
+        if batch.size + cost <= batch.limit and len(batch.payloads) < shard_producers.batching.max_messages:
+            return shard_producers.outbox_of(batch.shard).batch_for(cost, batch.slot)
+        slot = shard_producers.slot_for_keyless()
+        self._keyless = shard_producers.outbox_for(slot).batch_for(cost, slot)
         return self._keyless
 
     def _forget_routes(self) -> None:
@@ -659,14 +659,14 @@ class Producer(OnlyAsync):
     @property
     def pending_bytes(self) -> int:
         """Unconfirmed bytes, as they count against `max_pending_bytes`."""
-        return self._lanes.pending
+        return self._router.pending
 
     @property
     def max_pending_bytes(self) -> int:
         """The limit of unconfirmed bytes."""
-        return self._lanes.max_pending
+        return self._router.max_pending
 
     def _raise_failure(self) -> None:
         self._lifetime.check()
-        if (error := self._lanes.unseen()) is not None:
+        if (error := self._router.unseen()) is not None:
             raise error

@@ -427,10 +427,10 @@ class Producer(_Scoped[aio_producer.Producer]):
             raise too_large(size)
         cost = cost_of(len(data), key_bytes, extra, time_us)
         pending = self.pending_bytes
-        if pending and (pending + cost > self.max_pending_bytes or self._inner._lanes.waiting):
+        if pending and (pending + cost > self.max_pending_bytes or self._inner._router.waiting):
             self._portal().check()
-            if self._inner._lanes.batching.linger:
-                self._portal().post(self._inner._lanes.end_linger)
+            if self._inner._router.batching.linger:
+                self._portal().post(self._inner._router.end_linger)
             raise QueueFull(
                 f"too many bytes are unconfirmed, wait for futures, or use send(), which waits for room: "
                 f"pending_bytes=`{pending}` max_pending_bytes=`{self.max_pending_bytes}`"
@@ -444,7 +444,7 @@ class Producer(_Scoped[aio_producer.Producer]):
                     data, key=key, properties=pairs, event_time=event_time, sequence=sequence
                 )
             except QueueFull:
-                return self._inner._send_without_room(data, key, pairs, event_time, sequence)
+                return self._inner._send_without_capacity(data, key, pairs, event_time, sequence)
 
         future = self._post(start)
         with self._posting:
@@ -463,9 +463,9 @@ class _Receiver(_Scoped[ReceiverT]):
 
     def __init__(self, portal: Callable[[], Portal], inner: ReceiverT) -> None:
         super().__init__(portal, inner)
-        inner._intake.run_in_loop = portal().post
-        inner._intake.take_fetched = self._take_fetched
-        inner._intake.fetched = self._fetched = deque[Message]()
+        inner._topic_consumer.run_in_loop = portal().post
+        inner._topic_consumer.take_fetched = self._take_fetched
+        inner._topic_consumer.fetched = self._fetched = deque[Message]()
         self._receiving = 0
         """Threads that wait in the client's loop."""
 
@@ -478,7 +478,7 @@ class _Receiver(_Scoped[ReceiverT]):
     def _run(self, work: Coroutine[Any, Any, R]) -> R:
         """`on_shards` is called in this thread."""
         portal = self._portal()
-        return portal.run(work) if self._inner._intake.shares is None else portal.run_with_calls(work)
+        return portal.run(work) if self._inner._topic_consumer.shares is None else portal.run_with_calls(work)
 
     def receive_batch(self, max_messages: int = 1000, timeout: float | None = None) -> list[Message]:
         """The messages that are buffered. Waits at most `timeout` seconds until there is one, then returns an empty
@@ -497,11 +497,11 @@ class _Receiver(_Scoped[ReceiverT]):
         message = self._next_fetched()
         while message is None:
             # With key order, a message that was fetched could pass one that fails.
-            size = 1 if self._inner._intake.key_ordered else self._inner._inbox.chunk_messages
+            size = 1 if self._inner._topic_consumer.key_ordered else self._inner._receive_queue.chunk_messages
             if not self._receive(partial(self._inner._through_outages, partial(self._fetch, size))):
                 raise StopIteration
-            if self._inner._intake.stopped.is_set():
-                self._portal().post(partial(self._inner._intake.give_back, self._take_fetched()))
+            if self._inner._topic_consumer.stopped.is_set():
+                self._portal().post(partial(self._inner._topic_consumer.release, self._take_fetched()))
                 raise StopIteration
             message = self._next_fetched()
         return message
@@ -511,8 +511,8 @@ class _Receiver(_Scoped[ReceiverT]):
         fetched = await self._inner.receive_batch(size)
         if self._receiving > 1 and len(fetched) > 1:
             # Else the others would wait while this thread works on the first one.
-            self._inner._inbox.take_back(fetched[1:])
-            self._inner._intake.changed.set()
+            self._inner._receive_queue.take_back(fetched[1:])
+            self._inner._topic_consumer.changed.set()
             del fetched[1:]
         self._fetched.extend(fetched)
         return len(fetched)
@@ -552,9 +552,9 @@ class _Receiver(_Scoped[ReceiverT]):
                     self._fetched.append(received)
                 elif isinstance(received, Iterable):  # Else `_fetch` has kept them.
                     self._fetched.extend(received)
-            if self._inner._intake.key_ordered:
+            if self._inner._topic_consumer.key_ordered:
                 # In the inbox they go back to the broker if an earlier message of their key fails.
-                self._inner._inbox.take_back(self._take_fetched())
+                self._inner._receive_queue.take_back(self._take_fetched())
 
         try:
             return self._run(take())
@@ -611,14 +611,14 @@ class _Consumer(_Receiver[ConsumerT]):
         def stop() -> None:
             with suppress(ClientClosed):
                 self._inner.stop()
-                self._inner._intake.give_back(fetched)
+                self._inner._topic_consumer.release(fetched)
 
         self._portal().post(stop)
 
     def _closing(self) -> None:
         # The user has not got them: they do not count as delivered.
         fetched = self._take_fetched()
-        self._portal().post(lambda: self._inner._intake.give_back(fetched))
+        self._portal().post(lambda: self._inner._topic_consumer.release(fetched))
 
     def seek(self, position: Position) -> None:
         """Move the subscription; see `magnetar.client.StreamConsumer.seek`."""
@@ -655,9 +655,9 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer]):
         `magnetar.client.QueueConsumer.run`."""
         self._raise_unseen()
         portal, inner = self._portal(), self._inner
-        worker = WorkerTask(inner, inner._intake, handle, concurrency, grace)
+        worker = WorkerTask(inner, inner._topic_consumer, handle, concurrency, grace)
         if fetched := self._take_fetched():
-            portal.post(lambda: inner._intake.give_back(fetched))
+            portal.post(lambda: inner._topic_consumer.release(fetched))
         with calling_on(stop_on, lambda: portal.post(worker.signalled)):
             portal.run(worker.run())
 

@@ -17,8 +17,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from magnetar.client import Client
 from magnetar.console.data.downloads import in_turn
 from magnetar.console.data.history import TrafficHistory
-from magnetar.console.data.query_cache import Answers, Asking
-from magnetar.console.http.permissions import Powers
+from magnetar.console.data.query_cache import Asking, QueryCache
+from magnetar.console.http.permissions import Permissions
 from magnetar.console.http.site import Site
 from magnetar.console.rendering import rendered, static_files
 from magnetar.console.routes.actions import ChangePages, ChangesOf
@@ -43,18 +43,18 @@ NAVIGATION = (("Cluster", "/"), ("Topics", "/topics"), ("Storage", "/storage"), 
 
 def create_app(
     client: Client,
-    answers: Answers,
-    powers: Powers = Powers(),
+    responses: QueryCache,
+    permissions: Permissions = Permissions(),
     history: TrafficHistory | None = None,
     patient: Client | None = None,
 ) -> ASGIApp:
     """For the users of this machine. The clients were entered in the event loop of the application."""
-    asking = Asking(client, answers)
-    return guarded(pages_of(asking, asking, powers, history or TrafficHistory(), patient or client), Site())
+    asking = Asking(client, responses)
+    return guarded(pages_of(asking, asking, permissions, history or TrafficHistory(), patient or client), Site())
 
 
 def pages_of(
-    own: Asking, shared: Asking, powers: Powers, history: TrafficHistory, patient: Client, person: str = ""
+    own: Asking, shared: Asking, permissions: Permissions, history: TrafficHistory, patient: Client, person: str = ""
 ) -> ASGIApp:
     """All pages, as one person sees them.
 
@@ -63,17 +63,17 @@ def pages_of(
     patient   for changes, which may take longer
     person    who is logged in
     """
-    navigation = NAVIGATION if powers.cluster else NAVIGATION[1:2]
+    navigation = NAVIGATION if permissions.cluster else NAVIGATION[1:2]
     changes = ChangePages(patient)
 
     def shown(page_of: PageOf) -> Callable[[Request], Awaitable[Response]]:
-        async def answer(request: Request) -> Response:
+        async def response(request: Request) -> Response:
             return rendered(request, await page_of(request), navigation, token=changes.token, person=person)
 
-        return answer
+        return response
 
     def changing(changes_of: ChangesOf) -> Callable[[Request], Awaitable[Response]]:
-        async def answer(request: Request) -> Response:
+        async def response(request: Request) -> Response:
             change = changes_of(request).get(request.path_params["change"])
             if change is None:
                 return PlainTextResponse("there is no such page\n", 404)
@@ -81,19 +81,19 @@ def pages_of(
                 found: Page | Response = await changes.show(request, change)
             else:
                 found = await changes.receive(request, change)
-                own.answers.renew()
-                shared.answers.renew()
+                own.responses.renew()
+                shared.responses.renew()
             if isinstance(found, Response):
                 return found
             return rendered(request, found, navigation, token=changes.token, person=person)
 
-        return answer
+        return response
 
-    messages = MessagePages(own.client, shared.searches, shows_messages=powers.messages)
-    live = LivePages(own, shared if powers.cluster else own, powers, history)
+    messages = MessagePages(own.client, shared.searches, shows_messages=permissions.messages)
+    live = LivePages(own, shared if permissions.cluster else own, permissions, history)
     pages = {**messages.routes(), **live.routes()}
     routes = [Route(path, shown(page_of), methods=["GET"]) for path, page_of in pages.items()]
-    if powers.changes:
+    if permissions.changes:
         routes += [Route(path, changing(of), methods=["GET", "POST"]) for path, of in changes.routes().items()]
     routes.append(Route("/search", search, methods=["GET"]))
     files = {
@@ -115,7 +115,7 @@ def guarded(app: ASGIApp, site: Site) -> ASGIApp:
     """Refuses requests that are not meant for the site. Other sites may have links to pages, but not load them as
     images or frames: each message that is shown is read from the cluster. Adds HEADERS to all answers."""
 
-    async def answer(scope: Scope, receive: Receive, send: Send) -> None:
+    async def response(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await app(scope, receive, send)
             return
@@ -137,7 +137,7 @@ def guarded(app: ASGIApp, site: Site) -> ASGIApp:
             scope = {**scope, "scheme": site.scheme, "headers": [(b"host", site.host.encode()), *others]}
         await answering(scope, receive, send_with_headers)
 
-    return answer
+    return response
 
 
 def _misdirected(site: Site) -> Response:

@@ -13,9 +13,9 @@ from magnetar.client import Client, connect
 from magnetar.console.app import create_app, guarded, pages_of
 from magnetar.console.data.collector import collect, keep
 from magnetar.console.data.history import TrafficHistory
-from magnetar.console.data.query_cache import Answers, Asking
+from magnetar.console.data.query_cache import Asking, QueryCache
 from magnetar.console.data.saved_history import read_history
-from magnetar.console.http.permissions import Powers
+from magnetar.console.http.permissions import Permissions
 from magnetar.console.http.site import Site
 from magnetar.console.routes.login import LoginPages
 from magnetar.console.routes.sessions import People, Person
@@ -26,23 +26,28 @@ CHANGE_S = 30.0
 
 @asynccontextmanager
 async def running(
-    servers: str, answer_s: float, tls: bool | None, powers: Powers, site: Site | None, data_dir: Path | None
+    servers: str,
+    response_s: float,
+    tls: bool | None,
+    permissions: Permissions,
+    site: Site | None,
+    data_dir: Path | None,
 ) -> AsyncIterator[ASGIApp]:
     """The application, as long as the block runs. site: where people log in; None: for the users of this machine.
     data_dir: keeps the history."""
-    change_s = max(CHANGE_S, answer_s)
+    change_s = max(CHANGE_S, response_s)
 
-    async with connect(servers, timeout=answer_s, tls=tls) as client:
-        answers, history = Answers(answer_s), TrafficHistory() if data_dir is None else read_history(data_dir)
-        tasks = [asyncio.create_task(collect(client, answers, history))]
+    async with connect(servers, timeout=response_s, tls=tls) as client:
+        responses, history = QueryCache(response_s), TrafficHistory() if data_dir is None else read_history(data_dir)
+        tasks = [asyncio.create_task(collect(client, responses, history))]
         if data_dir is not None:
             tasks.append(asyncio.create_task(keep(history, data_dir)))
         try:
             if site is None:
                 async with connect(servers, timeout=change_s, tls=tls) as patient:
-                    yield create_app(client, answers, powers, history, patient)
+                    yield create_app(client, responses, permissions, history, patient)
             else:
-                people = _people(servers, answer_s, powers, Asking(client, answers), history)
+                people = _people(servers, response_s, permissions, Asking(client, responses), history)
                 try:
                     yield guarded(LoginPages(site, people), site)
                 finally:
@@ -51,16 +56,18 @@ async def running(
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            await answers.close()
+            await responses.close()
 
 
-def _people(servers: str, answer_s: float, powers: Powers, shared: Asking, history: TrafficHistory) -> People:
+def _people(
+    servers: str, response_s: float, permissions: Permissions, shared: Asking, history: TrafficHistory
+) -> People:
     def client_of(token: str, is_patient: bool) -> Client:
-        timeout_s = max(CHANGE_S, answer_s) if is_patient else answer_s
+        timeout_s = max(CHANGE_S, response_s) if is_patient else response_s
         return connect(servers, timeout=timeout_s, token=lambda: token)
 
-    def pages(person: Person, powers: Powers) -> ASGIApp:
-        own = Asking(person.client, person.answers)
-        return pages_of(own, shared, powers, history, person.patient, person.principal)
+    def pages(person: Person, permissions: Permissions) -> ASGIApp:
+        own = Asking(person.client, person.responses)
+        return pages_of(own, shared, permissions, history, person.patient, person.principal)
 
-    return People(client_of, pages, powers, answer_s)
+    return People(client_of, pages, permissions, response_s)

@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from magnetar.console.http.listener import listen
-from magnetar.console.http.permissions import Powers
+from magnetar.console.http.permissions import Permissions
 from magnetar.console.http.site import Site
 
 PORT = 7640
 HOST = "127.0.0.1"
 
-ANSWER_S = 5.0
+RESPONSE_S = 5.0
 """For the cluster to answer a question."""
 
 LATE_S = 0.1
@@ -56,19 +56,19 @@ class ConsoleServer:
         servers: str,
         port: int = PORT,
         *,
-        answer_s: float = ANSWER_S,
+        response_s: float = RESPONSE_S,
         or_any_port: bool = False,
         tls: bool | None = None,
-        powers: Powers = Powers(),
+        permissions: Permissions = Permissions(),
         team: Team | None = None,
         data_dir: Path | None = None,
     ) -> None:
         self._servers = servers
         self._port = port
-        self._answer_s = answer_s
+        self._response_s = response_s
         self._or_any_port = or_any_port
         self._tls = tls
-        self._powers = powers
+        self._permissions = permissions
         self._team = team
         self._data_dir = data_dir
         self._is_stopping = False
@@ -125,7 +125,7 @@ class ConsoleServer:
 
         site, certificate = (self._team.site, self._team.certificate) if self._team else (None, None)
         crt, key = certificate_files(certificate) if certificate else (None, None)
-        async with running(self._servers, self._answer_s, self._tls, self._powers, site, self._data_dir) as app:
+        async with running(self._servers, self._response_s, self._tls, self._permissions, site, self._data_dir) as app:
             config = uvicorn.Config(
                 app, http=BrowserConnection, lifespan="off", log_config=None, access_log=False, server_header=False,
                 timeout_graceful_shutdown=1, limit_concurrency=CONNECTIONS_MAX, ssl_certfile=crt, ssl_keyfile=key,

@@ -18,7 +18,7 @@ from magnetar.client._core.names import full_topic
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.functions import InputRow, to_json
 from magnetar.pipelines._state.outbox import is_sink
-from magnetar.pipelines._tools.dry_run import Rehearsal
+from magnetar.pipelines._tools.dry_run import DryRun
 from magnetar.pipelines.pipeline import SAMPLE_ROWS, Pipeline
 from magnetar.wire.names import TopicName
 
@@ -47,7 +47,7 @@ def run(pipeline: Pipeline, rows: Mapping[str, Iterable[Row] | Mapping[str, Row]
             raise InvalidArgument(f"the pipeline does not read this topic: topic=`{topic}` topics=`{pipeline.topics}`")
         keyed = some.items() if isinstance(some, Mapping) else ((None, columns) for columns in some)
         given[name] = [_row(topic, number, key, columns) for number, (key, columns) in enumerate(keyed)]
-    rehearsal = Rehearsal(pipeline)
+    rehearsal = DryRun(pipeline)
     for name in rehearsal.without_columns:
         rehearsal.learn(name, given.get(name, [])[:SAMPLE_ROWS])
     tables = [one.topic for step in pipeline.queries for one in step.tables]

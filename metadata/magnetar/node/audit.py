@@ -40,7 +40,7 @@ _NAMES = frozenset({"topic", "namespace", "subject", "ledger_id"})
 log = structlog.get_logger("magnetar.audit")
 
 
-class AuditFileRefused(Exception):
+class AuditFileError(Exception):
     """The message has cause and remedy."""
 
 
@@ -56,7 +56,7 @@ class _Repeated:
 class AuditLog:
     """Writes to `file`, which other programs may move away, or without one to the log of the process.
 
-    Raises AuditFileRefused if the file cannot be written.
+    Raises AuditFileError if the file cannot be written.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class AuditLog:
                 _append(file, "")
             except OSError as error:
                 reason = (error.strerror or str(error)).lower()
-                raise AuditFileRefused(
+                raise AuditFileError(
                     f"cannot write the audit log: {reason}: name another audit_file file=`{file}`"
                 ) from None
         self._clock = clock

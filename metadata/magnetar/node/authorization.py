@@ -148,12 +148,12 @@ class OpenStream(Protocol):
     def end(self, why: str) -> None:
         """Ends it with the reason UNAUTHENTICATED. Its handler stops as if the connection were lost."""
 
-    def check_rights(self) -> None:
+    def check_permissions(self) -> None:
         """The rights of its caller may have changed: ends what it may not do."""
 
 
 @dataclass(frozen=True, slots=True)
-class Gate:
+class Authorizer:
     """What a server asks before it lets a call in.
 
     cluster   the name that certificates of other servers must have
@@ -170,7 +170,7 @@ class Gate:
     def check_streams(self) -> None:
         """After a change that concerns all callers."""
         for stream in list(self.streams):
-            stream.check_rights()
+            stream.check_permissions()
 
 
 def is_asked_again(rule: Rule, resource: Resource | None) -> bool:
@@ -244,7 +244,7 @@ def of_certificate(caller: Caller, rule: Rule, resource: Resource | None) -> str
     return f"a certificate for {role} does not allow this call"
 
 
-def certificates_only(cluster: str, is_enforced: Callable[[], bool] = lambda: False) -> Gate:
+def certificates_only(cluster: str, is_enforced: Callable[[], bool] = lambda: False) -> Authorizer:
     """For servers that only other servers call: asks for a certificate at `internal_listen`.
 
     At other ports all callers are anonymous. They may do everything, until access is enforced: then nothing.
@@ -257,7 +257,7 @@ def certificates_only(cluster: str, is_enforced: Callable[[], bool] = lambda: Fa
         return enforced(caller, rule, resource) if caller.port is PortKind.SERVERS or is_enforced() else None
 
     enforced = enforce(lambda *_: _SERVERS_ONLY)
-    return Gate(cluster, authenticate, authorize)
+    return Authorizer(cluster, authenticate, authorize)
 
 
 def enforce(granted: Authorize) -> Authorize:

@@ -12,11 +12,11 @@ from io import BufferedIOBase
 from typing import Protocol, TypeAlias
 from urllib.parse import parse_qsl, unquote
 
-ANSWER_S = 9.0
+RESPONSE_S = 9.0
 """Less than the connection has, so that the client gets an answer."""
 PIECE_BYTES = 64 << 10
 
-HttpAnswer: TypeAlias = tuple[int, str, bytes]
+HttpResponse: TypeAlias = tuple[int, str, bytes]
 """Status, content type and body."""
 
 
@@ -39,31 +39,35 @@ class HttpApi(Protocol):
     words: frozenset[str]
     body_bytes_max: int
 
-    async def answer(self, request: HttpRequest) -> HttpAnswer: ...
+    async def response(self, request: HttpRequest) -> HttpResponse: ...
 
 
-class HttpRefused(Exception):
+class HttpRequestError(Exception):
     """Before the request was read as a whole. `unread`: bytes that the client still sends."""
 
     def __init__(self, status: int, message: str, unread: int = 0) -> None:
         super().__init__(message)
-        self.answer = status, "application/json", json.dumps({"error_code": status, "message": message}).encode()
+        self.response = status, "application/json", json.dumps({"error_code": status, "message": message}).encode()
         self.unread = unread
 
 
 def read_body(headers: Message[str, str], source: BufferedIOBase, bytes_max: int) -> bytes:
-    """Raises HttpRefused."""
+    """Raises HttpRequestError."""
     if headers.get("Transfer-Encoding"):
-        raise HttpRefused(411, "send the length of the body: chunks are not supported")
+        raise HttpRequestError(411, "send the length of the body: chunks are not supported")
     length = headers.get("Content-Length", "0")
     if not length.isdecimal() or len(length) > 18:
-        raise HttpRefused(400, "the length of the body is not a number")
+        raise HttpRequestError(400, "the length of the body is not a number")
     if int(length) > bytes_max:
-        raise HttpRefused(413, f"the body is too large: it may have {bytes_max} bytes, and has {length}", int(length))
+        raise HttpRequestError(
+            413, f"the body is too large: it may have {bytes_max} bytes, and has {length}", int(length)
+        )
     kind = headers.get_content_type()
     if int(length) and not kind.endswith("json") and kind != "application/octet-stream":
         # A page of any web site can have its visitors' browsers send forms and text, but not these types.
-        raise HttpRefused(415, "send the body as JSON, with the header Content-Type: application/json", int(length))
+        raise HttpRequestError(
+            415, "send the body as JSON, with the header Content-Type: application/json", int(length)
+        )
     return source.read(int(length))
 
 
@@ -79,11 +83,11 @@ def split_target(target: str) -> tuple[tuple[str, ...], dict[str, str]]:
     return tuple(unquote(part) for part in path.split("/") if part), dict(parse_qsl(query))
 
 
-def answer_in(loop: asyncio.AbstractEventLoop, api: HttpApi, request: HttpRequest) -> HttpAnswer:
+def respond_in(loop: asyncio.AbstractEventLoop, api: HttpApi, request: HttpRequest) -> HttpResponse:
     """For a thread of the HTTP server."""
-    answering: Future[HttpAnswer] = asyncio.run_coroutine_threadsafe(api.answer(request), loop)
+    answering: Future[HttpResponse] = asyncio.run_coroutine_threadsafe(api.response(request), loop)
     try:
-        return answering.result(ANSWER_S)
+        return answering.result(RESPONSE_S)
     except TimeoutError:
         answering.cancel()
-        return HttpRefused(503, "there was no answer in time: try again").answer
+        return HttpRequestError(503, "there was no answer in time: try again").response

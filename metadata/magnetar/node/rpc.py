@@ -1,7 +1,7 @@
 """How a call reaches its handler: services declared by their descriptors, handlers that take raw bytes.
 
 Handlers parse their requests themselves (`parse`), so that an invalid one is refused with reason MALFORMED. They raise
-one exception for every refusal, `Refused`. Only this module translates it: to trailing metadata for calls with one
+one exception for every refusal, `RpcError`. Only this module translates it: to trailing metadata for calls with one
 answer, and to an error frame for streams whose response has a field `error`.
 """
 
@@ -24,9 +24,9 @@ from magnetar.node.authorization import (
     OF_ADMINISTRATORS,
     OF_RESOURCES,
     Authorize,
+    Authorizer,
     Caller,
     Decided,
-    Gate,
     PortKind,
     Resource,
     Rule,
@@ -65,7 +65,7 @@ MessageT = TypeVar("MessageT", bound=Message)
 GrpcContext: TypeAlias = grpc.aio.ServicerContext
 
 
-class Refused(Exception):
+class RpcError(Exception):
     """A refused request. The reason decides what the client does; the message is for people."""
 
     def __init__(
@@ -83,7 +83,7 @@ class Refused(Exception):
         )
 
 
-class RefusedWithStatus(Exception):
+class RpcStatusError(Exception):
     """A refusal in another protocol, with that protocol's status and text only."""
 
     def __init__(self, status: grpc.StatusCode, message: str) -> None:
@@ -96,16 +96,16 @@ class ListenError(Exception):
     """The server cannot listen on the address. The message has cause and remedy."""
 
 
-def malformed(message: str) -> Refused:
-    return Refused(common_pb2.ERROR_REASON_MALFORMED, message)
+def malformed(message: str) -> RpcError:
+    return RpcError(common_pb2.ERROR_REASON_MALFORMED, message)
 
 
-def invalid_argument(message: str) -> Refused:
-    return Refused(common_pb2.ERROR_REASON_INVALID_ARGUMENT, message)
+def invalid_argument(message: str) -> RpcError:
+    return RpcError(common_pb2.ERROR_REASON_INVALID_ARGUMENT, message)
 
 
-def unavailable(message: str, *, retry_after_ms: int = 0) -> Refused:
-    return Refused(common_pb2.ERROR_REASON_UNAVAILABLE, message, retry_after_ms=retry_after_ms)
+def unavailable(message: str, *, retry_after_ms: int = 0) -> RpcError:
+    return RpcError(common_pb2.ERROR_REASON_UNAVAILABLE, message, retry_after_ms=retry_after_ms)
 
 
 def parse(message_class: type[MessageT], data: bytes) -> MessageT:
@@ -138,13 +138,13 @@ def as_registered(address: str) -> str:
     return address
 
 
-def redirected(refused: Refused, address_for: AddressFor) -> Refused:
+def redirected(refused: RpcError, address_for: AddressFor) -> RpcError:
     """For callers of another port. A refusal may answer several callers, at several ports: it is copied."""
     owner = address_for(refused.owner) if refused.owner else ""
     if owner == refused.owner:
         return refused
     message = refused.message.replace(refused.owner, owner or "unknown")
-    return Refused(refused.reason, message, owner=owner, retry_after_ms=refused.retry_after_ms)
+    return RpcError(refused.reason, message, owner=owner, retry_after_ms=refused.retry_after_ms)
 
 
 class Context:
@@ -162,7 +162,7 @@ class Context:
         self._authorize = authorize
         self._decided = decided
 
-    def for_caller(self, refused: Refused) -> Refused:
+    def for_caller(self, refused: RpcError) -> RpcError:
         """The same refusal, with the owner's address at the kind of port by which this caller came."""
         return redirected(refused, self.address_for)
 
@@ -174,7 +174,7 @@ class Context:
         if self._decided is not None:
             self._decided(self.caller, rule, resource, problem)
         if problem is not None:
-            raise Refused(common_pb2.ERROR_REASON_NOT_AUTHORIZED, problem)
+            raise RpcError(common_pb2.ERROR_REASON_NOT_AUTHORIZED, problem)
 
     def allows(self, rule: Rule, resource: Resource) -> bool:
         """For lists that show only what the caller may see."""
@@ -185,7 +185,7 @@ class ServerStream(Context):
     """One call with a stream of answers, raw bytes both ways. One task reads, one task writes.
 
     needs               what the call as a whole needs, as far as it is known
-    on_rights_changed   for a handler that opens several things, and ends each by itself
+    on_permissions_changed   for a handler that opens several things, and ends each by itself
     """
 
     def __init__(
@@ -200,7 +200,7 @@ class ServerStream(Context):
         self.context = context
         self.peer = caller.peer
         self.needs: tuple[Rule, Resource | None] = Rule.ANYONE, None
-        self.on_rights_changed: Callable[[], None] | None = None
+        self.on_permissions_changed: Callable[[], None] | None = None
         self._task = asyncio.current_task()
         self._writer: asyncio.Task[Any] | None = None
         self._end: tuple[common_pb2.ErrorReason, str] | None = None
@@ -224,21 +224,21 @@ class ServerStream(Context):
             self._raise_end()
 
     def end(self, why: str) -> None:
-        """See `gate.OpenStream`."""
+        """See `authorizer.OpenStream`."""
         self._end_with(common_pb2.ERROR_REASON_UNAUTHENTICATED, why)
 
     def start_over(self, why: str) -> None:
         """Ends it, so that its client connects again."""
         self._end_with(common_pb2.ERROR_REASON_UNAVAILABLE, why)
 
-    def check_rights(self) -> None:
-        """See `gate.OpenStream`."""
-        if self.on_rights_changed is not None:
-            self.on_rights_changed()
+    def check_permissions(self) -> None:
+        """See `authorizer.OpenStream`."""
+        if self.on_permissions_changed is not None:
+            self.on_permissions_changed()
         elif self.needs[0] is not Rule.ANYONE:
             try:
                 self.check(*self.needs)
-            except Refused as refused:
+            except RpcError as refused:
                 self._end_with(refused.reason, refused.message)
 
     def _end_with(self, reason: common_pb2.ErrorReason, message: str) -> None:
@@ -257,7 +257,7 @@ class ServerStream(Context):
     def _raise_end(self) -> None:
         assert self._end is not None
         (reason, message), self._end = self._end, None
-        raise Refused(reason, message)
+        raise RpcError(reason, message)
 
 
 UnaryHandler = Callable[[bytes, Context], Awaitable[bytes]]
@@ -298,7 +298,7 @@ Serve = Callable[..., Awaitable[Server]]
 
 def generic_handler(
     service: Service,
-    gate: Gate | None = None,
+    authorizer: Authorizer | None = None,
     port: PortKind = PortKind.PLAIN,
     address_for: AddressFor = as_registered,
 ) -> grpc.GenericRpcHandler:
@@ -313,7 +313,7 @@ def generic_handler(
         rule = service.rules.get(method.name)
         if handler is None or rule is None or not is_offered(rule, port):
             continue
-        entrance = Entrance(method, rule, gate, port, address_for)
+        entrance = Entrance(method, rule, authorizer, port, address_for)
         if method.client_streaming:
             handlers[method.name] = grpc.stream_stream_rpc_method_handler(_streaming(entrance, handler))
         elif method.server_streaming:
@@ -329,17 +329,17 @@ class Entrance:
 
     method: MethodDescriptor
     rule: Rule
-    gate: Gate | None
+    authorizer: Authorizer | None
     port: PortKind
     address_for: AddressFor
 
     async def enter(self, context: GrpcContext) -> ServerStream:
         """Before anything of the request is read. Raises Refused."""
         caller = Caller(ANONYMOUS, context.peer(), self.port, self.method.name)
-        if self.gate is None:
+        if self.authorizer is None:
             return ServerStream(context, caller, None, self.address_for)
-        caller = await _identified(caller, self.gate, context)
-        stream = ServerStream(context, caller, self.gate.authorize, self.address_for, self.gate.decided)
+        caller = await _identified(caller, self.authorizer, context)
+        stream = ServerStream(context, caller, self.authorizer.authorize, self.address_for, self.authorizer.decided)
         if self.rule is not Rule.ANYONE:
             # A stream of requests is never a call that a broker passes on.
             stream.needs = self.rule, Resource() if self.method.client_streaming else None
@@ -348,46 +348,46 @@ class Entrance:
 
     async def handle(self, stream: ServerStream, handler: StreamHandler) -> None:
         """Raises Refused if the stream is ended."""
-        if self.gate is None:
+        if self.authorizer is None:
             await handler(stream)
             return
-        self.gate.streams.add(stream)
+        self.authorizer.streams.add(stream)
         try:
             await handler(stream)
         except asyncio.CancelledError:
             stream.check_cancelled()
             raise
         finally:
-            self.gate.streams.discard(stream)
+            self.authorizer.streams.discard(stream)
 
     async def only_request(self, stream: ServerStream) -> bytes:
         """Reads the request of a method that has one. Raises Refused."""
         data: Any = await stream.context.read()
         if data is grpc.aio.EOF:
             raise malformed(f"the call has no {self.method.input_type.name}")
-        if self.gate is not None and self.rule in OF_RESOURCES:
+        if self.authorizer is not None and self.rule in OF_RESOURCES:
             stream.needs = requirement(self.rule, parse(GetMessageClass(self.method.input_type), data))
             stream.check(*stream.needs)
         return bytes(data)
 
     def answered(self, stream: ServerStream, data: bytes) -> None:
         """A call with one answer."""
-        if self.gate is not None and self.rule in OF_ADMINISTRATORS:
-            self.gate.administered(stream.caller, GetMessageClass(self.method.input_type).FromString(data))
+        if self.authorizer is not None and self.rule in OF_ADMINISTRATORS:
+            self.authorizer.administered(stream.caller, GetMessageClass(self.method.input_type).FromString(data))
 
 
-async def _identified(caller: Caller, gate: Gate, context: GrpcContext) -> Caller:
+async def _identified(caller: Caller, authorizer: Authorizer, context: GrpcContext) -> Caller:
     if caller.port is PortKind.SERVERS:
         uris = context.auth_context().get("peer_spiffe_id", [])
-        principal = principal_of_certificate(uris[0].decode() if uris else "", gate.cluster)
+        principal = principal_of_certificate(uris[0].decode() if uris else "", authorizer.cluster)
         if not principal:
-            raise Refused(
+            raise RpcError(
                 common_pb2.ERROR_REASON_UNAUTHENTICATED,
-                f"the certificate names no server or operator of this cluster: cluster=`{gate.cluster}`",
+                f"the certificate names no server or operator of this cluster: cluster=`{authorizer.cluster}`",
             )
         return replace(caller, principal=principal)
     token = bearer_token(context.invocation_metadata() or ())
-    return await gate.authenticate(token, caller) if token else caller
+    return await authorizer.authenticate(token, caller) if token else caller
 
 
 def _unary(entrance: Entrance, handler: UnaryHandler) -> Callable[[Any, GrpcContext], Awaitable[bytes]]:
@@ -424,17 +424,17 @@ def _streaming(entrance: Entrance, handler: StreamHandler) -> Callable[[Any, Grp
 
 
 def _answering(entrance: Entrance, handler: ServerStreamHandler) -> Callable[[Any, GrpcContext], Awaitable[None]]:
-    async def answer(stream: ServerStream) -> None:
+    async def response(stream: ServerStream) -> None:
         await handler(await entrance.only_request(stream), stream)
 
-    return _streaming(entrance, answer)
+    return _streaming(entrance, response)
 
 
-def _to_client(entrance: Entrance, error: Exception) -> common_pb2.Error | RefusedWithStatus | None:
+def _to_client(entrance: Entrance, error: Exception) -> common_pb2.Error | RpcStatusError | None:
     """The error to send to the client; None if the client has ended the call."""
-    if isinstance(error, RefusedWithStatus):
-        return RefusedWithStatus(error.status, error.message)  # A new one, without the traceback of the raised one.
-    if isinstance(error, Refused):
+    if isinstance(error, RpcStatusError):
+        return RpcStatusError(error.status, error.message)  # A new one, without the traceback of the raised one.
+    if isinstance(error, RpcError):
         return redirected(error, entrance.address_for).to_error()
     if isinstance(error, GONE):
         return None
@@ -445,30 +445,30 @@ def _to_client(entrance: Entrance, error: Exception) -> common_pb2.Error | Refus
 
 
 async def _end_stream(
-    method: MethodDescriptor, context: GrpcContext, answer: common_pb2.Error | RefusedWithStatus | None
+    method: MethodDescriptor, context: GrpcContext, response: common_pb2.Error | RpcStatusError | None
 ) -> None:
-    if answer is None or context.done():
+    if response is None or context.done():
         return
-    if isinstance(answer, common_pb2.Error) and "error" in method.output_type.fields_by_name:
+    if isinstance(response, common_pb2.Error) and "error" in method.output_type.fields_by_name:
         frame: Any = GetMessageClass(method.output_type)()
-        frame.error.CopyFrom(answer)
+        frame.error.CopyFrom(response)
         try:
             await context.write(frame.SerializeToString())
         except GONE:
             return
     else:
-        await _abort(context, answer)
+        await _abort(context, response)
 
 
-async def _abort(context: GrpcContext, answer: common_pb2.Error | RefusedWithStatus | None) -> None:
-    if answer is None:
+async def _abort(context: GrpcContext, response: common_pb2.Error | RpcStatusError | None) -> None:
+    if response is None:
         await context.abort(grpc.StatusCode.CANCELLED, "the client ended the call")
         return
-    if isinstance(answer, RefusedWithStatus):
-        await context.abort(answer.status, answer.message)
+    if isinstance(response, RpcStatusError):
+        await context.abort(response.status, response.message)
         return
-    status = _STATUS.get(answer.reason, grpc.StatusCode.FAILED_PRECONDITION)
-    text = answer.message.encode()
+    status = _STATUS.get(response.reason, grpc.StatusCode.FAILED_PRECONDITION)
+    text = response.message.encode()
     if len(text) > ABORT_BYTES_MAX:
-        answer.message = f"{text[:ABORT_BYTES_MAX].decode(errors='ignore')} ..."
-    await context.abort(status, answer.message, trailing_metadata=error_metadata(answer))
+        response.message = f"{text[:ABORT_BYTES_MAX].decode(errors='ignore')} ..."
+    await context.abort(status, response.message, trailing_metadata=error_metadata(response))

@@ -14,12 +14,12 @@ import grpc.aio
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from magnetar.node.authorization import Gate, PortKind, Rule
+from magnetar.node.authorization import Authorizer, PortKind, Rule
 from magnetar.node.rpc import (
     AddressFor,
     Context,
     ListenError,
-    RefusedWithStatus,
+    RpcStatusError,
     ServerStream,
     Service,
     as_registered,
@@ -87,11 +87,13 @@ class InternalPort:
     host: str
     certificate: PortCertificate
 
-    async def serve(self, services: Sequence[Service], gate: Gate, **options: Any) -> tuple[RunningServer, str]:
+    async def serve(
+        self, services: Sequence[Service], authorizer: Authorizer, **options: Any
+    ) -> tuple[RunningServer, str]:
         """Returns the server and its address for others. `options` are those of `serve`. Raises ListenError."""
         credentials = self.certificate.credentials(for_servers=True)
         server = await serve(
-            services, self.listen, gate=gate, port_kind=PortKind.SERVERS, credentials=credentials, **options
+            services, self.listen, authorizer=authorizer, port_kind=PortKind.SERVERS, credentials=credentials, **options
         )
         return server, f"{self.host}:{server.port}"
 
@@ -101,7 +103,7 @@ async def serve(
     listen: str,
     *,
     options: Mapping[str, int] | None = None,
-    gate: Gate | None = None,
+    authorizer: Authorizer | None = None,
     port_kind: PortKind = PortKind.PLAIN,
     credentials: grpc.ServerCredentials | None = None,
     address_for: AddressFor = as_registered,
@@ -123,7 +125,7 @@ async def serve(
     names = [service.descriptor.full_name for service in services]
     health = Health(names)
     services = [*services, health.service(), _reflection(names)]
-    handlers = [generic_handler(service, gate, port_kind, address_for) for service in services]
+    handlers = [generic_handler(service, authorizer, port_kind, address_for) for service in services]
     server.add_generic_rpc_handlers(tuple(handlers))
     check_free(listen)
     try:
@@ -148,10 +150,10 @@ class Health:
     async def _check(self, data: bytes, _context: Context) -> bytes:
         name = parse(health_pb2.HealthCheckRequest, data).service
         if name not in self._names:
-            raise RefusedWithStatus(grpc.StatusCode.NOT_FOUND, "this server has no such service")
+            raise RpcStatusError(grpc.StatusCode.NOT_FOUND, "this server has no such service")
         status = health_pb2.HealthCheckResponse
-        answer = status(status=status.SERVING if self.is_serving else status.NOT_SERVING)
-        return bytes(answer.SerializeToString())
+        response = status(status=status.SERVING if self.is_serving else status.NOT_SERVING)
+        return bytes(response.SerializeToString())
 
 
 def _reflection(names: Sequence[str]) -> Service:

@@ -32,7 +32,7 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from magnetar.node.http_api import HttpApi, HttpRefused, HttpRequest, answer_in, discard, read_body, split_target
+from magnetar.node.http_api import HttpApi, HttpRequest, HttpRequestError, discard, read_body, respond_in, split_target
 from magnetar.node.rpc import ListenError, frames
 from magnetar.node.scrapes import Scrapes
 
@@ -158,7 +158,7 @@ class HttpServer:
             await asyncio.to_thread(self._server.shutdown)
             self._server.server_close()
 
-    def answer(
+    def response(
         self, path: str, *, purpose: str = "", is_encrypted: bool = False, authorization: str = ""
     ) -> tuple[int, str, bytes]:
         """Status, content type and body."""
@@ -283,7 +283,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._ask(api, path, query)
         elif self.command == "GET":
             self._send(
-                *self.server.owner.answer(
+                *self.server.owner.response(
                     self.path.partition("?")[0],
                     purpose=query.get("for", ""),
                     is_encrypted=isinstance(self.request, ssl.SSLSocket),
@@ -298,8 +298,8 @@ class _Handler(BaseHTTPRequestHandler):
     def _ask(self, api: HttpApi, path: tuple[str, ...], query: dict[str, str]) -> None:
         try:
             body = read_body(self.headers, self.rfile, api.body_bytes_max)
-        except HttpRefused as refused:
-            self._send(*refused.answer)
+        except HttpRequestError as refused:
+            self._send(*refused.response)
             discard(self.rfile, refused.unread)
             return
         request = HttpRequest(
@@ -311,7 +311,7 @@ class _Handler(BaseHTTPRequestHandler):
             f"{self.client_address[0]}:{self.client_address[1]}",
             isinstance(self.request, ssl.SSLSocket),
         )
-        self._send(*answer_in(self.server.owner.loop, api, request))
+        self._send(*respond_in(self.server.owner.loop, api, request))
 
     def _send(self, status: int, content_type: str, body: bytes) -> None:
         self.send_response(status)

@@ -37,7 +37,7 @@ log = structlog.get_logger("magnetar.tls")
 T = TypeVar("T")
 
 
-class TlsRefused(Exception):
+class TlsError(Exception):
     """The files in tls_dir cannot be used; the message is one line with cause and remedy."""
 
 
@@ -53,9 +53,9 @@ class _Loaded:
 
 
 class ServerCertificate:
-    """The certificate in `folder`, as it is at the moment. Raises TlsRefused if there is none to begin with.
+    """The certificate in `folder`, as it is at the moment. Raises TlsError if there is none to begin with.
 
-    check   raises TlsRefused for a new certificate that others would refuse: the one before it stays in use
+    check   raises TlsError for a new certificate that others would refuse: the one before it stays in use
     """
 
     def __init__(self, folder: Path, registry: CollectorRegistry) -> None:
@@ -101,38 +101,38 @@ class ServerCertificate:
         )
 
     def cluster_of(self, role: str) -> str:
-        """The cluster in which the certificate is for this role. Raises TlsRefused if it is for none."""
+        """The cluster in which the certificate is for this role. Raises TlsError if it is for none."""
         for uri in self._loaded.facts.identities:
             cluster = uri.removeprefix("spiffe://").partition("/")[0]
             if cluster and principal_of_certificate(uri, cluster) == role:
                 return cluster
-        raise TlsRefused(
+        raise TlsError(
             f"the certificate is for no {role}, so other servers would refuse it: `magnetar certs issue PKI {role}` "
             f"makes one certificate=`{self._folder / CERTIFICATE_FILE}` "
             f"identities=`{', '.join(self._loaded.facts.identities)}`"
         )
 
     def check_cluster(self, role: str, cluster: str = "") -> None:
-        """Raises TlsRefused if other servers of the cluster would refuse the certificate."""
+        """Raises TlsError if other servers of the cluster would refuse the certificate."""
         found = self.cluster_of(role)
         if cluster and found != cluster:
-            raise TlsRefused(
+            raise TlsError(
                 "the certificate is for another cluster: issue one with --cluster, by the CA of this cluster "
                 f"certificate=`{self._folder / CERTIFICATE_FILE}` its_cluster=`{found}` cluster=`{cluster}`"
             )
 
     def check_authority(self) -> None:
-        """Raises TlsRefused if the certificates of other servers cannot be checked."""
+        """Raises TlsError if the certificates of other servers cannot be checked."""
         if not self._loaded.channel_tls.roots:
-            raise TlsRefused(
+            raise TlsError(
                 "connections between servers need the certificate of the cluster's CA: copy it to "
                 f"`{self._folder / CA_FILE}`"
             )
 
     def check_names(self, host: str, setting: str = "tls_advertised_address") -> None:
-        """Raises TlsRefused if those who connect to this host, which `setting` can change, refuse the certificate."""
+        """Raises TlsError if those who connect to this host, which `setting` can change, refuse the certificate."""
         if not names(self._loaded.facts, host):
-            raise TlsRefused(
+            raise TlsError(
                 f"the certificate does not name the host that others connect to: issue one with --host {host}, or set "
                 f"{setting} certificate=`{self._folder / CERTIFICATE_FILE}` "
                 f"names=`{', '.join(self._loaded.facts.hosts)}`"
@@ -165,14 +165,14 @@ class ServerCertificate:
                 self._loaded = new._loaded
                 log.info("new certificate", ends=self._loaded.facts.ends.isoformat())
             self._problem = ""
-        except TlsRefused as refused:
+        except TlsError as refused:
             if str(refused) != self._problem:
                 log.warning("the new certificate is not used", problem=str(refused))
             self._problem = str(refused)
 
 
 def channel_tls_in(folder: Path) -> ChannelTls:
-    """For connections of a program that runs no server. Raises TlsRefused."""
+    """For connections of a program that runs no server. Raises TlsError."""
     return _load(folder.expanduser()).channel_tls
 
 
@@ -190,14 +190,14 @@ def _load(folder: Path) -> _Loaded:
         context.load_cert_chain(folder / CERTIFICATE_FILE, folder / KEY_FILE, password="")
         facts = facts_of(certificate)
     except (OSError, ValueError) as error:
-        raise TlsRefused(
+        raise TlsError(
             f"{CERTIFICATE_FILE} and {KEY_FILE} do not belong together, are not PEM files, or need a password: "
             f"`magnetar certs issue` makes a pair tls_dir=`{folder}` cause=`{getattr(error, 'reason', None) or error}`"
         ) from None
     if ca:
         _check_authority(folder / CA_FILE, ca)
     if _read(folder) != files:
-        raise TlsRefused(f"the files are being replaced tls_dir=`{folder}`")
+        raise TlsError(f"the files are being replaced tls_dir=`{folder}`")
     # gRPC ends the process if it gets no root certificates.
     configuration = grpc.ssl_server_certificate_configuration([(key, certificate)], ca or certificate)
     return _Loaded(files, facts, context, configuration, ChannelTls(ca, certificate, key))
@@ -209,7 +209,7 @@ def _check_authority(file: Path, ca: bytes) -> None:
         # In comments, `ssl` takes no other characters.
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=ca.decode("ascii", "ignore"))
     except (ssl.SSLError, ValueError):
-        raise TlsRefused(
+        raise TlsError(
             f"{CA_FILE} has something else than certificates in PEM format: if it has several, each begins on a line "
             f"of its own file=`{file}`"
         ) from None
@@ -231,7 +231,7 @@ def _check_private(file: Path) -> None:
     found = _reading(file, file.stat)
     shared = stat.S_IMODE(found.st_mode) & (0o037 if found.st_uid == 0 else 0o077)
     if shared or found.st_uid not in (0, os.geteuid()):
-        raise TlsRefused(
+        raise TlsError(
             f"others can read or change the key: run `chmod 600 {file}`, as the user that runs the server "
             f"mode=`{stat.S_IMODE(found.st_mode):o}`"
         )
@@ -241,7 +241,7 @@ def _reading(file: Path, read: Callable[[], T]) -> T:
     try:
         return read()
     except OSError as error:
-        raise TlsRefused(
+        raise TlsError(
             f"cannot read a file of the certificate: {(error.strerror or str(error)).lower()}; `magnetar certs issue` "
             f"makes them file=`{file}`"
         ) from None

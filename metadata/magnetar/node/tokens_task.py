@@ -28,7 +28,7 @@ from magnetar.node.tokens import SKEW_S, JwtClaims, JwtRules, VerificationKey, c
 
 READ_S = 600.0
 UNKNOWN_KEY_S = 30.0
-ANSWER_S_MAX = 5.0
+RESPONSE_S_MAX = 5.0
 DOCUMENT_BYTES_MAX = 64 << 10
 REMEMBERED_MAX = 10_000
 SIGNATURES_PER_S = 1_000
@@ -171,12 +171,12 @@ class _NoRedirect(urllib.request.HTTPRedirectHandler):
 def _opened(source: str) -> Any:
     if not source.startswith("https://"):
         return Path(source).open("rb")
-    return urllib.request.build_opener(_NoRedirect).open(source, timeout=ANSWER_S_MAX)
+    return urllib.request.build_opener(_NoRedirect).open(source, timeout=RESPONSE_S_MAX)
 
 
 def _content(source: str) -> bytes:
     """Raises KeysUnreadable."""
-    deadline = time.monotonic() + ANSWER_S_MAX
+    deadline = time.monotonic() + RESPONSE_S_MAX
     content = b""
     try:
         with _opened(source) as opened:

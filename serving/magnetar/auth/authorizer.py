@@ -16,7 +16,7 @@ import structlog
 from magnetar.auth.grants import allowing, common_namespace, refusal
 from magnetar.auth.static_tokens import presented
 from magnetar.catalog.errors import RETRY_AFTER_MS
-from magnetar.metadata.model.access_codec import decode_known_rights, decode_mode, decode_token
+from magnetar.metadata.model.access_codec import decode_known_permissions, decode_mode, decode_token
 from magnetar.metadata.model.access_records import AccessMode, GrantRecord, TokenRecord
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
@@ -26,8 +26,8 @@ from magnetar.node.audit import AuditLog
 from magnetar.node.authorization import (
     ANONYMOUS,
     Authenticate,
+    Authorizer,
     Caller,
-    Gate,
     OpenStream,
     PortKind,
     Resource,
@@ -36,7 +36,7 @@ from magnetar.node.authorization import (
     enforce,
     is_asked_again,
 )
-from magnetar.node.rpc import Refused, unavailable
+from magnetar.node.rpc import RpcError, unavailable
 from magnetar.v1 import common_pb2
 
 SKEW_US = 30_000_000
@@ -56,7 +56,8 @@ log = structlog.get_logger("magnetar.access")
 
 
 class AccessView:
-    """`gate` is what the broker's servers ask. `mode`, grants and tokens are as old as the store's last answer."""
+    """`authorizer` is what the broker's servers ask. `mode`, grants and tokens are as old as the store's last
+    answer."""
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace, now_us: Callable[[], int], audit: AuditLog) -> None:
         self.anonymous_streams = 0
@@ -79,7 +80,9 @@ class AccessView:
         )
         self._audit = audit
         self._enforced = enforce(self._granted)
-        self.gate = Gate(keyspace.cluster, self.authenticate, self.authorize, self._decided, self._administered)
+        self.authorizer = Authorizer(
+            keyspace.cluster, self.authenticate, self.authorize, self._decided, self._administered
+        )
         self.identity_provider: Authenticate | None = None
         """For tokens that were not created here. Raises TokenProblem for one that is not valid."""
 
@@ -94,7 +97,7 @@ class AccessView:
         """Ends streams whose token has ended. Runs until it is cancelled."""
         while True:
             await asyncio.sleep(STREAMS_CHECKED_S)
-            streams = list(self.gate.streams)
+            streams = list(self.authorizer.streams)
             self.anonymous_streams = sum(stream.caller.principal == ANONYMOUS for stream in streams)
             if self.mode is AccessMode.ENFORCE:
                 self._end_unproven(streams)
@@ -117,13 +120,14 @@ class AccessView:
     # --- what callers may do ---
 
     def authorize(self, caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
-        """See `gate.Authorize`. Certificates count in every mode: no client without one ever came by their port."""
+        """See `authorizer.Authorize`. Certificates count in every mode: no client without one ever came by their
+        port."""
         if self.mode is not AccessMode.ENFORCE and caller.port is not PortKind.SERVERS:
             return None
         return self._enforced(caller, rule, resource)
 
     def _decided(self, caller: Caller, rule: Rule, resource: Resource | None, problem: str | None) -> None:
-        """See `gate.Decided`."""
+        """See `authorizer.Decided`."""
         observed = self.mode is AccessMode.OBSERVE and problem is None
         if observed and not is_asked_again(rule, resource):
             problem = self._enforced(caller, rule, resource)
@@ -131,7 +135,7 @@ class AccessView:
             self._audit.refused(caller, problem, rule, resource, observed=observed)
 
     def _administered(self, caller: Caller, request: Any) -> None:
-        """See `gate.Administered`. In a cluster without access control all callers have the same name."""
+        """See `authorizer.Administered`. In a cluster without access control all callers have the same name."""
         if self.mode is not AccessMode.OFF or self._audit.has_file:
             self._audit.administered(caller, request)
 
@@ -159,10 +163,10 @@ class AccessView:
     # --- who calls ---
 
     async def authenticate(self, token: str, caller: Caller) -> Caller:
-        """See `gate.Authenticate`. Until access is enforced, a caller with a bad token is one without."""
+        """See `authorizer.Authenticate`. Until access is enforced, a caller with a bad token is one without."""
         try:
             return await self._identified(token, caller)
-        except Refused as refused:
+        except RpcError as refused:
             if self.mode is not AccessMode.OFF:
                 why = str(refused.__cause__ or refused.message)
                 self._audit.refused(caller, why, None, None, observed=self.mode is AccessMode.OBSERVE)
@@ -239,13 +243,13 @@ class AccessView:
 
     def _check_streams(self, before: Mapping[str, Sequence[GrantRecord]], *, all_callers: bool) -> None:
         """Ends what callers may not do since a change: those whose grants it has changed, or all."""
-        streams = list(self.gate.streams)
+        streams = list(self.authorizer.streams)
         if self.mode is AccessMode.ENFORCE:
             self._end_unproven(streams)
         for stream in streams:
             principal = stream.caller.principal
             if all_callers or before.get(principal, ()) != self._grants.get(principal, ()):
-                stream.check_rights()
+                stream.check_permissions()
 
     # --- following the store ---
 
@@ -269,7 +273,7 @@ class AccessView:
                 return decode_mode(item.value)
             if item.key.startswith(self._keyspace.tokens_prefix()):
                 return decode_token(item.value)
-            return decode_known_rights(item.value) if item.key.startswith(self._keyspace.grants_prefix()) else None
+            return decode_known_permissions(item.value) if item.key.startswith(self._keyspace.grants_prefix()) else None
         except DamagedRecord as damage:
             log.error("a record about access cannot be read, and allows nothing", key=item.key, problem=str(damage))
             return AccessMode.ENFORCE if is_mode else None
@@ -290,5 +294,5 @@ class AccessView:
         self._check_streams(grants, all_callers=mode is not self.mode)
 
 
-def _not_authenticated(message: str) -> Refused:
-    return Refused(common_pb2.ERROR_REASON_UNAUTHENTICATED, message)
+def _not_authenticated(message: str) -> RpcError:
+    return RpcError(common_pb2.ERROR_REASON_UNAUTHENTICATED, message)

@@ -29,9 +29,9 @@ from magnetar.broker.changes import ChangeFanOut
 from magnetar.broker.health.stall_watch import StallWatch
 from magnetar.broker.server.background import BackgroundTasks
 from magnetar.broker.server.features import EnabledFeatures
-from magnetar.broker.server.handshake import greet
+from magnetar.broker.server.handshake import handshake
 from magnetar.broker.server.interceptor import CallGuard
-from magnetar.broker.server.listeners import Ports
+from magnetar.broker.server.listeners import Listeners
 from magnetar.broker.server.permissions import ACCESS_SERVICE, ADMIN_SERVICE, BROKER_SERVICE, SCHEMA_SERVICE
 from magnetar.broker.server.similar_names import SimilarNames
 from magnetar.broker.stats.group_reports import GroupReports
@@ -59,8 +59,8 @@ from magnetar.metadata.model.levels import DELIVERY, ELASTIC, FEATURES
 from magnetar.metadata.model.records import BrokerRegistration, Owner
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.audit import AuditLog
-from magnetar.node.authorization import Authenticate, Gate
-from magnetar.node.rpc import Refused, Serve, ServerStream, Service
+from magnetar.node.authorization import Authenticate, Authorizer
+from magnetar.node.rpc import RpcError, Serve, ServerStream, Service
 from magnetar.node.server import PortCertificate, serve
 from magnetar.node.settings import BrokerSettings
 from magnetar.placement.balancing.balance_task import ELECTION, BalanceTask
@@ -73,7 +73,7 @@ from magnetar.placement.idle_shards import IdleShards
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.peers import Peers
 from magnetar.placement.resharding.autoscale_task import AutoscaleTask
-from magnetar.placement.resharding.reshard_task import CutterTask
+from magnetar.placement.resharding.reshard_task import ReshardTask
 from magnetar.placement.resharding.retirement import Retirement
 from magnetar.placement.served_shards import ServedShards
 from magnetar.placement.transfer.drainer import Drainer
@@ -103,7 +103,7 @@ def system_time_us() -> int:
     return time.time_ns() // 1_000
 
 
-class Door(Protocol):
+class ProtocolHandler(Protocol):
     """Another protocol for clients, over the same shards."""
 
     async def listen(self, broker: Broker) -> tuple[str, int]:
@@ -140,17 +140,17 @@ class Broker:
         http_address: str = "",
         schedule_target: Callable[[BrokerLinks], ScheduleTarget] | None = None,
         encrypted: PortCertificate | None = None,
-        gate: Gate | None = None,
-        kafka: Door | None = None,
+        authorizer: Authorizer | None = None,
+        kafka: ProtocolHandler | None = None,
         identity_provider: Authenticate | None = None,
     ) -> Self:
         """Serves on return. `log_settings` follow from the settings unless given. `encrypted`: what `tls_listen` needs.
-        `gate`: who gets in, instead of those with a grant. `kafka`: serves Kafka clients.
+        `authorizer`: who gets in, instead of those with a grant. `kafka`: serves Kafka clients.
         `identity_provider`: knows the users whose tokens were not created in this cluster.
 
         `schedule_target` publishes scheduled messages that are due, through the connections that it gets.
 
-        Raises ListenError, IdInUse, AuditFileRefused, MetadataError.
+        Raises ListenError, IdInUse, AuditFileError, MetadataError.
         """
         broker = cls(
             settings,
@@ -166,7 +166,7 @@ class Broker:
             encrypted,
             kafka,
         )
-        broker.gate = gate or broker.gate
+        broker.authorizer = authorizer or broker.authorizer
         broker.access.identity_provider = identity_provider
         try:
             await broker._start(http_address, schedule_target)
@@ -188,7 +188,7 @@ class Broker:
         peers: Peers | None,
         log_settings: LogSettings,
         encrypted: PortCertificate | None,
-        kafka: Door | None,
+        kafka: ProtocolHandler | None,
     ) -> None:
         self.settings = settings
         self.max_message_bytes = settings.max_message_bytes
@@ -196,7 +196,7 @@ class Broker:
         self.metrics = BrokerMetrics(registry)
         self.budget = ByteBudget(settings.pending_bytes)
         self.view = ClusterView(store, keyspace)
-        self.ports = Ports(settings, self.view, serve, encrypted)
+        self.ports = Listeners(settings, self.view, serve, encrypted)
         self.ids = ids = IdBlocks(store, keyspace, rng=rng)
         self.topics = TopicCatalog(store, keyspace, ids, now_us)
         self.ownership = Ownership(
@@ -253,7 +253,7 @@ class Broker:
         self._leaving = LeavingBookies(store, keyspace)
         audit = AuditLog(registry, Path(self.settings.audit_file) if self.settings.audit_file else None)
         self.access = AccessView(store, keyspace, now_us, audit)
-        self.gate: Gate = self.access.gate
+        self.authorizer: Authorizer = self.access.authorizer
         self._access_admin = AccessAdmin(store, keyspace, self.access, now_us)
         self.schemas = SchemaRegistry(store, keyspace, self.settings.kafka_namespace)
 
@@ -276,7 +276,7 @@ class Broker:
             self.metrics,
             self.takeovers.begin,
         )
-        self.cutter_task = CutterTask(
+        self.reshard_task = ReshardTask(
             self.ownership,
             served,
             self.topics,
@@ -352,7 +352,7 @@ class Broker:
         await self.access.start()
         self._watch_sizes()
         self.changes.subscribe()
-        await self.ports.open(self._services(), self.gate)
+        await self.ports.open(self._services(), self.authorizer)
         if schedule_target is not None:
             self.schedules.target = schedule_target(self.ports.links)
         kafka_address, kafka_node = ("", 0) if self._kafka is None else await self._kafka.listen(self)
@@ -402,7 +402,7 @@ class Broker:
         self._resolver.everything_changed()
         self._topic_watches.end_all()
         self.served.begin_stop()
-        await self.cutter_task.stop()
+        await self.reshard_task.stop()
         self.expected_shards.stop()
         idle = asyncio.create_task(self.drainer.hand_off_idle(), name="hand off idle shards")
         await self.served.close(self._hand_off)
@@ -447,7 +447,7 @@ class Broker:
             return False
         try:
             await self.hand_off_task.hand_off(shard.shard_id, successor, "the broker is stopping")
-        except Refused as refused:
+        except RpcError as refused:
             log.warning("shard was not handed off", shard=shard.shard_id, problem=refused.message)
         return shard.released.is_set()
 
@@ -477,7 +477,7 @@ class Broker:
         self.metrics.schedules.watch(lambda: self.schedules.messages, lambda: self.schedules.late_s)
         self.metrics.cuts.watch(
             sealed_shards=lambda: sum(shard.is_sealed for shard in self.served),
-            barred_subscriptions=lambda: sum(shard.barred_subscriptions for shard in self.served),
+            blocked_subscriptions=lambda: sum(shard.blocked_subscriptions for shard in self.served),
         )
 
     def _session_lost(self) -> None:
@@ -504,8 +504,8 @@ class Broker:
     async def producer_epoch(self, topic: str, name: str) -> int:
         return await self.topics.producers.epoch(topic, name)
 
-    def greet(self, hello: common_pb2.Hello) -> common_pb2.HelloReply:
-        return greet(
+    def handshake(self, hello: common_pb2.Hello) -> common_pb2.HelloReply:
+        return handshake(
             hello,
             node_id=self.settings.id,
             cluster=self.settings.cluster,
@@ -542,8 +542,8 @@ class Broker:
         broker_methods = {
             "Resolve": guard.unary(resolver.resolve),
             "RegisterProducer": guard.unary(resolver.register_producer),
-            "WatchLayout": guard.answer("watch_layout", resolver.watch_layout),
-            "WatchTopics": guard.answer("watch_topics", self._topic_watches.watch),
+            "WatchLayout": guard.response("watch_layout", resolver.watch_layout),
+            "WatchTopics": guard.response("watch_topics", self._topic_watches.watch),
             "Produce": guard.stream("produce", lambda stream: ProduceSession(stream, self).run()),
             "Consume": guard.stream("consume", self._consume),
         }

@@ -19,7 +19,7 @@ from magnetar.broker.topics.schedules import Schedules
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.records import Owner, SubscriptionRecord, TopicRecord
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
@@ -156,14 +156,14 @@ class ChangeFanOut:
         just being opened, closed or handed off. Then their new owner does it."""
         try:
             record = await self._topics.get(topic)
-        except Refused:
+        except RpcError:
             return  # The topic is being deleted.
         for shard in record.shards:
             served = self._served.get(shard.shard_id)
             if self._is_mine(shard.shard_id) and (served is None or subscription in served.log.cursors):
                 try:
                     await self._topics.ask_owner(topic, shard.shard_id, subscription, "")
-                except Refused as refused:
+                except RpcError as refused:
                     if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER:
                         raise
 

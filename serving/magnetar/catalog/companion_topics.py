@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from magnetar.metadata.model.records import KeepingPolicy, Policy, ShardState, TopicPurpose, TopicRecord
+from magnetar.metadata.model.records import Policy, RetentionPolicy, ShardState, TopicPurpose, TopicRecord
 from magnetar.wire.names import schedule_of
 
 SCHEDULE_SHARDS_MAX = 16
@@ -12,7 +12,7 @@ SCHEDULE_SUBSCRIPTION = "schedule"
 """The only one of a schedule. It is created with it."""
 
 
-FOR_DEAD_LETTERS = Policy(keeping=KeepingPolicy(ttl_us=0, quota_bytes=0, expire_subscriptions_us=0))
+FOR_DEAD_LETTERS = Policy(keeping=RetentionPolicy(ttl_us=0, quota_bytes=0, expire_subscriptions_us=0))
 """The policy of a new dead letter topic. Else a rule of its namespace would drop messages that wait for a person."""
 
 

@@ -86,7 +86,7 @@ class FollowedSubscription:
     def __init__(self, subscription_id: int) -> None:
         self.subscription_id = subscription_id
         self.records: dict[int, Drained] = {}
-        self.answers: dict[int, AncestorState] = {}
+        self.responses: dict[int, AncestorState] = {}
         self.requests = RecentRequests()
         self.listeners: dict[DrainedListener, None] = {}
         self.reading = asyncio.Lock()
@@ -104,9 +104,9 @@ class FollowedSubscription:
             left = {shard.shard_id for shard in layout}
             for shard_id in [shard_id for shard_id in self.records if shard_id not in left][:-RETIRED_KEPT]:
                 del self.records[shard_id], self._revisions[shard_id]
-        if len(self.answers) > len(layout):
-            kept = (shard.shard_id for shard in layout if shard.shard_id in self.answers)
-            self.answers = {shard_id: self.answers[shard_id] for shard_id in kept}
+        if len(self.responses) > len(layout):
+            kept = (shard.shard_id for shard in layout if shard.shard_id in self.responses)
+            self.responses = {shard_id: self.responses[shard_id] for shard_id in kept}
 
 
 class DrainedRecords:

@@ -7,7 +7,7 @@ from magnetar.ledger.errors import LedgerError
 from magnetar.managed_log.errors import LogError, LogReleased, OffsetTrimmed
 from magnetar.metadata.cluster.shards import ClaimLost, OutcomeUnknown, OwnershipLost, StaleChange
 from magnetar.metadata.store import MetadataError
-from magnetar.node.rpc import Refused, invalid_argument, unavailable
+from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.v1 import common_pb2
 from magnetar.wire.names import InvalidName, TopicName, check_name
 
@@ -36,7 +36,7 @@ def checked_name(kind: str, value: str) -> str:
         raise invalid_argument(str(error)) from None
 
 
-class NameNotFound(Refused):
+class NameNotFound(RpcError):
     """There is no such topic, or the topic has no such subscription."""
 
     def __init__(self, topic: str, subscription: str = "", meant: str = "") -> None:
@@ -52,35 +52,35 @@ class NameNotFound(Refused):
         self.subscription = subscription
 
 
-def topic_not_found(topic: str) -> Refused:
+def topic_not_found(topic: str) -> RpcError:
     return NameNotFound(topic)
 
 
-def topic_being_deleted(topic: str) -> Refused:
-    return Refused(
+def topic_being_deleted(topic: str) -> RpcError:
+    return RpcError(
         common_pb2.ERROR_REASON_TOPIC_NOT_FOUND, f"the topic is being deleted: use another one topic=`{topic}`"
     )
 
 
-def subscription_not_found(topic: str, name: str) -> Refused:
+def subscription_not_found(topic: str, name: str) -> RpcError:
     return NameNotFound(topic, name)
 
 
-def already_exists(kind: str, name: str) -> Refused:
-    return Refused(
+def already_exists(kind: str, name: str) -> RpcError:
+    return RpcError(
         common_pb2.ERROR_REASON_ALREADY_EXISTS,
         f"the {kind} exists already: use it, delete it, or choose another name {kind}=`{name}`",
     )
 
 
-def too_many_changes(kind: str, name: str) -> Refused:
+def too_many_changes(kind: str, name: str) -> RpcError:
     return unavailable(
         f"too many concurrent changes to this {kind}: try again {kind}=`{name}`", retry_after_ms=RETRY_AFTER_MS
     )
 
 
-def not_owner(shard_id: int, owner: str = "", why: str = "another broker serves this shard") -> Refused:
-    return Refused(
+def not_owner(shard_id: int, owner: str = "", why: str = "another broker serves this shard") -> RpcError:
+    return RpcError(
         common_pb2.ERROR_REASON_NOT_OWNER,
         f"{why}: resolve the topic again shard=`{shard_id}` owner=`{owner or 'unknown'}`",
         owner=owner,
@@ -88,26 +88,26 @@ def not_owner(shard_id: int, owner: str = "", why: str = "another broker serves 
     )
 
 
-def shard_sealed(shard_id: int) -> Refused:
-    return Refused(
+def shard_sealed(shard_id: int) -> RpcError:
+    return RpcError(
         common_pb2.ERROR_REASON_WRONG_SHARD,
         f"the shard was split or merged, and others have its slots: resolve the topic again shard=`{shard_id}`",
     )
 
 
-def order_refused(message: str) -> Refused:
+def operation_refused(message: str) -> RpcError:
     """Tells an operator why a request cannot be carried out."""
-    return Refused(common_pb2.ERROR_REASON_REFUSED, message)
+    return RpcError(common_pb2.ERROR_REASON_REFUSED, message)
 
 
-def refusal_of(error: Exception) -> Refused | None:
+def rpc_error_of(error: Exception) -> RpcError | None:
     """The refusal for an operating error that any request may meet; None for a defect of the program."""
-    if isinstance(error, Refused):
+    if isinstance(error, RpcError):
         return error
     if isinstance(error, OffsetTrimmed):
-        return Refused(common_pb2.ERROR_REASON_OFFSET_TRIMMED, f"{error}: continue at the start of the log")
+        return RpcError(common_pb2.ERROR_REASON_OFFSET_TRIMMED, f"{error}: continue at the start of the log")
     if isinstance(error, LogReleased):
-        return Refused(
+        return RpcError(
             common_pb2.ERROR_REASON_NOT_OWNER, f"{error}: resolve the topic again", retry_after_ms=RETRY_AFTER_MS
         )
     if isinstance(error, ClaimLost | OwnershipLost | StaleChange | OutcomeUnknown | LogError | LedgerError):

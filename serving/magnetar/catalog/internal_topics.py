@@ -7,7 +7,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from magnetar.metadata.model.records import AutoScaling, KeepingPolicy, Policy, QuotaAction, ScalingPolicy, TopicRecord
+from magnetar.metadata.model.records import (
+    AutoScaling,
+    Policy,
+    QuotaAction,
+    RetentionPolicy,
+    ScalingPolicy,
+    TopicRecord,
+)
 
 KAFKA_GROUPS = "~magnetar/kafka/groups"
 """The consumer groups of Kafka clients."""
@@ -16,7 +23,7 @@ TABLE_SUBSCRIPTION = "table"
 
 _POLICY = Policy(
     ScalingPolicy(AutoScaling.OFF),
-    KeepingPolicy(
+    RetentionPolicy(
         retention_us=0,
         retention_bytes=0,
         ttl_us=0,

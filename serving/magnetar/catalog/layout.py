@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from magnetar.metadata.model.records import (
-    Cut,
-    CutKind,
-    CutShard,
     LayoutShard,
+    Reshard,
+    ReshardedShard,
+    ReshardKind,
     Scaling,
     ShardRecord,
     ShardState,
@@ -33,7 +33,7 @@ CHILDREN_MAX = 8
 PARENTS_MAX = 4
 """Parents of one cut: it is one transaction."""
 
-CUTS_KEPT = 32
+RESHARDS_KEPT = 32
 """Cuts that the topic's record keeps. A request that is sent again finds its result there."""
 
 QUIET_S = 300
@@ -46,15 +46,15 @@ WRONG_MERGE_US = 3600 * 1_000_000
 DAY_US = 24 * 3600 * 1_000_000
 
 
-class CannotCut(Exception):
+class CannotReshard(Exception):
     """The shards cannot be cut like that. The message has the reason and the next step."""
 
 
 @dataclass(frozen=True, slots=True)
-class CutPlan:
+class ReshardPlan:
     """The shards to seal, and the first and last slots of those that replace them, both in the order of slots."""
 
-    kind: CutKind
+    kind: ReshardKind
     parents: tuple[LayoutShard, ...]
     ranges: tuple[tuple[int, int], ...]
 
@@ -102,22 +102,22 @@ def open_shards(record: TopicRecord) -> tuple[int, ...]:
 # --- cuts ---
 
 
-def split_at(record: TopicRecord, shard_id: int, first_slots: Sequence[int]) -> CutPlan:
-    """`first_slots`: of the second child and those after it. Raises CannotCut."""
+def split_at(record: TopicRecord, shard_id: int, first_slots: Sequence[int]) -> ReshardPlan:
+    """`first_slots`: of the second child and those after it. Raises CannotReshard."""
     shard = _divisible(record, shard_id)
     allowed = f"cut between {shard.first_slot + 1} and {shard.last_slot}"
     for slot in first_slots:
         if slot == shard.first_slot:
-            raise CannotCut(f"slot {slot} begins shard {shard_id}: {allowed}")
+            raise CannotReshard(f"slot {slot} begins shard {shard_id}: {allowed}")
         if not shard.first_slot < slot <= shard.last_slot:
-            raise CannotCut(f"slot {slot} is not in shard {shard_id}: {allowed}")
+            raise CannotReshard(f"slot {slot} is not in shard {shard_id}: {allowed}")
     bounds = [shard.first_slot, *sorted(set(first_slots)), shard.last_slot + 1]
     if len(bounds) < 3:
-        raise CannotCut(f"a split needs a slot that begins the second part: {allowed}")
+        raise CannotReshard(f"a split needs a slot that begins the second part: {allowed}")
     if len(bounds) - 1 > CHILDREN_MAX:
-        raise CannotCut(f"a shard can be split into {CHILDREN_MAX} parts at most: name {CHILDREN_MAX - 1} slots")
-    _check_room(record, len(bounds) - 2)
-    return CutPlan(CutKind.SPLIT, (shard,), tuple((first, end - 1) for first, end in pairwise(bounds)))
+        raise CannotReshard(f"a shard can be split into {CHILDREN_MAX} parts at most: name {CHILDREN_MAX - 1} slots")
+    _check_capacity(record, len(bounds) - 2)
+    return ReshardPlan(ReshardKind.SPLIT, (shard,), tuple((first, end - 1) for first, end in pairwise(bounds)))
 
 
 def splits_towards(record: TopicRecord, count: int) -> list[tuple[int, list[int]]]:
@@ -135,29 +135,29 @@ def splits_towards(record: TopicRecord, count: int) -> list[tuple[int, list[int]
     return splits
 
 
-def split_evenly(record: TopicRecord, shard_id: int, parts: int) -> CutPlan:
-    """Parts with as many slots each, but for one. Raises CannotCut."""
+def split_evenly(record: TopicRecord, shard_id: int, parts: int) -> ReshardPlan:
+    """Parts with as many slots each, but for one. Raises CannotReshard."""
     shard = _divisible(record, shard_id)
     slots = shard.last_slot - shard.first_slot + 1
     most = min(slots, CHILDREN_MAX)
     if not 2 <= parts <= most:
-        raise CannotCut(f"shard {shard_id} cannot be split into {parts} parts: name a number from 2 to {most}")
+        raise CannotReshard(f"shard {shard_id} cannot be split into {parts} parts: name a number from 2 to {most}")
     return split_at(record, shard_id, [shard.first_slot + slots * i // parts for i in range(1, parts)])
 
 
-def isolate(record: TopicRecord, shard_id: int, slot: int) -> CutPlan:
-    """The slot gets a shard of its own; those before and after it one each. Raises CannotCut."""
+def isolate(record: TopicRecord, shard_id: int, slot: int) -> ReshardPlan:
+    """The slot gets a shard of its own; those before and after it one each. Raises CannotReshard."""
     shard = _divisible(record, shard_id)
     if not shard.first_slot <= slot <= shard.last_slot:
         actual = next(s for s in record.shards if s.state is ShardState.OPEN and s.first_slot <= slot <= s.last_slot)
-        raise CannotCut(f"the key has slot {slot}, which is in shard {actual.shard_id}: name that one")
+        raise CannotReshard(f"the key has slot {slot}, which is in shard {actual.shard_id}: name that one")
     return split_at(record, shard_id, [at for at in (slot, slot + 1) if shard.first_slot < at <= shard.last_slot])
 
 
-def merge(record: TopicRecord, shard_ids: Sequence[int]) -> CutPlan:
-    """Raises CannotCut."""
+def merge(record: TopicRecord, shard_ids: Sequence[int]) -> ReshardPlan:
+    """Raises CannotReshard."""
     if not 2 <= len(set(shard_ids)) <= PARENTS_MAX:
-        raise CannotCut(f"a merge joins 2 to {PARENTS_MAX} shards: name so many neighbours")
+        raise CannotReshard(f"a merge joins 2 to {PARENTS_MAX} shards: name so many neighbours")
     parents = sorted((_open_shard(record, one) for one in set(shard_ids)), key=lambda shard: shard.first_slot)
     for before, after in pairwise(parents):
         between = [
@@ -167,15 +167,15 @@ def merge(record: TopicRecord, shard_ids: Sequence[int]) -> CutPlan:
         ]
         if between:
             lies = f"shard {between[0]} lies" if len(between) == 1 else f"shards {_listed(between)} lie"
-            raise CannotCut(
+            raise CannotReshard(
                 f"shards {before.shard_id} and {after.shard_id} are not neighbours: "
                 f"{lies} between them, name neighbours"
             )
-    return CutPlan(CutKind.MERGE, tuple(parents), ((parents[0].first_slot, parents[-1].last_slot),))
+    return ReshardPlan(ReshardKind.MERGE, tuple(parents), ((parents[0].first_slot, parents[-1].last_slot),))
 
 
 def cut(
-    record: TopicRecord, plan: CutPlan, child_ids: Sequence[int], *, now_us: int, mark: bytes, reason: str
+    record: TopicRecord, plan: ReshardPlan, child_ids: Sequence[int], *, now_us: int, mark: bytes, reason: str
 ) -> TopicRecord:
     """The topic's record after the cut. `mark` identifies the request."""
     epoch = record.layout_epoch + 1
@@ -185,8 +185,8 @@ def cut(
         for shard_id, (first, last) in zip(child_ids, plan.ranges, strict=True)
     )
     shards = tuple(replace(s, state=ShardState.SEALED) if s.shard_id in parent_ids else s for s in record.shards)
-    done = Cut(now_us, plan.kind, reason, mark, _cut_shards(plan.parents), _cut_shards(children))
-    cuts = (*record.cuts, done)[-CUTS_KEPT:]
+    done = Reshard(now_us, plan.kind, reason, mark, _cut_shards(plan.parents), _cut_shards(children))
+    cuts = (*record.cuts, done)[-RESHARDS_KEPT:]
     scaling = _scaling_after(record, plan, now_us)
     return replace(record, layout_epoch=epoch, shards=shards + children, cuts=cuts, scaling=scaling)
 
@@ -197,14 +197,14 @@ def quiet_s(scaling: Scaling, now_us: int) -> int:
     return max(QUIET_S, scaling.quiet_s >> days)
 
 
-def _scaling_after(record: TopicRecord, plan: CutPlan, now_us: int) -> Scaling:
+def _scaling_after(record: TopicRecord, plan: ReshardPlan, now_us: int) -> Scaling:
     """A split that undoes a merge doubles the quiet time, so that a load that comes and goes soon cuts no more."""
-    if plan.kind is CutKind.MERGE:
+    if plan.kind is ReshardKind.MERGE:
         return replace(record.scaling, merged_us=now_us)
     merged = {
         child.shard_id
         for done in record.cuts
-        if done.kind is CutKind.MERGE and now_us - done.time_us < WRONG_MERGE_US
+        if done.kind is ReshardKind.MERGE and now_us - done.time_us < WRONG_MERGE_US
         for child in done.children
     }
     if merged.isdisjoint(parent.shard_id for parent in plan.parents):
@@ -213,7 +213,7 @@ def _scaling_after(record: TopicRecord, plan: CutPlan, now_us: int) -> Scaling:
     return replace(record.scaling, split_us=now_us, quiet_s=longer_s, quiet_us=now_us)
 
 
-def cut_with_mark(record: TopicRecord, mark: bytes) -> Cut | None:
+def reshard_with_mark(record: TopicRecord, mark: bytes) -> Reshard | None:
     """What became of the request with this mark, if it is one of the last cuts."""
     return next((done for done in record.cuts if done.mark == mark), None) if mark else None
 
@@ -232,21 +232,21 @@ def retired(record: TopicRecord, shard_id: int) -> TopicRecord:
     return replace(record, layout_epoch=record.layout_epoch + 1, shards=shards)
 
 
-def _cut_shards(shards: Sequence[LayoutShard]) -> tuple[CutShard, ...]:
-    return tuple(CutShard(shard.shard_id, shard.first_slot, shard.last_slot) for shard in shards)
+def _cut_shards(shards: Sequence[LayoutShard]) -> tuple[ReshardedShard, ...]:
+    return tuple(ReshardedShard(shard.shard_id, shard.first_slot, shard.last_slot) for shard in shards)
 
 
 def _divisible(record: TopicRecord, shard_id: int) -> LayoutShard:
     shard = _open_shard(record, shard_id)
     if shard.first_slot == shard.last_slot:
-        raise CannotCut(f"shard {shard_id} has one slot, which cannot be divided: name another shard")
+        raise CannotReshard(f"shard {shard_id} has one slot, which cannot be divided: name another shard")
     return shard
 
 
 def _open_shard(record: TopicRecord, shard_id: int) -> LayoutShard:
     """One that may be cut."""
     if record.partitions:
-        raise CannotCut(
+        raise CannotReshard(
             "the topic has partitions, which Kafka clients know by their numbers, so its shards never split or merge: "
             f"copy it to a topic with another number of partitions topic=`{record.topic}`"
         )
@@ -256,12 +256,12 @@ def _open_shard(record: TopicRecord, shard_id: int) -> LayoutShard:
     for done in record.cuts:
         for parent in done.parents:
             if parent.shard_id == shard_id:
-                raise CannotCut(_what_became_of(record, parent, done))
+                raise CannotReshard(_what_became_of(record, parent, done))
     is_open = [other.shard_id for other in record.shards if other.state is ShardState.OPEN]
-    raise CannotCut(f"the topic has no open shard {shard_id}: name one of {_listed(is_open[:CHILDREN_MAX])}")
+    raise CannotReshard(f"the topic has no open shard {shard_id}: name one of {_listed(is_open[:CHILDREN_MAX])}")
 
 
-def _what_became_of(record: TopicRecord, parent: CutShard, done: Cut) -> str:
+def _what_became_of(record: TopicRecord, parent: ReshardedShard, done: Reshard) -> str:
     """Names the children of the cut, and the open shards that have the parent's slots if these are others."""
     children = [child.shard_id for child in done.children]
     present = [
@@ -271,31 +271,31 @@ def _what_became_of(record: TopicRecord, parent: CutShard, done: Cut) -> str:
         and shard.first_slot <= parent.last_slot
         and parent.first_slot <= shard.last_slot
     ]
-    became = "split" if done.kind is CutKind.SPLIT else "merged"
+    became = "split" if done.kind is ReshardKind.SPLIT else "merged"
     since = "" if present == children else f", and its slots are now in {_listed(present)}"
     this = "name that one" if len(present) == 1 else "name one of these"
     return f"shard {parent.shard_id} was {became} into {_listed(children)}{since}: {this}"
 
 
-def check_limit(record: TopicRecord, plan: CutPlan, max_shards: int) -> None:
-    """Raises CannotCut for a split that would lead to more open shards than the topic's policy allows."""
+def check_limit(record: TopicRecord, plan: ReshardPlan, max_shards: int) -> None:
+    """Raises CannotReshard for a split that would lead to more open shards than the topic's policy allows."""
     is_open = sum(shard.state is ShardState.OPEN for shard in record.shards)
     after = is_open + len(plan.ranges) - len(plan.parents)
     if after > max(is_open, max_shards):
-        raise CannotCut(
+        raise CannotReshard(
             f"the topic would have {after} open shards, and its policy allows {max_shards}: merge some first, or raise "
             f"the limit with `magnetar topics policy {record.topic} --max-shards {after}`"
         )
 
 
-def _check_room(record: TopicRecord, more: int) -> None:
+def _check_capacity(record: TopicRecord, more: int) -> None:
     is_open = sum(shard.state is ShardState.OPEN for shard in record.shards)
     sealed = sum(shard.state is ShardState.SEALED for shard in record.shards)
     if is_open + more > OPEN_SHARDS_MAX:
         remedy = "merge some first" if is_open >= OPEN_SHARDS_MAX else "split into fewer parts, or merge some first"
-        raise CannotCut(f"the topic has {is_open} open shards, and {OPEN_SHARDS_MAX} are allowed: {remedy}")
+        raise CannotReshard(f"the topic has {is_open} open shards, and {OPEN_SHARDS_MAX} are allowed: {remedy}")
     if sealed >= SEALED_SHARDS_MAX:
-        raise CannotCut(
+        raise CannotReshard(
             f"the topic has {sealed} shards that were cut and still have messages: consume them, delete subscriptions "
             "that are not used (`magnetar cluster health` names them), or keep messages for a shorter time: `magnetar "
             "topics policy`"

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from magnetar.catalog.layout import even_ranges, open_shards
-from magnetar.metadata.model.records import AutoScaling, KeepingPolicy, ShardState, TopicRecord
+from magnetar.metadata.model.records import AutoScaling, RetentionPolicy, ShardState, TopicRecord
 
 
 class CannotPartition(Exception):
@@ -22,7 +22,7 @@ class CannotPartition(Exception):
 class Partitions:
     """How a topic with partitions begins. `settings`: as a Kafka client gave them, by name."""
 
-    keeping: KeepingPolicy = field(default_factory=KeepingPolicy)
+    keeping: RetentionPolicy = field(default_factory=RetentionPolicy)
     settings: tuple[tuple[str, str], ...] = ()
 
 

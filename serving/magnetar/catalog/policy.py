@@ -1,7 +1,7 @@
 """What applies to a topic: when its shards split and merge by themselves, and what it keeps for how long. Pure.
 
 Each field by itself comes from the topic's policy, else from that of its namespace, else from the cluster's, else from
-DEFAULT. A new field has its place in `ScalingPolicy` or `KeepingPolicy` and in DEFAULT.
+DEFAULT. A new field has its place in `ScalingPolicy` or `RetentionPolicy` and in DEFAULT.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from functools import lru_cache
 from typing import Any
 
 from magnetar.catalog.layout import OPEN_SHARDS_MAX
-from magnetar.managed_log.segments.retention import DEFAULT_RULES, KeepingRules
+from magnetar.managed_log.segments.retention import DEFAULT_RULES, RetentionRules
 from magnetar.metadata.model.records import (
     AutoScaling,
-    KeepingPolicy,
     Policy,
     QuotaAction,
+    RetentionPolicy,
     ScalingPolicy,
     TopicPurpose,
     TopicRecord,
@@ -25,7 +25,7 @@ from magnetar.metadata.model.records import (
 
 DEFAULT = Policy(
     ScalingPolicy(AutoScaling.BY_USE, min_shards=1, max_shards=64, split_above=16_000_000),
-    KeepingPolicy(
+    RetentionPolicy(
         retention_us=0,
         retention_bytes=0,
         ttl_us=0,
@@ -124,16 +124,16 @@ def is_automatic(applied: ScalingPolicy, record: TopicRecord) -> bool:
     return applied.auto is AutoScaling.ON or (applied.auto is AutoScaling.BY_USE and record.by_use)
 
 
-def rules_of(record: TopicRecord, policies: Mapping[str, Policy]) -> KeepingRules:
+def rules_of(record: TopicRecord, policies: Mapping[str, Policy]) -> RetentionRules:
     """What the topic's shards keep. `policies`: as in `policy_of`."""
-    return keeping_rules(policy_of(record, policies), record.exact_retention)
+    return retention_rules(policy_of(record, policies), record.exact_retention)
 
 
 @lru_cache(CACHED_MAX)
-def keeping_rules(applied: Policy, exact_retention: bool = False) -> KeepingRules:
+def retention_rules(applied: Policy, exact_retention: bool = False) -> RetentionRules:
     """As the log of a shard needs them. Without any, this is DEFAULT_RULES itself."""
     keeping = applied.keeping
-    rules = KeepingRules(
+    rules = RetentionRules(
         retention_us=keeping.retention_us or 0,
         retention_bytes=keeping.retention_bytes or 0,
         ttl_us=keeping.ttl_us or 0,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from magnetar.catalog.errors import already_exists, order_refused, subscription_not_found, too_many_changes
+from magnetar.catalog.errors import already_exists, operation_refused, subscription_not_found, too_many_changes
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, TopicCache
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.ids import IdBlocks
@@ -15,7 +15,7 @@ from magnetar.metadata.model.keyspace import COUNTER_SUBSCRIPTION, Keyspace
 from magnetar.metadata.model.records import StartPosition, SubscriptionRecord, SubscriptionType, TopicPurpose
 from magnetar.metadata.store import Compare, Delete, MetadataStore, MetadataUnavailable, Put, absent, exists, unchanged
 from magnetar.metadata.txns.subscriptions import seek_txn, sought
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2
 
 FIRST_EPOCH = 1
@@ -95,7 +95,7 @@ class SubscriptionRecords:
         """Raises Refused for a schedule, which has one subscription, of its own."""
         stored = await self._topics.get(topic)
         if stored is not None and stored.record.purpose is TopicPurpose.SCHEDULE:
-            raise order_refused(
+            raise operation_refused(
                 f"messages wait here until they enter {stored.record.source}, and only that takes them: use a "
                 f"subscription there topic=`{topic}`"
             )
@@ -146,7 +146,7 @@ class SubscriptionRecords:
                     raise subscription_not_found(topic, name)
                 try:
                     return await self.create(topic, name, kind, start)
-                except Refused as refused:
+                except RpcError as refused:
                     if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
                         raise
                     continue
@@ -215,8 +215,8 @@ class SubscriptionRecords:
         raise too_many_changes("subscription", name)
 
 
-def _other_type(record: SubscriptionRecord) -> Refused:
-    return Refused(
+def _other_type(record: SubscriptionRecord) -> RpcError:
+    return RpcError(
         common_pb2.ERROR_REASON_CONSUMER_BUSY,
         f"the subscription has another type: use that type or another name topic=`{record.topic}` "
         f"subscription=`{record.name}` type=`{record.type.name.lower()}`",

@@ -16,7 +16,7 @@ from magnetar.catalog.drained_records import AncestorState, AskOwner, DrainedRec
 from magnetar.catalog.errors import (
     RETRY_AFTER_MS,
     already_exists,
-    order_refused,
+    operation_refused,
     too_many_changes,
     topic_name,
     topic_not_found,
@@ -29,9 +29,9 @@ from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.catalog.producer_names import ProducerNames
 from magnetar.catalog.subscription_records import SubscriptionRecords
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, StoredTopic, TopicCache, usable
-from magnetar.managed_log.segments.retention import KeepingRules
+from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata import listing
-from magnetar.metadata.cluster.feature_level import feature_obstacle
+from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import shard_creation_operations
 from magnetar.metadata.model.codec import decode_subscription, decode_topic, encode_subscription, encode_topic
@@ -95,7 +95,7 @@ class TopicCatalog:
         self.on_gap: list[Callable[[], None]] = []
         self._seen_revision = 0
         """The revision of the last change of a topic that the watch has shown."""
-        self.on_policy: Callable[[Sequence[int] | None, KeepingRules | None], None] = lambda shards, keeping: None
+        self.on_policy: Callable[[Sequence[int] | None, RetentionRules | None], None] = lambda shards, keeping: None
         self.on_subscription: list[Callable[[str, str, SubscriptionRecord | None], None]] = []
         self._followers = (
             Follower(store, keyspace.topics_prefix(), self._missed_changes, self._topics_changed, list_keys=False),
@@ -139,11 +139,11 @@ class TopicCatalog:
         for callback in self.on_topic:
             callback(topic, stored.record)
 
-    async def keeping(self, topic: str) -> KeepingRules:
+    async def keeping(self, topic: str) -> RetentionRules:
         """What the topic's shards keep, as old as the watches at most. Raises as `get`."""
         return rules_of(await self.get(topic), self.policies.known)
 
-    def known_keeping(self, topic: str) -> KeepingRules | None:
+    def known_retention(self, topic: str) -> RetentionRules | None:
         """As `keeping`, without asking the metadata store; None: the topic's record is not cached."""
         stored = self._cache.known(topic)
         return None if stored is None else rules_of(stored.record, self.policies.known)
@@ -197,14 +197,14 @@ class TopicCatalog:
                 continue
             if stored is not None:
                 if role is not None and (problem := companion_topics.occupied(stored.record, role)):
-                    raise order_refused(problem)
+                    raise operation_refused(problem)
                 return stored.record
         raise too_many_changes("topic", topic)
 
     async def _use_for_dead_letters(self, topic: str, role: Role) -> None:
         """Changes nothing if another broker has changed the topic meanwhile."""
-        if obstacle := await feature_obstacle(self._store, self._keyspace, DELIVERY):
-            raise order_refused(f"{obstacle} topic=`{topic}`")
+        if obstacle := await feature_blocker(self._store, self._keyspace, DELIVERY):
+            raise operation_refused(f"{obstacle} topic=`{topic}`")
         stored = await self._cache.read_usable(topic)
         after = companion_topics.with_dead_letters(stored.record, role)
         if after is not None:
@@ -217,8 +217,8 @@ class TopicCatalog:
         """None if another broker has created the topic meanwhile, or the source of a schedule was changed."""
         if role is None:
             return await self._try_create(topic, 1, by_use=True)
-        if obstacle := await feature_obstacle(self._store, self._keyspace, DELIVERY):
-            raise order_refused(f"{obstacle} topic=`{topic}`")
+        if obstacle := await feature_blocker(self._store, self._keyspace, DELIVERY):
+            raise operation_refused(f"{obstacle} topic=`{topic}`")
         if role.purpose is not TopicPurpose.SCHEDULE:
             return await self._try_create(topic, 1, by_use=True, role=role)
         source = await self._cache.read_usable(role.source)
@@ -261,8 +261,8 @@ class TopicCatalog:
 
     async def check_kafka_allowed(self, topic: str) -> None:
         """Older brokers would split the shards, and forget settings. Raises Refused(REFUSED), MetadataUnavailable."""
-        if obstacle := await feature_obstacle(self._store, self._keyspace, KAFKA):
-            raise order_refused(f"no topic can have partitions yet: {obstacle} topic=`{topic}`")
+        if obstacle := await feature_blocker(self._store, self._keyspace, KAFKA):
+            raise operation_refused(f"no topic can have partitions yet: {obstacle} topic=`{topic}`")
 
     async def with_partitions(self, topic: str) -> TopicRecord:
         """The topic's record when a Kafka client uses it: it has partitions from then on. Durable on return.
@@ -278,7 +278,7 @@ class TopicCatalog:
         try:
             stored = await self.change(topic, used_by_kafka)
         except CannotPartition as error:
-            raise order_refused(f"{error} topic=`{topic}`") from None
+            raise operation_refused(f"{error} topic=`{topic}`") from None
         self.written(stored)
         return stored.record
 

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 import structlog
 
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.metadata.model.schema_records import Compatibility, SchemaRecord, SchemaReference, SchemaType
 from magnetar.node.authorization import ANONYMOUS, Caller, PortKind, bearer_token
-from magnetar.node.http_api import HttpAnswer, HttpRequest
-from magnetar.node.rpc import Context, Refused
+from magnetar.node.http_api import HttpRequest, HttpResponse
+from magnetar.node.rpc import Context, RpcError
 from magnetar.schema_registry.compatibility import DEFAULT
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.schema_registry.registry import Registered, SchemaRegistry
@@ -67,28 +67,28 @@ class SchemaRest:
     def _registry(self) -> SchemaRegistry:
         return self._broker.schemas
 
-    async def answer(self, request: HttpRequest) -> HttpAnswer:
-        status, answer = await self._outcome(request)
+    async def response(self, request: HttpRequest) -> HttpResponse:
+        status, response = await self._outcome(request)
         broker = self._started()
         if broker is not None:
             broker.metrics.schema_requests.labels(request.method, str(status)).inc()
-        return status, CONTENT_TYPE, answer if isinstance(answer, bytes) else json.dumps(answer).encode()
+        return status, CONTENT_TYPE, response if isinstance(response, bytes) else json.dumps(response).encode()
 
     async def _outcome(self, request: HttpRequest) -> tuple[int, Any]:
         """Status, and what becomes JSON."""
         try:
-            return 200, await self._answer(request)
+            return 200, await self._response(request)
         except SchemaProblem as problem:
             return problem.code.status, _error(problem.code, problem.message)
         except Exception as error:
-            refused = refusal_of(error)
+            refused = rpc_error_of(error)
             if refused is None:
                 log.error("a request to the schema registry failed", path=request.path, exc_info=error)
                 return 500, _error(RegistryCode.STORE, "internal error: the server's log has the details")
             status, code = _CODES.get(refused.reason, (503, 50301))
             return status, _error(code, refused.message)
 
-    async def _answer(self, request: HttpRequest) -> Any:
+    async def _response(self, request: HttpRequest) -> Any:
         context = await self._context(request)
         match request.method, *request.path:
             case "GET", "schemas", "types":
@@ -115,17 +115,17 @@ class SchemaRest:
 
     async def _context(self, request: HttpRequest) -> Context:
         """Raises Refused."""
-        gate = self._broker.gate
+        authorizer = self._broker.authorizer
         port = PortKind.CLIENTS if request.is_encrypted else PortKind.PLAIN
         caller = Caller(ANONYMOUS, request.peer, port, f"{request.method} {request.path[0]}")
         if self._broker.access.is_enforced and not request.is_encrypted:
-            raise Refused(
+            raise RpcError(
                 common_pb2.ERROR_REASON_NOT_AUTHORIZED,
                 "access is enforced, so schemas are not sent in plain text: use https",
             )
         if token := _token(request.authorization):
-            caller = await gate.authenticate(token, caller)
-        return Context(caller, gate.authorize, decided=gate.decided)
+            caller = await authorizer.authenticate(token, caller)
+        return Context(caller, authorizer.authorize, decided=authorizer.decided)
 
     # --- schemas by id ---
 
@@ -223,7 +223,7 @@ class SchemaRest:
 
     def _changed(self, context: Context, request: HttpRequest) -> None:
         """For the audit log."""
-        self._broker.gate.administered(context.caller, {"path": "/".join(request.path), **request.query})
+        self._broker.authorizer.administered(context.caller, {"path": "/".join(request.path), **request.query})
 
 
 # --- requests ---

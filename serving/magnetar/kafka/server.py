@@ -19,15 +19,15 @@ from magnetar.kafka.groups.lag import GroupLag
 from magnetar.kafka.handlers.delete_records import RecordDeletions
 from magnetar.kafka.handlers.fetch import FetchRequests
 from magnetar.kafka.handlers.group_admin import GroupList
-from magnetar.kafka.handlers.groups import GroupAnswers
+from magnetar.kafka.handlers.groups import GroupHandler
 from magnetar.kafka.handlers.list_offsets import OffsetRequests
 from magnetar.kafka.handlers.log_dirs import LogDirs
-from magnetar.kafka.handlers.metadata import ClusterAnswers
-from magnetar.kafka.handlers.offsets import OffsetAnswers
+from magnetar.kafka.handlers.metadata import MetadataHandler
+from magnetar.kafka.handlers.offsets import OffsetHandler
 from magnetar.kafka.handlers.produce import ProduceRequests
-from magnetar.kafka.handlers.sasl import SaslAnswers
+from magnetar.kafka.handlers.sasl import SaslHandler
 from magnetar.kafka.handlers.topics import TopicRequests
-from magnetar.kafka.network.connection import KafkaLink
+from magnetar.kafka.network.connection import ConnectionProtocol
 from magnetar.kafka.network.listener import KafkaPort
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.kafka.network.node_ids import node_number
@@ -36,7 +36,7 @@ from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.protocol.apis import Handlers
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import feature_obstacle
+from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import KAFKA
 from magnetar.metadata.store import MetadataStore
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("magnetar.kafka")
 
 
-class KafkaDoor:
+class KafkaServer:
     """Give it to `Broker.start`."""
 
     def __init__(
@@ -63,7 +63,7 @@ class KafkaDoor:
         self._keyspace = keyspace
         self._context = context
         self._memory = RequestMemory()
-        self._links: set[KafkaLink] = set()
+        self._links: set[ConnectionProtocol] = set()
         self._metrics = KafkaMetrics(registry or CollectorRegistry(), lambda: len(self._links))
         self._handlers: Handlers = {}
         self._coordinator: Coordinator | None = None
@@ -76,13 +76,13 @@ class KafkaDoor:
         """The port is taken, and refuses connections until `serve`. Raises ListenError, MetadataError."""
         settings = broker.settings
         node = await node_number(self._store, self._keyspace, settings.id)
-        if obstacle := await feature_obstacle(self._store, self._keyspace, KAFKA):
+        if obstacle := await feature_blocker(self._store, self._keyspace, KAFKA):
             # Clients get an error without a reason.
             log.warning("Kafka clients cannot use topics yet", reason=obstacle)
         self._handlers |= self._parts(broker, node)
 
-        def new_link(kind: PortKind) -> KafkaLink:
-            return KafkaLink(self._handlers, self._links, self._memory, self._metrics, broker.gate, kind)
+        def new_link(kind: PortKind) -> ConnectionProtocol:
+            return ConnectionProtocol(self._handlers, self._links, self._memory, self._metrics, broker.authorizer, kind)
 
         self._port = KafkaPort(settings.kafka_listen, self._links, new_link, self._context)
         self.address = settings.kafka_advertised_address or f"{settings.kafka_host}:{self.port}"
@@ -96,17 +96,17 @@ class KafkaDoor:
     def _parts(self, broker: Broker, node: int) -> Handlers:
         """Each part of the door has handlers for some APIs; clients are offered those that are here."""
         handlers: Handlers = {}
-        cluster = ClusterAnswers(broker, self._store, self._keyspace, node, handlers)
+        cluster = MetadataHandler(broker, self._store, self._keyspace, node, handlers)
         readable = ReadablePartitions(broker)
         coordinator = self._coordinator = Coordinator(broker)
         for part in (
             cluster.handlers(),
-            SaslAnswers(broker.access).handlers(),
+            SaslHandler(broker.access).handlers(),
             ProduceRequests(broker).handlers(),
-            FetchRequests(broker, readable, ConvertedBatches(), self._memory.unread_answers).handlers(),
+            FetchRequests(broker, readable, ConvertedBatches(), self._memory.unread_responses).handlers(),
             OffsetRequests(readable).handlers(),
-            GroupAnswers(coordinator, cluster).handlers(),
-            OffsetAnswers(broker, coordinator).handlers(),
+            GroupHandler(coordinator, cluster).handlers(),
+            OffsetHandler(broker, coordinator).handlers(),
             GroupList(coordinator).handlers(),
             TopicRequests(broker, cluster, node).handlers(),
             LogDirs(broker, cluster, ClusterRecords(self._store, self._keyspace), node).handlers(),

@@ -281,12 +281,12 @@ class Appender:
         self._pump_due = False
         if self._shard.released is not None:
             return
-        while self.state is _OPEN and self._queue and self._has_room():
+        while self.state is _OPEN and self._queue and self._has_capacity():
             self._add_entry()
         if not self._plainly_stays():
             self._wake_if_due()
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         writer, settings = self._writer, self._settings
         assert writer is not None
         if writer.in_flight_bytes >= settings.max_in_flight_bytes or writer.length >= settings.segment_bytes_hard:

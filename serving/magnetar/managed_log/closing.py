@@ -7,7 +7,7 @@
                        shard for a while
     hand_off           HandOffTask: the shard moves to another   closed ledgers, and an empty    one transaction;
                        broker                                    one of the new owner            producers wait
-    seal               CutterTask: other shards get its slots.   closed data ledgers; consumers  a part of one
+    seal               ReshardTask: other shards get its slots.   closed data ledgers; consumers  a part of one
                        Only its appends end                      go on                           transaction
     retire             Retirement: nothing is left in a sealed   nothing                         a part of one
                        shard                                                                     transaction

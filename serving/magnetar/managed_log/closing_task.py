@@ -56,7 +56,7 @@ class ClosingTask:
 
     async def sealed(self, part: ShardTxn, revision: int) -> LedgerRecord | None:
         """The cut with this part was applied; call it while `sealing`. Returns the last data ledger, if it was open."""
-        await self._shard.changed_by_cut(part, revision)
+        await self._shard.changed_by_reshard(part, revision)
         self._appender.sealed()
         segment, self._last_segment = self._last_segment, None
         return None if segment is None else segment.ledger

@@ -153,7 +153,7 @@ class CursorLedger:
             return
         self.covered_offset = covered_offset
         self.table.stored(group)
-        self._answer()
+        self._response()
 
     def _take_waiting(self) -> bool:
         """Begins to store what is queued. Returns whether a snapshot was requested with it.
@@ -167,7 +167,7 @@ class CursorLedger:
         with_snapshot, self._snapshot_requested = self._snapshot_requested, False
         return with_snapshot
 
-    def _answer(self) -> None:
+    def _response(self) -> None:
         answered, self._storing = self._storing, []
         for future in answered:
             if not future.done():
@@ -268,7 +268,7 @@ class CursorLedger:
         self._writer, self._broken, self._roll_requested = new, False, False
         self.covered_offset = covered_offset
         self.table.stored_are(floors)
-        self._answer()
+        self._response()
 
     def _drop_next(self, record: ShardRecord) -> ShardChange:
         gone = self._shard.ledgers[record.next_cursor]

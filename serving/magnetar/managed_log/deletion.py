@@ -20,10 +20,10 @@ OPERATIONS_BESIDE = 4
 def fitting(ledgers: list[LedgerRecord]) -> int:
     """How many of them one transaction can delete: each costs its record and an index key for each bookie with a role,
     the target of a copy that is claimed meanwhile included."""
-    room = OPERATIONS_MAX - OPERATIONS_BESIDE
+    capacity = OPERATIONS_MAX - OPERATIONS_BESIDE
     for position, ledger in enumerate(ledgers):
-        room -= 2 + len(ledger.bookies())
-        if room < 0:
+        capacity -= 2 + len(ledger.bookies())
+        if capacity < 0:
             return max(position, 1)
     return len(ledgers)
 

@@ -22,7 +22,7 @@ from magnetar.managed_log.closing import CLOSED
 from magnetar.managed_log.closing_task import ClosingTask
 from magnetar.managed_log.cursor_ledger import CursorLedger, ProducerSnapshot
 from magnetar.managed_log.cursors.cursor import RANGE_MESSAGES_MAX, AckBeyondEnd, Cursor, InvalidAck
-from magnetar.managed_log.cursors.redeliveries import CursorReturned, Range
+from magnetar.managed_log.cursors.redeliveries import CursorRedelivery, Range
 from magnetar.managed_log.cursors.schedule_outbox import OutgoingList
 from magnetar.managed_log.deletion import delete_shard
 from magnetar.managed_log.errors import (
@@ -38,7 +38,7 @@ from magnetar.managed_log.replay import ReplayLimit
 from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
 from magnetar.managed_log.segments.chain import Chain
-from magnetar.managed_log.segments.retention import ClosedLog, KeepingRules, look_again_us, offset_within
+from magnetar.managed_log.segments.retention import ClosedLog, RetentionRules, look_again_us, offset_within
 from magnetar.managed_log.trimming import Trimmer
 from magnetar.metadata.cluster.shards import OutcomeUnknown, OwnershipLost, ShardMetadata
 from magnetar.metadata.model.records import (
@@ -402,10 +402,10 @@ class ManagedLog:
         """The time by which messages grow old. A clock that jumps forward makes none too old while the log is open."""
         return min(self._shard.now_us(), self.time_us())
 
-    def give_back(self, name: str, change: CursorReturned) -> asyncio.Future[None]:
+    def redeliver(self, name: str, change: CursorRedelivery) -> asyncio.Future[None]:
         """Remembers counts and delays of messages that consumers gave back. Takes effect and raises like `ack`."""
         self._cursors.check_changeable()
-        if self._cursors.table.give_back(name, change):
+        if self._cursors.table.redeliver(name, change):
             return self._cursors.persist_changes()
         return self._cursors.pending_write()
 
@@ -489,12 +489,12 @@ class ManagedLog:
         await self._shard.change(build)
 
     @property
-    def keeping(self) -> KeepingRules:
+    def keeping(self) -> RetentionRules:
         """What the topic's policy says about old messages. Nothing is deleted before it is set."""
         return self._trimmer.rules
 
     @keeping.setter
-    def keeping(self, rules: KeepingRules) -> None:
+    def keeping(self, rules: RetentionRules) -> None:
         self._trimmer.rules, self._trimmer.knows_rules = rules, True
 
     def look_again_us(self) -> int:

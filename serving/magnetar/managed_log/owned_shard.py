@@ -186,7 +186,7 @@ class OwnedShard:
         for listener in self.on_changed:
             listener(self.record)
 
-    async def changed_by_cut(self, part: ShardTxn, revision: int) -> None:
+    async def changed_by_reshard(self, part: ShardTxn, revision: int) -> None:
         """As `ShardMetadata.adopt_part`. Raises LogReleased."""
         try:
             await self.metadata.adopt_part(part, revision, on_unknown=self._store_is_silent)

@@ -108,7 +108,7 @@ async def end_ledgers(shard: OwnedShard, *, accept_loss: bool = False) -> Ended:
         current = await _cut_off(shard, current, following.first.first_offset)
     plan = _Plan(shard)
     plan.end_current(current_id, current)
-    plan.judge_next(following)
+    plan.check_next(following)
     plan.end_cursors(cursors)
     if accept_loss:
         kept_from = min(record.kept_from, plan.end_offset)
@@ -174,7 +174,7 @@ class _Plan:
             )
         self._append(before, found)
 
-    def judge_next(self, found: _Data | None) -> None:
+    def check_next(self, found: _Data | None) -> None:
         record = self.change.record
         if record.next_ledger == 0:
             return

@@ -128,8 +128,8 @@ class SegmentReads:
             or self._cache.has(self._shard.shard_id, offset)
         ):
             return
-        room = self._cache.ahead_bytes // self._shard.settings.read_bytes
-        self._begin(offset, max(1, min(room, READS_AHEAD_MAX)))
+        capacity = self._cache.ahead_bytes // self._shard.settings.read_bytes
+        self._begin(offset, max(1, min(capacity, READS_AHEAD_MAX)))
 
     def _begin(self, offset: int, reads: int = 1, max_bytes: int | None = None) -> asyncio.Future[list[StoredEntry]]:
         reading = asyncio.ensure_future(self._read(offset, reads, max_bytes or self._shard.settings.read_bytes))

@@ -25,7 +25,7 @@ from magnetar.managed_log.errors import ReadFailed
 from magnetar.managed_log.owned_shard import OwnedShard
 from magnetar.managed_log.segment_reads import SegmentReads
 from magnetar.managed_log.segments.chain import Chain, PageNeeded, Trimmed, drop_oldest, trimmable_below
-from magnetar.managed_log.segments.retention import DEFAULT_RULES, KeepingRules, OldestSegments, droppable_below
+from magnetar.managed_log.segments.retention import DEFAULT_RULES, OldestSegments, RetentionRules, droppable_below
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.metadata.model.records import LedgerRecord, Segment, ShardRecord, ShardState
 from magnetar.metadata.store import MetadataUnavailable
@@ -180,7 +180,7 @@ class Trimmer:
         count: int,
         ledgers: list[LedgerRecord],
         floor_time_us: int,
-        rules: KeepingRules,
+        rules: RetentionRules,
     ) -> int:
         """One transaction. Returns 0 if chain, cursors or rules have changed meanwhile: the next trim tries again."""
         dropped: Trimmed | None = None

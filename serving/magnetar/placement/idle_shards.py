@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import structlog
 
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.owned_shard import LogParts
 from magnetar.managed_log.segments.retention import DEFAULT_RULES, ClosedLog, look_again_us
@@ -159,5 +159,5 @@ class IdleShards:
         try:
             await self._served.open(shard_id)
         except Exception as error:
-            if refusal_of(error) is None and not isinstance(error, ShardNotFound):
+            if rpc_error_of(error) is None and not isinstance(error, ShardNotFound):
                 log.exception("idle shard could not be opened", shard=shard_id)

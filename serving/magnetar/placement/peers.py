@@ -12,7 +12,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from magnetar.catalog.errors import RETRY_AFTER_MS
-from magnetar.node.rpc import Refused, as_registered, unavailable
+from magnetar.node.rpc import RpcError, as_registered, unavailable
 from magnetar.rpc.channel import Channel, error_of, is_cancelled, open_channel
 from magnetar.v1 import admin_pb2, common_pb2
 
@@ -27,7 +27,7 @@ PEERS_MAX = 64
 CLOSE_S = 1.0
 """For the calls under way on a connection that is closed to make room."""
 
-AnswerT = TypeVar("AnswerT", bound=Message)
+ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 class Peers:
@@ -42,14 +42,14 @@ class Peers:
         self._channels: OrderedDict[str, Channel] = OrderedDict()
 
     async def call(
-        self, address: str, method: str, request: Message, answer: type[AnswerT], timeout_s: float = CALL_S
-    ) -> AnswerT:
+        self, address: str, method: str, request: Message, response: type[ResponseT], timeout_s: float = CALL_S
+    ) -> ResponseT:
         """`method` as `/package.Service/Method`. Raises Refused: the other broker's error, UNAVAILABLE, or
         UNSUPPORTED_VERSION if it does not know the method."""
         channel = await self._channel(address)
         try:
             data: bytes = await channel.unary_unary(method)(request.SerializeToString(), timeout=timeout_s)
-            return answer.FromString(data)
+            return response.FromString(data)
         except grpc.aio.AioRpcError as error:
             raise _refused(address, error) from None
         except DecodeError:
@@ -77,12 +77,12 @@ class Peers:
         return self._channels[address]
 
 
-def _refused(address: str, error: grpc.aio.AioRpcError) -> Refused:
+def _refused(address: str, error: grpc.aio.AioRpcError) -> RpcError:
     sent = error_of(error)
     if sent is not None:
-        return Refused(sent.reason, sent.message, owner=sent.owner, retry_after_ms=sent.retry_after_ms)
+        return RpcError(sent.reason, sent.message, owner=sent.owner, retry_after_ms=sent.retry_after_ms)
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-        return Refused(
+        return RpcError(
             common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
             f"another broker runs an older version, which does not know this call: upgrade it broker=`{address}`",
         )

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 import structlog
 
-from magnetar.catalog.errors import RETRY_AFTER_MS, refusal_of
+from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.catalog.layout import shard_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.client import LedgerError, LedgerOwnership
@@ -36,7 +36,7 @@ from magnetar.metadata.cluster.shards import (
 from magnetar.metadata.model.keyspace import COUNTER_LEDGER
 from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, Owner, TopicRecord
 from magnetar.metadata.store import MetadataError
-from magnetar.node.rpc import Refused, unavailable
+from magnetar.node.rpc import RpcError, unavailable
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.shard_table import ServingState, ShardTable
 from magnetar.shard.metrics import BrokerMetrics
@@ -169,7 +169,7 @@ class ServedShards(ShardTable):
 
     def _opening_ended(self, shard_id: int, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
-        redirected = isinstance(error, Refused) and error.reason == common_pb2.ERROR_REASON_NOT_OWNER
+        redirected = isinstance(error, RpcError) and error.reason == common_pb2.ERROR_REASON_NOT_OWNER
         self._failed.discard(shard_id)
         if error is not None and not redirected:
             self._failed.add(shard_id)
@@ -206,7 +206,7 @@ class ServedShards(ShardTable):
         """`is_unused`: it was closed here when it was idle, and no other broker had it since."""
         try:
             topic = await self._topics.get(metadata.record.topic)
-        except Refused:
+        except RpcError:
             # A topic that is being deleted is not served, and after this claim only this broker can delete the shard.
             # A read may show the deletion of an older topic with this name: that one had other shards.
             marked = await self._topics.marked(metadata.record.topic)
@@ -352,7 +352,7 @@ class ServedShards(ShardTable):
         """Releases the shard if its record names another owner. Raises MetadataUnavailable."""
         shard = self.get(shard_id)
         if shard is not None:
-            with suppress(Refused):
+            with suppress(RpcError):
                 await shard.check_owned()
 
     async def renew(self, session: Owner) -> None:
@@ -429,7 +429,7 @@ class ServedShards(ShardTable):
                 try:
                     await act(shard)
                 except Exception as error:
-                    if refusal_of(error) is None:
+                    if rpc_error_of(error) is None:
                         log.exception("periodic work on a shard failed", shard=shard.shard_id)
                 await asyncio.sleep(0)
 

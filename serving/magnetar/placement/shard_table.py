@@ -41,7 +41,7 @@ from collections.abc import Coroutine, Iterable, Iterator
 from dataclasses import dataclass, replace
 from enum import Enum
 
-from magnetar.managed_log.segments.retention import DEFAULT_RULES, KeepingRules
+from magnetar.managed_log.segments.retention import DEFAULT_RULES, RetentionRules
 from magnetar.shard.shard import ServedShard
 
 
@@ -89,7 +89,7 @@ class ShardRow:
     task: asyncio.Task[None] | None = None
     shard: ServedShard | None = None
     revisit_us: int = 0
-    keeping: KeepingRules = DEFAULT_RULES
+    keeping: RetentionRules = DEFAULT_RULES
     wakes_at_us: int = 0
     unused_epoch: int = 0
 
@@ -194,7 +194,7 @@ class ShardTable:
         revisit_us: int,
         unused_epoch: int,
         wakes_at_us: int = 0,
-        keeping: KeepingRules = DEFAULT_RULES,
+        keeping: RetentionRules = DEFAULT_RULES,
     ) -> None:
         idle = ShardRow(
             ServingState.IDLE,
@@ -205,7 +205,7 @@ class ShardTable:
         )
         self._become(shard_id, idle)
 
-    def revisit(self, shards: Iterable[int] | None = None, keeping: KeepingRules | None = None) -> None:
+    def revisit(self, shards: Iterable[int] | None = None, keeping: RetentionRules | None = None) -> None:
         """These idle shards, or all with messages, may have something to trim at once.
 
         `keeping`: the rules that apply now. Shards that were closed under the same ones are left out.

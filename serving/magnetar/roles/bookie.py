@@ -9,38 +9,38 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
 from magnetar.bookie.group_commit import die
-from magnetar.bookie.storage.cookies import BookieRefusal, repair_identity
+from magnetar.bookie.storage.cookies import BookieStartError, repair_identity
 from magnetar.bookie.storage.failure_file import check_no_failure, noting
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.metadata.cluster.access_mode import FollowedMode
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.authorization import Gate, certificates_only
+from magnetar.node.authorization import Authorizer, certificates_only
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BookieSettings
 from magnetar.node.telemetry import new_registry
 from magnetar.repair.workers import RepairWorkers
 from magnetar.roles.connections import bookie_directory
 from magnetar.roles.own_certificate import own_certificate
-from magnetar.roles.process import Ready, RoleRefused, join, run_role, start_http
+from magnetar.roles.process import Ready, RoleError, join, run_role, start_http
 
 
 def run_bookie(settings: BookieSettings, on_ready: Callable[[Ready], None], repair_bookie: str | None = None) -> None:
     """Runs until SIGINT or SIGTERM.
 
     repair_bookie   the id of this bookie if its directory was lost: it may start empty, because others have its data
-    Raises RoleRefused, with everything stopped, when it cannot start.
+    Raises RoleError, with everything stopped, when it cannot start.
     """
 
     async def start(parts: Stack) -> Ready:
         return await _start(settings, repair_bookie, parts)
 
-    run_role(settings, start, on_ready, (BookieRefusal,))
+    run_role(settings, start, on_ready, (BookieStartError,))
 
 
 async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Stack) -> Ready:
     if repair_bookie not in (None, settings.id):
-        raise RoleRefused(
+        raise RoleError(
             "--repair-bookie names another bookie: give it the id of the bookie that you start "
             f"id=`{settings.id}` repair_bookie=`{repair_bookie}`"
         )
@@ -75,9 +75,9 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
     tls = None if certificate is None else certificate.channel_tls
     store, keyspace = await join(settings, parts, tls)
     if repair_bookie is not None and not await repair_identity(store, keyspace, repair_bookie):
-        raise RoleRefused(f"there is no bookie {repair_bookie} to repair: start it without --repair-bookie")
+        raise RoleError(f"there is no bookie {repair_bookie} to repair: start it without --repair-bookie")
     modes.append(FollowedMode(store, keyspace))
-    gate = await _gate(settings.cluster, modes[0], parts)
+    authorizer = await _authorizer(settings.cluster, modes[0], parts)
     bookie = await Bookie.start(
         settings,
         store,
@@ -85,7 +85,7 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
         registry=registry,
         http_address=http,
         certificate=certificate,
-        gate=gate,
+        authorizer=authorizer,
         die=die if failure_file is None else noting(failure_file, die),
     )
     parts.push("bookie", bookie.stop)
@@ -118,10 +118,10 @@ def repair_workers(
     )
 
 
-async def _gate(cluster: str, mode: FollowedMode, parts: Stack) -> Gate:
+async def _authorizer(cluster: str, mode: FollowedMode, parts: Stack) -> Authorizer:
     """While access is enforced, only servers with a certificate get in."""
-    gate = certificates_only(cluster, lambda: mode.is_enforced)
-    mode.changed = gate.check_streams
+    authorizer = certificates_only(cluster, lambda: mode.is_enforced)
+    mode.changed = authorizer.check_streams
     await mode.start()
     parts.push("access mode", mode.close)
-    return gate
+    return authorizer

@@ -7,25 +7,25 @@ from collections.abc import Callable
 from magnetar.broker.broker import Broker
 from magnetar.http_api.schemas import SchemaRest
 from magnetar.metadata.model.access_records import AccessMode
-from magnetar.node.audit import AuditFileRefused
+from magnetar.node.audit import AuditFileError
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BrokerSettings
 from magnetar.node.telemetry import new_registry
 from magnetar.roles.connections import bookie_directory
 from magnetar.roles.identity_provider import identity_provider
-from magnetar.roles.kafka import kafka_door
+from magnetar.roles.kafka import kafka_server
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.process import Ready, join, run_role, start_http
 from magnetar.roles.schedule_target import LateScheduleTarget
 
 
 def run_broker(settings: BrokerSettings, on_ready: Callable[[Ready], None]) -> None:
-    """Runs until SIGINT or SIGTERM. Raises RoleRefused, with everything stopped, when it cannot start."""
+    """Runs until SIGINT or SIGTERM. Raises RoleError, with everything stopped, when it cannot start."""
 
     async def start(parts: Stack) -> Ready:
         return await _start(settings, parts)
 
-    run_role(settings, start, on_ready, (AuditFileRefused,))
+    run_role(settings, start, on_ready, (AuditFileError,))
 
 
 async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
@@ -51,7 +51,7 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
     directory = await bookie_directory(
         settings.cluster, store, keyspace, parts, tls if settings.internal_listen else None
     )
-    kafka = kafka_door(settings, store, keyspace, registry, certificate)
+    kafka = kafka_server(settings, store, keyspace, registry, certificate)
     broker = await Broker.start(
         settings,
         store,

@@ -18,39 +18,39 @@ SECRET = (".key", ".token")
 HOST_NAME = re.compile(r"(\*\.)?[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
 
 
-class CertificatesRefused(Exception):
+class CertificatesError(Exception):
     """The message is one line with cause and remedy."""
 
 
 def create_authority(folder: Path, cluster: str, days: int) -> dict[str, str]:
-    """Writes ca.crt and ca.key. Never replaces a CA. Returns the files. Raises CertificatesRefused."""
+    """Writes ca.crt and ca.key. Never replaces a CA. Returns the files. Raises CertificatesError."""
     if (folder / CA_KEY_FILE).exists() or (folder / CA_FILE).exists():
-        raise CertificatesRefused(f"the directory has a CA already, choose another one: directory=`{folder}`")
+        raise CertificatesError(f"the directory has a CA already, choose another one: directory=`{folder}`")
     made = new_authority(cluster, days)
     write_files(folder, {CA_KEY_FILE: made.key, CA_FILE: made.certificate})
     return {"certificate": str(folder / CA_FILE), "key": str(folder / CA_KEY_FILE)}
 
 
 def issue_certificate(folder: Path, role: str, hosts: Sequence[str], days: int, cluster: str) -> dict[str, str]:
-    """Writes the directory of a server or operator, or replaces what it has. Raises CertificatesRefused."""
+    """Writes the directory of a server or operator, or replaces what it has. Raises CertificatesError."""
     identity = f"spiffe://{cluster}/{role}"
     if not re.fullmatch(r"[\w./-]+", role) or ".." in role or not principal_of_certificate(identity, cluster):
-        raise CertificatesRefused(f"a certificate is for broker, bookie, metadata or operator/NAME: got=`{role}`")
+        raise CertificatesError(f"a certificate is for broker, bookie, metadata or operator/NAME: got=`{role}`")
     if not hosts and not role.startswith("operator/"):
-        raise CertificatesRefused("a server's certificate names the hosts by which others connect: add --host HOST")
+        raise CertificatesError("a server's certificate names the hosts by which others connect: add --host HOST")
     for host in hosts:
         if not _is_host(host):
-            raise CertificatesRefused(f"--host takes a host name or IP address, without a port: got=`{host}`")
+            raise CertificatesError(f"--host takes a host name or IP address, without a port: got=`{host}`")
     try:
         authority = KeyPair((folder / CA_FILE).read_bytes(), (folder / CA_KEY_FILE).read_bytes())
         made = issue(authority, identity, hosts, days)
     except OSError as error:
-        raise CertificatesRefused(
+        raise CertificatesError(
             f"cannot read the CA, `magnetar certs init {folder}` creates one: {(error.strerror or '').lower()} "
             f"file=`{error.filename}`"
         ) from None
     except (ValueError, TypeError) as error:
-        raise CertificatesRefused(f"the CA cannot be used: {error} directory=`{folder}`") from None
+        raise CertificatesError(f"the CA cannot be used: {error} directory=`{folder}`") from None
     write_files(folder / role, {CA_FILE: authority.certificate, KEY_FILE: made.key, CERTIFICATE_FILE: made.certificate})
     return {"directory": str(folder / role), "ends": _time(facts_of(made.certificate).ends)}
 
@@ -64,13 +64,13 @@ def _is_host(text: str) -> bool:
 
 
 def certificates_in(folder: Path) -> list[dict[str, Any]]:
-    """What each certificate says. Raises CertificatesRefused if there is none."""
+    """What each certificate says. Raises CertificatesError if there is none."""
     found = []
     for file in sorted(folder.rglob("*.crt")):
         try:
             facts = facts_of(file.read_bytes())
         except (OSError, ValueError):
-            raise CertificatesRefused(f"cannot read this certificate: file=`{file}`") from None
+            raise CertificatesError(f"cannot read this certificate: file=`{file}`") from None
         found.append(
             {
                 "file": str(file.relative_to(folder)),
@@ -83,7 +83,7 @@ def certificates_in(folder: Path) -> list[dict[str, Any]]:
             }
         )
     if not found:
-        raise CertificatesRefused(f"no certificates there: directory=`{folder}`")
+        raise CertificatesError(f"no certificates there: directory=`{folder}`")
     return found
 
 
@@ -94,7 +94,7 @@ def _time(moment: Any) -> str:
 def write_files(folder: Path, files: dict[str, bytes]) -> None:
     """Each file is replaced whole, in this order. Keys and tokens are readable for this user only, from the beginning.
 
-    Raises CertificatesRefused. With a full disk, no file has changed.
+    Raises CertificatesError. With a full disk, no file has changed.
     """
     written = {folder / f".{name}.new": folder / name for name in files}
     try:
@@ -109,6 +109,6 @@ def write_files(folder: Path, files: dict[str, bytes]) -> None:
         for new, file in written.items():
             new.replace(file)
     except OSError as error:
-        raise CertificatesRefused(
+        raise CertificatesError(
             f"cannot write there: {(error.strerror or str(error)).lower()} directory=`{folder}`"
         ) from None

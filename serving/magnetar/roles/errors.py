@@ -3,5 +3,5 @@
 from __future__ import annotations
 
 
-class StandaloneRefused(Exception):
+class StandaloneError(Exception):
     """The standalone cannot start; the message names cause and remedy."""

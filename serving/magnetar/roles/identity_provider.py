@@ -11,11 +11,11 @@ from prometheus_client import CollectorRegistry
 from magnetar.node.authorization import Authenticate
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BrokerSettings
-from magnetar.roles.process import RoleRefused
+from magnetar.roles.process import RoleError
 
 
 async def identity_provider(settings: BrokerSettings, registry: CollectorRegistry, parts: Stack) -> Authenticate | None:
-    """Its keys are kept new until `parts` are closed. Raises RoleRefused if there is no file with keys.
+    """Its keys are kept new until `parts` are closed. Raises RoleError if there is no file with keys.
 
     A broker starts without keys that come by https: the provider may be away.
     """
@@ -31,7 +31,7 @@ async def identity_provider(settings: BrokerSettings, registry: CollectorRegistr
         try:
             await tokens.read()
         except KeysUnreadable as problem:
-            raise RoleRefused(str(problem)) from None
+            raise RoleError(str(problem)) from None
     following = asyncio.create_task(tokens.run(), name="follow the identity provider's keys")
 
     async def stop() -> None:

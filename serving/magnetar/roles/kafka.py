@@ -11,20 +11,20 @@ from magnetar.metadata.store import MetadataStore
 from magnetar.node.settings import BrokerSettings
 
 if TYPE_CHECKING:
-    from magnetar.kafka.server import KafkaDoor
+    from magnetar.kafka.server import KafkaServer
     from magnetar.node.tls import ServerCertificate
 
 
-def kafka_door(
+def kafka_server(
     settings: BrokerSettings,
     store: MetadataStore,
     keyspace: Keyspace,
     registry: CollectorRegistry,
     certificate: ServerCertificate | None,
-) -> KafkaDoor | None:
+) -> KafkaServer | None:
     if not settings.kafka_listen:
         return None
     # Imported here: other brokers need no memory for it.
-    from magnetar.kafka.server import KafkaDoor
+    from magnetar.kafka.server import KafkaServer
 
-    return KafkaDoor(store, keyspace, registry, None if certificate is None else certificate.context)
+    return KafkaServer(store, keyspace, registry, None if certificate is None else certificate.context)

@@ -17,7 +17,7 @@ from magnetar.roles.process import Ready, run_role, start_http
 def run_metadata(settings: MetadataSettings, on_ready: Callable[[Ready], None]) -> None:
     """Runs until SIGINT or SIGTERM.
 
-    Raises RoleRefused, with everything stopped, when it cannot start, or when its database failed and must be opened
+    Raises RoleError, with everything stopped, when it cannot start, or when its database failed and must be opened
     again.
     """
     started: list[MetadataServer] = []
@@ -39,16 +39,16 @@ async def _start(settings: MetadataSettings, parts: Stack, started: list[Metadat
 
     certificate = await own_certificate("metadata", settings, registry, parts)
     http = start_http(settings, registry, problems, parts, None if certificate is None else certificate.context)
-    internal, gate = None, None
+    internal, authorizer = None, None
     if certificate is not None and settings.internal_listen:
         internal = InternalPort(settings.internal_listen, settings.internal_host, certificate)
-        gate = certificates_only(certificate.cluster_of("metadata"))
+        authorizer = certificates_only(certificate.cluster_of("metadata"))
     server = await MetadataServer.open(
         settings.data_dir,
         settings.listen,
         registry,
         advertised_address=settings.advertised_address,
-        gate=gate,
+        authorizer=authorizer,
         internal=internal,
     )
     parts.push("metadata server", server.stop)

@@ -13,7 +13,7 @@ from pathlib import Path
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.cluster import backup_task
 from magnetar.metadata.cluster.backup import BackupUnusable
-from magnetar.metadata.cluster.backup_task import Backup, BackupRefused
+from magnetar.metadata.cluster.backup_task import Backup, BackupError
 from magnetar.metadata.store import MetadataError
 from magnetar.node.settings import NAME_PATTERN
 from magnetar.node.telemetry import configure_logging
@@ -59,11 +59,11 @@ def _run(url: str, tls_dir: str, work: Callable[[EtcdMetadata], Awaitable[Backup
     async def run() -> Backup:
         tls = None
         if tls_dir:
-            from magnetar.node.tls import TlsRefused, channel_tls_in
+            from magnetar.node.tls import TlsError, channel_tls_in
 
             try:
                 found = channel_tls_in(Path(tls_dir))
-            except TlsRefused as refused:
+            except TlsError as refused:
                 raise BackupFailed(str(refused)) from None
             tls = lambda: found  # noqa: E731 - a function is what the store asks for
         async with await EtcdMetadata.open(url, tls=tls) as store:
@@ -78,7 +78,7 @@ def _run(url: str, tls_dir: str, work: Callable[[EtcdMetadata], Awaitable[Backup
 def _refusals() -> Iterator[None]:
     try:
         yield
-    except (BackupUnusable, BackupRefused, MetadataError) as refused:
+    except (BackupUnusable, BackupError, MetadataError) as refused:
         raise BackupFailed(str(refused)) from None
     except OSError as error:
         raise BackupFailed(f"{(error.strerror or str(error)).lower()} file=`{error.filename}`") from None

@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BrokerSettings, Joining, Listening
-from magnetar.roles.process import RoleRefused
+from magnetar.roles.process import RoleError
 
 if TYPE_CHECKING:
     from magnetar.node.tls import ServerCertificate
@@ -20,18 +20,18 @@ if TYPE_CHECKING:
 async def own_certificate(
     role: str, settings: Listening, registry: CollectorRegistry, parts: Stack
 ) -> ServerCertificate | None:
-    """None without `tls_dir`. Raises RoleRefused if clients or other servers would refuse it."""
+    """None without `tls_dir`. Raises RoleError if clients or other servers would refuse it."""
     if not settings.tls_dir:
         return None
     # Imported here: other processes need neither its library nor the memory for it.
-    from magnetar.node.tls import ServerCertificate, TlsRefused
+    from magnetar.node.tls import ServerCertificate, TlsError
 
     try:
         certificate = ServerCertificate(Path(settings.tls_dir), registry)
         certificate.check = lambda found: _check(found, role, settings)
         certificate.check(certificate)
-    except TlsRefused as refused:
-        raise RoleRefused(str(refused)) from None
+    except TlsError as refused:
+        raise RoleError(str(refused)) from None
     following = asyncio.create_task(certificate.follow(), name="follow the certificate")
 
     async def stop() -> None:
@@ -44,7 +44,7 @@ async def own_certificate(
 
 
 def _check(certificate: ServerCertificate, role: str, settings: Listening) -> None:
-    """Raises TlsRefused."""
+    """Raises TlsError."""
     if isinstance(settings, BrokerSettings) and settings.tls_listen:
         certificate.check_names(settings.tls_host)
     if isinstance(settings, Joining) and not settings.plain_metadata:

@@ -40,7 +40,7 @@ from magnetar.node.telemetry import HttpServer, configure_logging
 from magnetar.rpc.address import split_address
 from magnetar.rpc.channel import ChannelTls
 
-__all__ = ["SETTINGS", "Ready", "RoleRefused", "SettingsError", "exposed", "load", "run_role"]
+__all__ = ["SETTINGS", "Ready", "RoleError", "SettingsError", "exposed", "load", "run_role"]
 
 METADATA_WAIT_S_MIN = 1.0
 NAME_ANOTHER = "set its address with --set metadata=etcd://HOST:PORT"
@@ -55,7 +55,7 @@ log = structlog.get_logger("magnetar.roles")
 T = TypeVar("T")
 
 
-class RoleRefused(Exception):
+class RoleError(Exception):
     """The role cannot start, or did not end cleanly; the message is one line with cause and remedy."""
 
 
@@ -94,7 +94,7 @@ def run_role(
     """Runs until SIGINT or SIGTERM, also during the start; a second signal ends the process at once.
 
     until_broken   returns why the started role cannot continue; the process ends then, and its supervisor restarts it
-    Raises RoleRefused, with everything stopped, when the role cannot start or cannot continue.
+    Raises RoleError, with everything stopped, when the role cannot start or cannot continue.
     """
     configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
     _check_reachable(settings)
@@ -108,9 +108,9 @@ def run_role(
                 on_ready(ready)
                 broken = await unless_stopped(until_broken(), stop)
                 if broken is not None:
-                    raise RoleRefused(broken)
+                    raise RoleError(broken)
         except expected as refusal:
-            raise RoleRefused(str(refusal)) from None
+            raise RoleError(str(refusal)) from None
         finally:
             await parts.close_in_time()
 
@@ -132,12 +132,12 @@ async def unless_stopped(work: Coroutine[Any, Any, T], stop: asyncio.Event) -> T
 
 def _check_reachable(settings: Listening) -> None:
     if is_every_interface(split_address(settings.service_listen)[0]) and not settings.advertised_address:
-        raise RoleRefused(
+        raise RoleError(
             "a server that listens on every interface needs an address to advertise: "
             f"set it with --set advertised_address=HOST:PORT listen=`{settings.listen}`"
         )
     if isinstance(settings, BrokerSettings) and settings.kafka_listen and is_every_interface(settings.kafka_host):
-        raise RoleRefused(
+        raise RoleError(
             "Kafka clients need an address that they can connect to: "
             f"set it with --set kafka_advertised_address=HOST:PORT kafka_listen=`{settings.kafka_listen}`"
         )
@@ -188,21 +188,21 @@ async def join(
 ) -> tuple[MetadataStore, Keyspace]:
     """Connects to the metadata store; returns it and the keyspace of this cluster. `tls`: for `etcds://`.
 
-    Raises RoleRefused when the store does not answer in time, MetadataError when it holds another cluster.
+    Raises RoleError when the store does not answer in time, MetadataError when it holds another cluster.
     """
     keyspace = Keyspace(settings.cluster)
     try:
         open_s = max(settings.metadata_wait_s, METADATA_WAIT_S_MIN)
         store = await EtcdMetadata.open(settings.metadata, open_s=open_s, tls=tls, known_key=keyspace.instance())
     except MetadataUnavailable as error:
-        raise RoleRefused(f"{error}; start one with `magnetar metadata`, or {NAME_ANOTHER}") from None
+        raise RoleError(f"{error}; start one with `magnetar metadata`, or {NAME_ANOTHER}") from None
     except NoMetadataStore as error:
-        raise RoleRefused(f"{error}; {NAME_ANOTHER}") from None
+        raise RoleError(f"{error}; {NAME_ANOTHER}") from None
     parts.push("metadata", store.close)
     is_secure = bool(settings.internal_listen)
     await join_cluster(store, keyspace, new_cluster=settings.new_cluster, is_secure=is_secure)
     if not is_secure and await read_mode(store, keyspace) is AccessMode.ENFORCE:
-        raise RoleRefused(
+        raise RoleError(
             "this cluster enforces access, so its servers call each other by TLS only: set internal_listen and tls_dir "
             f"cluster=`{settings.cluster}`"
         )

@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 import structlog
 
 from magnetar.client._producer.receipts import Receipt
-from magnetar.client._transport.broker_error import BrokerRefusal, unavailable
+from magnetar.client._transport.broker_error import BrokerError, unavailable
 from magnetar.client._transport.rpc import GrpcRpc
 from magnetar.client.client import Client
 from magnetar.client.errors import InvalidArgument, MagnetarError, MessageTooLarge, ProducerFenced
@@ -150,7 +150,7 @@ class OwnBrokerRpc(GrpcRpc):
         ports. An error for good would hold the message back for an hour."""
         try:
             return await super().call(address, method, request, timeout_s)
-        except BrokerRefusal as refused:
+        except BrokerError as refused:
             if refused.no_broker:
                 raise unavailable(refused.message) from None
             raise

@@ -14,7 +14,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.bookie import Bookie
-from magnetar.bookie.storage.cookies import BookieRefusal, repair_identity
+from magnetar.bookie.storage.cookies import BookieStartError, repair_identity
 from magnetar.broker.broker import Broker
 from magnetar.http_api.schemas import SchemaRest
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
@@ -35,8 +35,8 @@ from magnetar.node.settings_loading import SettingsError, make_settings
 from magnetar.node.telemetry import HttpServer, configure_logging, new_registry
 from magnetar.node.wording import number_of
 from magnetar.roles.bookie import repair_workers
-from magnetar.roles.errors import StandaloneRefused
-from magnetar.roles.kafka import kafka_door
+from magnetar.roles.errors import StandaloneError
+from magnetar.roles.kafka import kafka_server
 from magnetar.roles.process import unless_stopped
 from magnetar.roles.schedule_target import LateScheduleTarget
 from magnetar.rpc.address import split_address
@@ -55,7 +55,7 @@ PENDING_BYTES = 12 * MIB
 """Limit of bytes that producers have in flight. A bookie queues up to a quarter of its memory, so this much always fits
 into its queue, and the bookie never refuses an add as BUSY."""
 
-REFUSALS = (BookieRefusal, MetadataError, DamagedRecord, ListenError, IdInUse, SettingsError)
+REFUSALS = (BookieStartError, MetadataError, DamagedRecord, ListenError, IdInUse, SettingsError)
 """Errors with which a role refuses to start; each message is one line with cause and remedy."""
 
 log = structlog.get_logger("magnetar.roles")
@@ -102,7 +102,7 @@ def run_standalone(
     """Runs until SIGINT or SIGTERM, also during the start.
 
     before_stop   called in a thread when a standalone that was ready begins to stop
-    Raises StandaloneRefused, with everything stopped, when it cannot start, or when its metadata database failed and
+    Raises StandaloneError, with everything stopped, when it cannot start, or when its metadata database failed and
     must be opened again.
     """
     configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
@@ -117,9 +117,9 @@ def run_standalone(
                 parts.push("what the caller started", lambda: asyncio.to_thread(before_stop))
                 broken = await unless_stopped(store.engine.until_broken(), stop)
                 if broken is not None:
-                    raise StandaloneRefused(broken)
+                    raise StandaloneError(broken)
         except REFUSALS as refusal:
-            raise StandaloneRefused(str(refusal)) from None
+            raise StandaloneError(str(refusal)) from None
         finally:
             await parts.close_in_time()
 
@@ -134,7 +134,7 @@ async def _open_and_start(standalone: Standalone, parts: lifecycle.Stack) -> tup
         return store, await _start(standalone, store, parts)
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
-        raise StandaloneRefused(f"cannot use {standalone.data_dir}: {reason}; choose another --data-dir") from None
+        raise StandaloneError(f"cannot use {standalone.data_dir}: {reason}; choose another --data-dir") from None
 
 
 def keep_private(data_dir: Path) -> None:
@@ -158,7 +158,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
     registry = new_registry()
     keyspace = Keyspace(CLUSTER)
     if standalone.repair_bookie is not None and not await repair_identity(store, keyspace, standalone.repair_bookie):
-        raise StandaloneRefused(
+        raise StandaloneError(
             f"there is no bookie {standalone.repair_bookie} to repair: name the one whose directory was lost, or start "
             "without --repair-bookie"
         )
@@ -181,7 +181,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
     security = await _security(standalone, store, keyspace, registry, parts)
     settings = _broker_settings(standalone, count, security)
     certificate = None if security is None else security.certificate
-    kafka = kafka_door(settings, store, keyspace, registry, certificate)
+    kafka = kafka_server(settings, store, keyspace, registry, certificate)
     broker = await Broker.start(
         settings,
         store,
@@ -227,7 +227,7 @@ async def _security(
     registry: CollectorRegistry,
     parts: lifecycle.Stack,
 ) -> StandaloneSecurity | None:
-    """None if the data directory was never started with --secure. Raises StandaloneRefused."""
+    """None if the data directory was never started with --secure. Raises StandaloneError."""
     folder = standalone.data_dir / SECURITY_FOLDER
     if not standalone.secure and not folder.exists():
         return None
@@ -235,7 +235,7 @@ async def _security(
     if not is_every_interface(standalone.host):
         hosts.append(standalone.host)
     elif not hosts:
-        raise StandaloneRefused(
+        raise StandaloneError(
             f"a secure server at --host {standalone.host} needs --advertise HOST:PORT: its certificate has to name the "
             "host by which clients connect"
         )
@@ -310,7 +310,7 @@ async def _start_bookies(
 
 
 def bookie_count(data_dir: Path, requested: int | None, stamped: Iterable[str] = ()) -> int:
-    """How many bookies to start. Raises StandaloneRefused when `requested` is less than the number that have data.
+    """How many bookies to start. Raises StandaloneError when `requested` is less than the number that have data.
 
     stamped   ids of all bookies in the metadata store: one whose directory was lost still counts
     """
@@ -319,7 +319,7 @@ def bookie_count(data_dir: Path, requested: int | None, stamped: Iterable[str] =
     if requested is None:
         return present or 1
     if requested < present:
-        raise StandaloneRefused(
+        raise StandaloneError(
             f"{data_dir} holds the data of {number_of(present, 'bookie')}: start with --bookies {present} or more, "
             "or choose another --data-dir"
         )

@@ -30,15 +30,15 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataError, MetadataStore, Put
 from magnetar.node.certificates import facts_of, names
 from magnetar.node.lifecycle import Stack
-from magnetar.node.tls import CA_FILE, CERTIFICATE_FILE, ServerCertificate, TlsRefused
+from magnetar.node.tls import CA_FILE, CERTIFICATE_FILE, ServerCertificate, TlsError
 from magnetar.roles.certificates import (
     CA_KEY_FILE,
-    CertificatesRefused,
+    CertificatesError,
     create_authority,
     issue_certificate,
     write_files,
 )
-from magnetar.roles.errors import StandaloneRefused
+from magnetar.roles.errors import StandaloneError
 
 TOKEN_FILE = "admin.token"
 CONTEXT_FILE = "client.toml"
@@ -67,7 +67,7 @@ class StandaloneSecurity:
         self._keyspace = keyspace
 
     async def start(self, registry: CollectorRegistry, parts: Stack, *, reset: bool) -> None:
-        """Makes what is missing, and keeps it valid until `parts` are closed. Raises StandaloneRefused, MetadataError.
+        """Makes what is missing, and keeps it valid until `parts` are closed. Raises StandaloneError, MetadataError.
 
         reset   access is enforced and the administrator has all rights, whatever was changed since the first start
         """
@@ -77,18 +77,18 @@ class StandaloneSecurity:
             if reset or not (self._folder / TOKEN_FILE).exists():
                 await self._enforce()
             await self._renew_token()
-        except (CertificatesRefused, TlsRefused) as refused:
-            raise StandaloneRefused(str(refused)) from None
+        except (CertificatesError, TlsError) as refused:
+            raise StandaloneError(str(refused)) from None
         for work in (self.certificate.follow, self._keep_valid):
             task = asyncio.create_task(work(), name=f"certificate: {work.__name__}")
             parts.push("certificate", partial(_end, task))
 
     def _renew_certificate(self) -> None:
-        """Raises CertificatesRefused."""
+        """Raises CertificatesError."""
         try:
             self._folder.mkdir(mode=0o700, exist_ok=True)
         except OSError as error:
-            raise CertificatesRefused(f"cannot create `{self._folder}`: {(error.strerror or '').lower()}") from None
+            raise CertificatesError(f"cannot create `{self._folder}`: {(error.strerror or '').lower()}") from None
         if not (self._folder / CA_FILE).exists():
             if not self.tls_dir.exists():
                 # The first start was killed between the two files. This key has signed nothing.
@@ -105,8 +105,8 @@ class StandaloneSecurity:
         return datetime.now(UTC) < facts.ends - RENEWED_BEFORE and all(names(facts, host) for host in self._hosts)
 
     async def _enforce(self) -> None:
-        rights = frozenset({Action.ADMIN, Action.OPERATE})
-        grant = GrantRecord(f"token:{ADMIN}", ALL_TOPICS, rights, granted_by=GIVER, granted_us=_now_us())
+        permissions = frozenset({Action.ADMIN, Action.OPERATE})
+        grant = GrantRecord(f"token:{ADMIN}", ALL_TOPICS, permissions, granted_by=GIVER, granted_us=_now_us())
         key = self._keyspace.grant(grant.principal, grant.topics, grant.subscriptions)
         mode = Put(self._keyspace.access_mode(), encode_mode(AccessMode.ENFORCE))
         await self._store.txn([], [Put(key, encode_grant(grant)), mode])
@@ -133,12 +133,12 @@ class StandaloneSecurity:
         return given.is_that_of(token) and not ends_soon
 
     def write_context(self, server: str) -> Path:
-        """The file for clients of this server. Raises StandaloneRefused."""
+        """The file for clients of this server. Raises StandaloneError."""
         text = f'server = "{server}"\nca = "{CA_FILE}"\ntoken_file = "{TOKEN_FILE}"\n'
         try:
             write_files(self._folder, {CONTEXT_FILE: text.encode()})
-        except CertificatesRefused as refused:
-            raise StandaloneRefused(str(refused)) from None
+        except CertificatesError as refused:
+            raise StandaloneError(str(refused)) from None
         return self._folder / CONTEXT_FILE
 
     async def _keep_valid(self) -> None:
@@ -147,7 +147,7 @@ class StandaloneSecurity:
             try:
                 await asyncio.to_thread(self._renew_certificate)
                 await self._renew_token()
-            except (CertificatesRefused, MetadataError) as problem:
+            except (CertificatesError, MetadataError) as problem:
                 log.warning("certificate or token cannot be renewed yet", problem=str(problem))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from magnetar.metadata.model.levels import NEWEST_LEVEL
 
 
-def level_obstacle(level: int) -> list[str]:
+def level_blocker(level: int) -> list[str]:
     """Why servers of this version must not run in a cluster of this level; empty: they may."""
     if level <= NEWEST_LEVEL:
         return []

@@ -27,7 +27,7 @@ import structlog
 from magnetar.node.settings import BrokerSettings
 from magnetar.node.telemetry import configure_logging
 from magnetar.roles.child import MAGNETAR, child_environment
-from magnetar.roles.process import RoleRefused
+from magnetar.roles.process import RoleError
 from magnetar.rpc.address import PORT_MAX, split_address
 
 RESTARTS_MAX = 5
@@ -43,7 +43,7 @@ log = structlog.get_logger("magnetar.workers")
 
 
 def worker_assignments(settings: BrokerSettings, number: int) -> list[str]:
-    """The settings in which worker `number` differs from the configured broker. Raises RoleRefused."""
+    """The settings in which worker `number` differs from the configured broker. Raises RoleError."""
     assignments = [f"id={settings.id}-{number}"]
     for key in (
         "listen", "http_listen", "advertised_address", "tls_listen", "tls_advertised_address", "internal_listen"
@@ -62,14 +62,14 @@ def _shifted(address: str, number: int, ports: int = PORTS_PER_WORKER) -> str:
     host, port = split_address(address)
     shifted = port + ports * number if port else 0
     if shifted > PORT_MAX:
-        raise RoleRefused(f"the workers need ports above {PORT_MAX}: choose a lower port or fewer workers `{address}`")
+        raise RoleError(f"the workers need ports above {PORT_MAX}: choose a lower port or fewer workers `{address}`")
     return f"{host}:{shifted}"
 
 
 def run_workers(settings: BrokerSettings, workers: int, arguments: Sequence[str]) -> None:
     """Runs until SIGINT or SIGTERM. `arguments` are those of `magnetar broker`, for each worker.
 
-    Raises RoleRefused, with all stopped, when a worker does not start, keeps ending, or does not stop cleanly.
+    Raises RoleError, with all stopped, when a worker does not start, keeps ending, or does not stop cleanly.
     """
     configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
     # A worker's own values come last: they override the others, and the environment.
@@ -127,16 +127,16 @@ class Worker:
                 self._process.send_signal(signal.SIGTERM)
 
     async def run(self) -> None:
-        """Returns when the worker was stopped. Raises RoleRefused."""
+        """Returns when the worker was stopped. Raises RoleError."""
         while not self._stopping.is_set():
             code = await self._run_once()
             if self._stopping.is_set() and code in (0, -signal.SIGTERM):
                 return
             if not self._served:
                 reason = self._refusal.removeprefix(LINE_START).decode(errors="replace").strip()
-                raise RoleRefused(f"worker {self.id} did not start: {reason or 'see its log'}")
+                raise RoleError(f"worker {self.id} did not start: {reason or 'see its log'}")
             if self._stopping.is_set():
-                raise RoleRefused(f"worker {self.id} did not stop cleanly: see its log exit_code=`{code}`")
+                raise RoleError(f"worker {self.id} did not stop cleanly: see its log exit_code=`{code}`")
             await self._pause(code)
 
     async def _pause(self, code: int) -> None:
@@ -144,7 +144,7 @@ class Worker:
         self._ends.append(now)
         recent = sum(1 for end in self._ends if end > now - RESTART_WINDOW_S)
         if recent > RESTARTS_MAX:
-            raise RoleRefused(
+            raise RoleError(
                 f"worker {self.id} ended {recent} times within {RESTART_WINDOW_S:g} s: see its log exit_code=`{code}`"
             )
         pause_s = min(PAUSE_FIRST_S * 2 ** (recent - 1), PAUSE_MAX_S)

@@ -15,10 +15,10 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from magnetar.catalog.errors import order_refused, too_many_changes
+from magnetar.catalog.errors import operation_refused, too_many_changes
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
 from magnetar.metadata import listing
-from magnetar.metadata.cluster.feature_level import feature_obstacle
+from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.codec import decode_counter, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import SCHEMAS
@@ -169,8 +169,8 @@ class SchemaRegistry:
     async def _check_level(self) -> None:
         """Older brokers would not know these records. The level never falls."""
         if not self._is_allowed:
-            if obstacle := await feature_obstacle(self._store, self._keyspace, SCHEMAS):
-                raise order_refused(f"schemas cannot be registered yet: {obstacle}")
+            if obstacle := await feature_blocker(self._store, self._keyspace, SCHEMAS):
+                raise operation_refused(f"schemas cannot be registered yet: {obstacle}")
             self._is_allowed = True
 
     async def _id_of(self, prepared: CheckedSchema) -> tuple[int, list[Compare]]:

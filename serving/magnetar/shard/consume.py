@@ -6,7 +6,7 @@ may have to be taken over. So each opening is a task of its own, and requests fo
 Rules:
 
 1. A client that does not read blocks only itself: its deliveries stop at the outbox's limit, and the broker stops
-   reading from it while more than ANSWERS_MAX answers wait to be sent, or more than STREAM_WAITING_MAX requests
+   reading from it while more than RESPONSES_MAX answers wait to be sent, or more than STREAM_WAITING_MAX requests
    wait for their handles to open.
 2. An error of one handle ends that handle. Later requests for it are dropped until the handle is opened again;
    acknowledgements are answered with an error. A frame that cannot be parsed, or breaks the protocol, ends the stream.
@@ -24,13 +24,13 @@ from typing import Any, Protocol
 
 import structlog
 
-from magnetar.catalog.errors import checked_name, not_owner, refusal_of, subscription_not_found, topic_name
+from magnetar.catalog.errors import checked_name, not_owner, rpc_error_of, subscription_not_found, topic_name
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.metadata.model.levels import DELIVERY, KAFKA
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import GONE, Refused, ServerStream, invalid_argument, parse, unavailable
+from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
 from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.dispatch.redelivery import GivenBack
 from magnetar.shard.metrics import BrokerMetrics
@@ -56,7 +56,7 @@ STREAM_WAITING_MAX = 10_000
 ITEMS_MAX = 50_000
 """Items of one frame. They are handled without a pause, while all other clients wait."""
 
-ANSWERS_MAX = 10_000
+RESPONSES_MAX = 10_000
 """Answers not yet sent, and acknowledgements not yet durable. Above it the broker stops reading from the client."""
 
 RANGES_MAX = 100_000
@@ -77,7 +77,7 @@ class ConsumeBroker(Protocol):
     metrics: BrokerMetrics
 
     def next_opening(self) -> int: ...
-    def greet(self, hello: common_pb2.Hello) -> common_pb2.HelloReply: ...
+    def handshake(self, hello: common_pb2.Hello) -> common_pb2.HelloReply: ...
     async def shard(self, topic: str, shard_id: int) -> ServedShard: ...
 
 
@@ -158,7 +158,7 @@ class OpenConsumer:
             self.close(taken=())
             self._session.report_failed(
                 self,
-                Refused(
+                RpcError(
                     common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
                     "the next messages were published by Kafka clients, which this client cannot read: upgrade it",
                 ),
@@ -190,7 +190,7 @@ class OpenConsumer:
     def drop_deliveries(self) -> tuple[int, int]:
         return self._session.outbox.drop_deliveries(self.handle)
 
-    def end(self, refused: Refused) -> None:
+    def end(self, refused: RpcError) -> None:
         if self.state is not OpenConsumerState.CLOSED:
             waiting = self.take_requests()
             self.close()
@@ -232,11 +232,11 @@ class OpenConsumer:
         elif self.reader is not None:
             self.reader.credit(messages, size_bytes)
 
-    def has_room(self, room: bool) -> None:
+    def has_capacity(self, capacity: bool) -> None:
         if self.subscription is not None:
-            self.subscription.has_room(self, room)
+            self.subscription.has_capacity(self, capacity)
         elif self.reader is not None:
-            self.reader.has_room(room)
+            self.reader.has_capacity(capacity)
 
     def close(self, taken: Sequence[Range] | None = None) -> None:
         """Drops deliveries that were not sent; its unacknowledged messages go to others. `taken`: as in `detach`."""
@@ -259,7 +259,7 @@ class ConsumeSession:
     """See the module's rules."""
 
     def __init__(self, stream: ServerStream, broker: ConsumeBroker) -> None:
-        self.outbox = Outbox(self._wake_writer, self._room_changed)
+        self.outbox = Outbox(self._wake_writer, self._capacity_changed)
         self.metrics = broker.metrics
         self._stream = stream
         self._broker = broker
@@ -292,10 +292,10 @@ class ConsumeSession:
         self.can_release = DELIVERY in frame.hello.features
         self.reads_kafka_records = KAFKA in frame.hello.features
         self._client = f"{frame.hello.name[:NAME_CHARACTERS_MAX]} {self._stream.peer}".strip()
-        reply = broker_pb2.ConsumeResponse(hello=self._broker.greet(frame.hello))
+        reply = broker_pb2.ConsumeResponse(hello=self._broker.handshake(frame.hello))
         reply.hello.address = self._stream.address_for(reply.hello.address)
         await self._stream.write(reply.SerializeToString())
-        self._stream.on_rights_changed = self._check_rights
+        self._stream.on_permissions_changed = self._check_permissions
         writer = asyncio.create_task(self._write(), name=f"consume writer {self._stream.peer}")
         try:
             await self._read_all()
@@ -322,7 +322,9 @@ class ConsumeSession:
         return None if data is None else parse(broker_pb2.ConsumeRequest, data)
 
     async def _wait_for_responses(self) -> None:
-        while self._unanswered_acks + self.outbox.answers > ANSWERS_MAX or self._waiting_requests > STREAM_WAITING_MAX:
+        while (
+            self._unanswered_acks + self.outbox.responses > RESPONSES_MAX or self._waiting_requests > STREAM_WAITING_MAX
+        ):
             self._progress.clear()
             await self._progress.wait()
 
@@ -364,7 +366,7 @@ class ConsumeSession:
             if handle not in self._consumers:
                 raise _violation(f"the handle is not open: open it first handle=`{handle}`")
             if request_id:
-                self._answer(request_id, unavailable(f"the consumer is closed: open it again handle=`{handle}`"))
+                self._response(request_id, unavailable(f"the consumer is closed: open it again handle=`{handle}`"))
         elif consumer.state is OpenConsumerState.OPENING:
             if len(consumer.waiting) >= WAITING_MAX:
                 raise _violation(f"too many requests for a consumer that is still opening handle=`{handle}`")
@@ -373,9 +375,9 @@ class ConsumeSession:
         else:
             try:
                 act(consumer, request)
-            except Refused as refused:
+            except RpcError as refused:
                 if request_id:
-                    self._answer(request_id, refused)
+                    self._response(request_id, refused)
                 else:
                     consumer.end(refused)
 
@@ -392,14 +394,16 @@ class ConsumeSession:
         durable = consumer.of_subscription().nack(consumer, _given_back(nack), positions)
         if nack.request_id:
             # In order with deliveries: what arrives before the answer was sent before the broker knew.
-            self._answer_when(durable, nack.request_id, lambda result: self.outbox.answer_in_order(nack.handle, result))
+            self._respond_when(
+                durable, nack.request_id, lambda result: self.outbox.respond_in_order(nack.handle, result)
+            )
 
     def _ack(self, consumer: OpenConsumer, ack: broker_pb2.Ack) -> None:
         seeks = ack.seeks if ack.HasField("seeks") else None
         positions = ack.positions if ack.HasField("positions") else None
         durable = consumer.of_subscription().ack(consumer, ack.floor, _ranges(ack.ranges), seeks, positions)
         if ack.request_id:
-            self._answer_when(durable, ack.request_id)
+            self._respond_when(durable, ack.request_id)
 
     # --- opening ---
 
@@ -481,15 +485,15 @@ class ConsumeSession:
             consumer.reader, consumer.shard = reader, shard
             consumer.opened(reader.start())
 
-    def _check_rights(self) -> None:
+    def _check_permissions(self) -> None:
         """Ends the consumers that the client may not have, also those that are still opening. The others go on."""
         for consumer in list(self._consumers.values()):
             if consumer is None or consumer.reads is None:
                 continue
             try:
                 self._stream.check(Rule.CONSUME, consumer.reads)
-            except Refused as refused:
-                consumer.end(Refused(refused.reason, refused.message))
+            except RpcError as refused:
+                consumer.end(RpcError(refused.reason, refused.message))
 
     def _forget_closed_handle(self) -> bool:
         closed = next((handle for handle, consumer in self._consumers.items() if consumer is None), None)
@@ -512,11 +516,11 @@ class ConsumeSession:
             attached = await consumer.shard.seek_by(consumer, subscription, position, seek.mark)
         except Exception as error:
             refused = self._stream.for_caller(_refusal(error, "a seek failed"))
-            self.outbox.answer_in_order(
+            self.outbox.respond_in_order(
                 consumer.handle, broker_pb2.AckResult(request_id=seek.request_id, error=refused.to_error())
             )
             return
-        self.outbox.answer_in_order(
+        self.outbox.respond_in_order(
             consumer.handle,
             broker_pb2.AckResult(
                 request_id=seek.request_id,
@@ -547,12 +551,12 @@ class ConsumeSession:
         if not close.request_id:
             return
         if consumer is None or consumer.subscription is None:
-            self.outbox.answer(broker_pb2.AckResult(request_id=close.request_id))
+            self.outbox.response(broker_pb2.AckResult(request_id=close.request_id))
             return
         try:
-            self._answer_when(consumer.subscription.flushed(), close.request_id)
-        except Refused as refused:
-            self._answer(close.request_id, refused)
+            self._respond_when(consumer.subscription.flushed(), close.request_id)
+        except RpcError as refused:
+            self._response(close.request_id, refused)
 
     def _close_handles(self) -> None:
         for task in self._tasks:
@@ -572,22 +576,22 @@ class ConsumeSession:
 
     # --- responses ---
 
-    def report_failed(self, consumer: OpenConsumer, refused: Refused) -> None:
+    def report_failed(self, consumer: OpenConsumer, refused: RpcError) -> None:
         self.metrics.refused(refused.reason)
         if self._consumers.get(consumer.handle) is consumer:
             self._consumers[consumer.handle] = None
         self.outbox.failed(consumer.handle, self._stream.for_caller(refused))
 
-    def _answer(self, request_id: int, refused: Refused) -> None:
+    def _response(self, request_id: int, refused: RpcError) -> None:
         self.metrics.refused(refused.reason)
         error = self._stream.for_caller(refused).to_error()
-        self.outbox.answer(broker_pb2.AckResult(request_id=request_id, error=error))
+        self.outbox.response(broker_pb2.AckResult(request_id=request_id, error=error))
 
-    def _answer_when(
+    def _respond_when(
         self,
         durable: asyncio.Future[None],
         request_id: int,
-        answer: Callable[[broker_pb2.AckResult], None] | None = None,
+        response: Callable[[broker_pb2.AckResult], None] | None = None,
     ) -> None:
         self._unanswered_acks += 1
 
@@ -596,9 +600,9 @@ class ConsumeSession:
             self._progress.set()
             error = asyncio.CancelledError() if future.cancelled() else future.exception()
             if error is None:
-                (answer or self.outbox.answer)(broker_pb2.AckResult(request_id=request_id))
+                (response or self.outbox.response)(broker_pb2.AckResult(request_id=request_id))
             else:
-                self._answer(request_id, _refusal(error, "storing an acknowledgement failed"))
+                self._response(request_id, _refusal(error, "storing an acknowledgement failed"))
 
         durable.add_done_callback(done)
 
@@ -612,18 +616,18 @@ class ConsumeSession:
     def holds_back(self, handle: int) -> bool:
         return handle in self._held_back
 
-    def _room_changed(self, room: bool) -> None:
+    def _capacity_changed(self, capacity: bool) -> None:
         if self._letting_in is not None:
             self._letting_in.cancel()
             self._letting_in = None
-        if room:
+        if capacity:
             self._let_in()
             return
         too_late: list[int] = []
         for handle in dict.fromkeys([*self._free, *self._consumers]):
             consumer = self._consumers.get(handle)
             if consumer is not None and handle not in self._held_back:
-                consumer.has_room(False)
+                consumer.has_capacity(False)
                 if handle not in self._had_turn:
                     too_late.append(handle)
         self._held_back = dict.fromkeys([*too_late, *self._held_back, *self._had_turn])
@@ -636,7 +640,7 @@ class ConsumeSession:
             del self._held_back[handle]
             self._free[handle] = None
             if (consumer := self._consumers.get(handle)) is not None:
-                consumer.has_room(True)
+                consumer.has_capacity(True)
         if self._held_back:
             self._letting_in = asyncio.get_running_loop().call_soon(self._let_in)
 
@@ -672,17 +676,17 @@ class ConsumeSession:
         task.add_done_callback(self._tasks.pop)
 
 
-def _violation(message: str) -> Refused:
-    return Refused(common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, message)
+def _violation(message: str) -> RpcError:
+    return RpcError(common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, message)
 
 
-def _refusal(error: BaseException, what: str) -> Refused:
+def _refusal(error: BaseException, what: str) -> RpcError:
     if isinstance(error, LogReleased):
         return not_owner(0, why=str(error))
-    refused = refusal_of(error) if isinstance(error, Exception) else None
+    refused = rpc_error_of(error) if isinstance(error, Exception) else None
     if refused is None:
         log.error(what, exc_info=error)
-        refused = Refused(common_pb2.ERROR_REASON_INTERNAL, "internal error: the broker's log has the details")
+        refused = RpcError(common_pb2.ERROR_REASON_INTERNAL, "internal error: the broker's log has the details")
     return refused
 
 

@@ -42,7 +42,7 @@ class LagMetrics:
         self._shown = set(lags)
 
 
-class CutMetrics:
+class ReshardMetrics:
     """Splits and merges of shards that this broker owns, and what is left of them."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
@@ -67,15 +67,15 @@ class CutMetrics:
             "Open shards that were split or merged, and are not wholly consumed",
             registry=registry,
         )
-        self._barred_subscriptions = Gauge(
+        self._blocked_subscriptions = Gauge(
             "magnetar_broker_barred_subscriptions",
             "Subscriptions that wait in a new shard until those before the split or merge are consumed",
             registry=registry,
         )
 
-    def watch(self, sealed_shards: Callable[[], int], barred_subscriptions: Callable[[], int]) -> None:
+    def watch(self, sealed_shards: Callable[[], int], blocked_subscriptions: Callable[[], int]) -> None:
         self._sealed_shards.set_function(sealed_shards)
-        self._barred_subscriptions.set_function(barred_subscriptions)
+        self._blocked_subscriptions.set_function(blocked_subscriptions)
 
     def decided(self, decision: str) -> None:
         self._decisions.labels(decision).inc()
@@ -88,7 +88,7 @@ class CutMetrics:
         self._outcomes.labels(kind, "given up").inc()
 
 
-class ReturnedMetrics:
+class RedeliveryMetrics:
     """Messages that are delivered again, or late."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
@@ -137,7 +137,7 @@ class ScheduleMetrics:
         self._late.set_function(late_s)
 
 
-class KeepingMetrics:
+class RetentionMetrics:
     """What shards drop, and refuse, as the policies of their topics say."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
@@ -189,7 +189,7 @@ class BrokerMetrics:
             "forgotten_producers", "Idle producers removed from the deduplication tables of shards"
         )
         self.assignment_moves = counter("assignment_moves", "Shards of streams that moved to another consumer")
-        self.keeping = KeepingMetrics(registry)
+        self.keeping = RetentionMetrics(registry)
         self.schema_requests = schema_requests(registry)
         self.hand_offs = _by_outcome(registry, "hand_offs", "Shard hand-offs by outcome")
         self.hand_off_pause = Histogram(
@@ -231,9 +231,9 @@ class BrokerMetrics:
         self._add_groups(registry)
 
     def _add_groups(self, registry: CollectorRegistry) -> None:
-        self.cuts = CutMetrics(registry)
+        self.cuts = ReshardMetrics(registry)
         self.lag = LagMetrics(registry)
-        self.returned = ReturnedMetrics(registry)
+        self.returned = RedeliveryMetrics(registry)
         self.schedules = ScheduleMetrics(registry)
 
     def refused(self, reason: common_pb2.ErrorReason) -> None:

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from enum import IntEnum
 
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.dispatch.flow import Watermarks
 from magnetar.v1 import broker_pb2
@@ -39,7 +39,7 @@ class Kind(IntEnum):
 
     OPENED = 1
     DELIVERY = 2
-    ANSWER = 3
+    RESPONSE = 3
     ERROR = 4
     NOTICE = 5
 
@@ -63,13 +63,14 @@ class _Item:
 
 
 class Outbox:
-    """See the module. `on_item` is called for each new item, `on_room` when the outbox gets full or has room again."""
+    """See the module. `on_item` is called for each new item, `on_capacity` when the outbox gets full or has room
+    again."""
 
-    def __init__(self, on_item: Callable[[], None], on_room: Callable[[bool], None]) -> None:
+    def __init__(self, on_item: Callable[[], None], on_capacity: Callable[[bool], None]) -> None:
         self._on_item = on_item
-        self._on_room = on_room
+        self._on_capacity = on_capacity
         self._items: deque[_Item] = deque()
-        self._answers: deque[broker_pb2.AckResult] = deque()
+        self._responses: deque[broker_pb2.AckResult] = deque()
         self._caught_up: dict[int, _Item] = {}
         self._ends: dict[int, _Item] = {}
         """By handle: the notice that its shard ends, until it is sent."""
@@ -92,9 +93,9 @@ class Outbox:
         return self._marks.size_bytes
 
     @property
-    def answers(self) -> int:
+    def responses(self) -> int:
         """How many items other than deliveries wait to be sent."""
-        return self._others + len(self._answers)
+        return self._others + len(self._responses)
 
     # --- adding ---
 
@@ -104,7 +105,7 @@ class Outbox:
         self._deliveries.setdefault(handle, deque()).append(item)
         self._enqueue(item)
         if self._marks.add(item.size_bytes):
-            self._on_room(False)
+            self._on_capacity(False)
 
     def opened(self, opened: broker_pb2.SubscriptionOpened) -> None:
         self._enqueue(_Item(opened.handle, Kind.OPENED, lambda frame: frame.opened.append(opened)))
@@ -128,18 +129,18 @@ class Outbox:
         """Any notice but that everything was delivered."""
         self._enqueue(_Item(notice.handle, Kind.NOTICE, lambda frame: frame.notices.append(notice)))
 
-    def failed(self, handle: int, refused: Refused) -> None:
+    def failed(self, handle: int, refused: RpcError) -> None:
         error = broker_pb2.ConsumerError(handle=handle, error=refused.to_error())
         self._enqueue(_Item(handle, Kind.ERROR, lambda frame: frame.errors.append(error)))
 
-    def answer(self, result: broker_pb2.AckResult) -> None:
+    def response(self, result: broker_pb2.AckResult) -> None:
         """Answers an acknowledgement or a close request."""
-        self._answers.append(result)
+        self._responses.append(result)
         self._on_item()
 
-    def answer_in_order(self, handle: int, result: broker_pb2.AckResult) -> None:
+    def respond_in_order(self, handle: int, result: broker_pb2.AckResult) -> None:
         """Answers a seek or a nack: after the deliveries before it, and before the deliveries after it."""
-        self._enqueue(_Item(handle, Kind.ANSWER, lambda frame: frame.acks.append(result)))
+        self._enqueue(_Item(handle, Kind.RESPONSE, lambda frame: frame.acks.append(result)))
 
     def drop_deliveries(self, handle: int) -> tuple[int, int]:
         """Drops the deliveries of the handle that are in no frame yet; returns their messages and bytes of batches."""
@@ -168,18 +169,18 @@ class Outbox:
 
     def next_frame(self) -> tuple[bytes, int] | None:
         """A frame, and the bytes to report to `written` once it is written; None if nothing waits."""
-        if not self._items and not self._answers:
+        if not self._items and not self._responses:
             return None
         frame = broker_pb2.ConsumeResponse()
         deliveries: Pieces = []
         delivered = self._fill(frame, deliveries)
-        for _ in range(min(len(self._answers), ITEMS_PER_FRAME_MAX)):
-            frame.acks.append(self._answers.popleft())
+        for _ in range(min(len(self._responses), ITEMS_PER_FRAME_MAX)):
+            frame.acks.append(self._responses.popleft())
         return b"".join([frame.SerializeToString(), *deliveries]), delivered
 
     def written(self, size_bytes: int) -> None:
         if size_bytes and self._marks.remove(size_bytes):
-            self._on_room(True)
+            self._on_capacity(True)
 
     def _fill(self, frame: broker_pb2.ConsumeResponse, deliveries: Pieces) -> int:
         """Moves the items of one frame out of the queue; returns the bytes of their deliveries."""

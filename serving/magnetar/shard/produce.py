@@ -21,11 +21,11 @@ from typing import Protocol
 
 import structlog
 
-from magnetar.catalog.errors import checked_name, refusal_of, topic_name
+from magnetar.catalog.errors import checked_name, rpc_error_of, topic_name
 from magnetar.catalog.producer_names import named_producer_id
 from magnetar.metadata.model.levels import ELASTIC
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import GONE, Refused, ServerStream, invalid_argument, malformed, parse
+from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, malformed, parse
 from magnetar.rpc.wakeup import Wakeup
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
@@ -51,7 +51,7 @@ BATCH_BYTES_MAX = (8 << 20) - (64 << 10)
 COLUMN_BYTES_MAX = 64 << 10
 """Room for the columns of a message beside its payload, key and properties."""
 
-ANSWERS_PER_FRAME_MAX = 10_000
+RESPONSES_PER_FRAME_MAX = 10_000
 OPENED_PER_FRAME_MAX = 4_000
 UNSENT_RESPONSES_MAX = 50_000
 """Maximum number of unsent responses. At this limit the broker stops reading from the client."""
@@ -72,7 +72,7 @@ class ProduceBroker(Protocol):
     budget: ByteBudget
     max_message_bytes: int
 
-    def greet(self, hello: common_pb2.Hello) -> common_pb2.HelloReply: ...
+    def handshake(self, hello: common_pb2.Hello) -> common_pb2.HelloReply: ...
     def next_opening(self) -> int: ...
     async def shard(self, topic: str, shard_id: int) -> ServedShard: ...
     async def producer_epoch(self, topic: str, name: str) -> int: ...
@@ -127,7 +127,7 @@ class OpenProducer:
         self.unanswered_bytes = 0
         self.in_flight = 0
         self.resent: list[tuple[int, int, int]] = []
-        self.failure: Refused | None = None
+        self.failure: RpcError | None = None
         self.failure_sequence = NO_SEQUENCE
 
     # --- called by the shard ---
@@ -148,11 +148,11 @@ class OpenProducer:
         self.unanswered_bytes -= size_bytes
         self.session.report_stored(self.handle, first_sequence, last_sequence, first_offset)
         if self.resent:
-            self._answer_resent(last_sequence)
+            self._respond_to_resent(last_sequence)
         if self.failure is not None and self.in_flight == 0:
             self.end(self.failure)
 
-    def end(self, refused: Refused) -> None:
+    def end(self, refused: RpcError) -> None:
         if self.state is not OpenProducerState.CLOSED:
             self.close()
             self.session.report_failed(self, refused)
@@ -163,7 +163,7 @@ class OpenProducer:
 
     # --- called by the stream ---
 
-    def fail(self, refused: Refused, sequence: int = NO_SEQUENCE) -> None:
+    def fail(self, refused: RpcError, sequence: int = NO_SEQUENCE) -> None:
         """The handle accepts no more batches. The client gets this error after the answers that it still waits for."""
         self.failure = refused
         self.failure_sequence = sequence
@@ -176,7 +176,7 @@ class OpenProducer:
         if self.shard is not None:
             self.shard.close_producer(self)
 
-    def _answer_resent(self, persisted: int) -> None:
+    def _respond_to_resent(self, persisted: int) -> None:
         assert self.shard is not None
         while self.resent and self.resent[0][1] <= persisted:
             first, last, size_bytes = self.resent.pop(0)
@@ -212,10 +212,10 @@ class ProduceSession:
         if hello.WhichOneof("frame") != "hello":
             raise violation("the first frame of a stream must be hello and nothing else")
         self.older_client = "" if ELASTIC in hello.hello.features else self._stream.peer
-        reply = broker_pb2.ProduceResponse(hello=self._broker.greet(hello.hello))
+        reply = broker_pb2.ProduceResponse(hello=self._broker.handshake(hello.hello))
         reply.hello.address = self._stream.address_for(reply.hello.address)
         await self._stream.write(reply.SerializeToString())
-        self._stream.on_rights_changed = self._check_rights
+        self._stream.on_permissions_changed = self._check_permissions
         reader = asyncio.current_task()
         assert reader is not None
         writer = asyncio.create_task(self._write(reader), name=f"produce writer {self._stream.peer}")
@@ -229,9 +229,9 @@ class ProduceSession:
     # --- reading ---
 
     async def _read_all(self) -> None:
-        room = self._broker.budget.room
+        capacity = self._broker.budget.capacity
         while True:
-            await room()
+            await capacity()
             if self._crowded:
                 await self._wait_for_crowded_shards()
             while len(self._stored) + len(self._opened) + len(self._errors) > UNSENT_RESPONSES_MAX:
@@ -256,7 +256,7 @@ class ProduceSession:
     async def _wait_for_crowded_shards(self) -> None:
         """A shard that cannot write must not use up the budget of the broker: only its own streams wait for it."""
         for shard in [shard for shard in self._crowded if shard.pending.exhausted]:
-            await shard.pending.room()
+            await shard.pending.capacity()
         self._crowded.clear()
 
     async def _drain(self) -> None:
@@ -336,14 +336,14 @@ class ProduceSession:
         else:
             self._refuse(producer, _refusal(verdict, header), header)
 
-    def _why_unfit(self, shard: ServedShard, header: BatchHeader) -> Refused | None:
+    def _why_unfit(self, shard: ServedShard, header: BatchHeader) -> RpcError | None:
         """Why a batch that continues its chain cannot be stored in this shard."""
         if header.first_sequence <= header.previous:
             return malformed(
                 f"the batch overlaps the previous one previous=`{header.previous}` first=`{header.first_sequence}`"
             )
         if header.min_slot < shard.first_slot or header.max_slot > shard.last_slot:
-            return Refused(
+            return RpcError(
                 common_pb2.ERROR_REASON_WRONG_SHARD,
                 f"the batch has slots outside its shard: resolve the topic again and regroup the messages "
                 f"shard=`{shard.shard_id}` slots=`{header.min_slot}-{header.max_slot}`",
@@ -352,18 +352,18 @@ class ProduceSession:
             self._broker.metrics.keeping.quota_refusals.inc()
             return shard.quota.refusal()
         if shard.schedule is not None and (problem := shard.schedule.why_full(header.producer_id)):
-            return Refused(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, problem, retry_after_ms=QUOTA_RETRY_MS)
+            return RpcError(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, problem, retry_after_ms=QUOTA_RETRY_MS)
         limit = self._broker.max_message_bytes
         too_large = header.length > limit if header.count > 1 else header.body_size > limit + COLUMN_BYTES_MAX
         if too_large or header.length > BATCH_BYTES_MAX or header.body_size > BODY_BYTES_MAX:
-            return Refused(
+            return RpcError(
                 common_pb2.ERROR_REASON_MESSAGE_TOO_LARGE,
                 f"the batch is too large: send smaller messages bytes=`{header.length}` "
                 f"uncompressed=`{header.body_size}` messages=`{header.count}` max=`{limit}`",
             )
         return None
 
-    def _refuse(self, producer: OpenProducer, refused: Refused, header: BatchHeader | None = None) -> None:
+    def _refuse(self, producer: OpenProducer, refused: RpcError, header: BatchHeader | None = None) -> None:
         producer.fail(refused, NO_SEQUENCE if header is None else header.first_sequence)
 
     # --- opening and closing ---
@@ -385,15 +385,15 @@ class ProduceSession:
         self._opening.add(task)
         task.add_done_callback(self._opening.discard)
 
-    def _check_rights(self) -> None:
+    def _check_permissions(self) -> None:
         """Ends the producers that the client may not have, after the answers that they wait for."""
         for producer in list(self._producers.values()):
             if producer is None or producer.shard is None or producer.state is OpenProducerState.FAILING:
                 continue
             try:
                 self._stream.check(Rule.PRODUCE, Resource(producer.shard.topic))
-            except Refused as refused:
-                producer.fail(Refused(refused.reason, refused.message))
+            except RpcError as refused:
+                producer.fail(RpcError(refused.reason, refused.message))
 
     def _drop_closed_handle(self) -> bool:
         closed = next((handle for handle, producer in self._producers.items() if producer is None), None)
@@ -418,10 +418,10 @@ class ProduceSession:
             producer.window_bytes = self._broker.budget.share(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX)
             shard.open_producer(producer)
         except Exception as error:
-            refused = refusal_of(error)
+            refused = rpc_error_of(error)
             if refused is None:
                 log.exception("opening a producer failed", topic=request.topic, shard=request.shard_id)
-                refused = Refused(common_pb2.ERROR_REASON_INTERNAL, "internal error: the broker's log has the details")
+                refused = RpcError(common_pb2.ERROR_REASON_INTERNAL, "internal error: the broker's log has the details")
             producer.end(refused)
 
     async def _check_epoch(self, topic: str, request: broker_pb2.OpenProducer, shard: ServedShard) -> None:
@@ -499,7 +499,7 @@ class ProduceSession:
         self._wake.notify()
         self._answered.notify()
 
-    def report_failed(self, producer: OpenProducer, refused: Refused) -> None:
+    def report_failed(self, producer: OpenProducer, refused: RpcError) -> None:
         self._broker.metrics.refused(refused.reason)
         if producer.handle in self._producers:
             self._producers[producer.handle] = None
@@ -532,7 +532,7 @@ class ProduceSession:
         if not (self._opened or self._stored or self._errors):
             return None
         opened, self._opened = self._opened[:OPENED_PER_FRAME_MAX], self._opened[OPENED_PER_FRAME_MAX:]
-        stored, self._stored = self._stored[:ANSWERS_PER_FRAME_MAX], self._stored[ANSWERS_PER_FRAME_MAX:]
+        stored, self._stored = self._stored[:RESPONSES_PER_FRAME_MAX], self._stored[RESPONSES_PER_FRAME_MAX:]
         errors: list[broker_pb2.ProducerError] = []
         if not (self._opened or self._stored):
             # An error closes its handle, so it must not overtake an answer.
@@ -558,8 +558,8 @@ class ProduceSession:
             log.warning("a client does not read its responses", peer=self._stream.peer)
 
 
-def violation(message: str) -> Refused:
-    return Refused(common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, message)
+def violation(message: str) -> RpcError:
+    return RpcError(common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, message)
 
 
 def _check_producer(topic: str, request: broker_pb2.OpenProducer) -> None:
@@ -576,7 +576,7 @@ def _check_producer(topic: str, request: broker_pb2.OpenProducer) -> None:
         )
 
 
-def _refusal(verdict: Verdict, header: BatchHeader) -> Refused:
+def _refusal(verdict: Verdict, header: BatchHeader) -> RpcError:
     if verdict is Verdict.FENCED:
         return fenced()
     if verdict is Verdict.SUPERSEDED:
@@ -586,7 +586,7 @@ def _refusal(verdict: Verdict, header: BatchHeader) -> Refused:
         if verdict is Verdict.MUST_OPEN
         else "the batch does not continue the producer's sequence"
     )
-    return Refused(
+    return RpcError(
         common_pb2.ERROR_REASON_OUT_OF_ORDER,
         f"{why}: open the producer again previous=`{header.previous}` last=`{header.last}`",
     )

@@ -10,10 +10,10 @@ import asyncio
 from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.metadata.model.records import StartPosition
-from magnetar.node.rpc import Refused, invalid_argument, unavailable
+from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.dispatch.dispatcher import CaughtUp, Deliver, EndReached, Notice
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
-from magnetar.shard.dispatch.flow import CreditRefused
+from magnetar.shard.dispatch.flow import InvalidCredit
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, offset_of
@@ -87,7 +87,7 @@ class ShardReader:
         """Raises Refused(INVALID_ARGUMENT)."""
         try:
             self._core.credit(_ONLY_CONSUMER, messages, size_bytes)
-        except CreditRefused as error:
+        except InvalidCredit as error:
             raise invalid_argument(str(error)) from None
         self._task.wake()
 
@@ -95,9 +95,9 @@ class ShardReader:
         """Nothing more is delivered."""
         self._core.stop(_ONLY_CONSUMER)
 
-    def has_room(self, room: bool) -> None:
-        self._core.pause(_ONLY_CONSUMER, not room)
-        if room and self._core.has_more(self._shard.log.end_offset):
+    def has_capacity(self, capacity: bool) -> None:
+        self._core.pause(_ONLY_CONSUMER, not capacity)
+        if capacity and self._core.has_more(self._shard.log.end_offset):
             self._task.wake()
 
     def close(self) -> None:
@@ -117,7 +117,7 @@ class ShardReader:
     def _pass_lost(self, start: int, end: int) -> None:
         self._core.trimmed(end)
 
-    def _fail(self, refused: Refused) -> None:
+    def _fail(self, refused: RpcError) -> None:
         self.close()
         self._port.end(refused)
 
@@ -130,5 +130,5 @@ class ShardReader:
             self._port.end_of_shard(effect.offset, 0)
 
 
-def _offset_trimmed(trimmed: OffsetTrimmed) -> Refused:
-    return Refused(common_pb2.ERROR_REASON_OFFSET_TRIMMED, f"{trimmed}: start at the earliest message or at a time")
+def _offset_trimmed(trimmed: OffsetTrimmed) -> RpcError:
+    return RpcError(common_pb2.ERROR_REASON_OFFSET_TRIMMED, f"{trimmed}: start at the earliest message or at a time")

@@ -23,7 +23,7 @@ from magnetar.managed_log.errors import LogReleased
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.recovery import Inheritance
 from magnetar.metadata.model.records import LedgerRecord, Owner, ShardState
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import ChainLink, LastStored, PersistedBatch, ProducerTable, StaleOpening
@@ -63,10 +63,10 @@ class ProducerPort(Protocol):
     def pause(self) -> None:
         """Batches that arrive from now on are dropped without an answer. `end` follows."""
 
-    def fail(self, refused: Refused) -> None:
+    def fail(self, refused: RpcError) -> None:
         """The shard accepts no more batches. The client gets the answers to pushed batches before this error."""
 
-    def end(self, refused: Refused) -> None:
+    def end(self, refused: RpcError) -> None:
         """No more answers will come: pushed batches that are not stored have an unknown outcome."""
 
 
@@ -93,7 +93,7 @@ class ServedShard(SubscribedShard):
     """`released` is set, and `on_released` called, once the shard is no longer served; `release_reason` is the cause.
 
     `owner` is the address of the new owner, as soon as a hand-off to it has begun. `used_at`: the loop's time when a
-    client last requested the shard, or was last seen using it. `is_being_cut`: it is not moved or closed meanwhile.
+    client last requested the shard, or was last seen using it. `is_resharding`: it is not moved or closed meanwhile.
     `taken_at`: the loop's time when this broker took the shard; -inf if it was closed here alone, because it was idle.
     `schedule`: of a shard whose messages wait for their time, what publishes them.
     """
@@ -123,7 +123,7 @@ class ServedShard(SubscribedShard):
         self.on_released: list[Callable[[], None]] = []
         self.release_reason = ""
         self.owner = ""
-        self.is_being_cut = False
+        self.is_resharding = False
         self.schedule: SchedulerTask | None = None
         self._older_that_left = ""
         self._older_left_at = -math.inf
@@ -157,7 +157,7 @@ class ServedShard(SubscribedShard):
             raise self.quota.refusal()
         if self.log.record.parents and producer.older_client:
             # It would send again what the parents have stored.
-            raise Refused(
+            raise RpcError(
                 common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
                 f"the topic's shards were split or merged, which this client does not know: upgrade it "
                 f"topic=`{self.topic}`",
@@ -271,7 +271,7 @@ class ServedShard(SubscribedShard):
         return bool(
             self._open_producers
             or self.readers
-            or self.is_being_cut
+            or self.is_resharding
             or self.pending.used_bytes
             or self._subscription_changes.locked()
             or any(subscription.consumers for subscription in self.subscriptions.values())
@@ -308,7 +308,7 @@ class ServedShard(SubscribedShard):
             await self.log.check_owned()
         self.check_served()
 
-    def refusal(self) -> Refused:
+    def refusal(self) -> RpcError:
         """The answer to requests for a released shard."""
         return not_owner(self.shard_id, self.owner, self.release_reason)
 
@@ -390,12 +390,12 @@ async def rebuild_producers(shard_log: ManagedLog) -> ProducerTable:
     return table
 
 
-def fenced(why: str = "a newer connection uses this producer") -> Refused:
-    return Refused(common_pb2.ERROR_REASON_PRODUCER_FENCED, why)
+def fenced(why: str = "a newer connection uses this producer") -> RpcError:
+    return RpcError(common_pb2.ERROR_REASON_PRODUCER_FENCED, why)
 
 
-def superseded() -> Refused:
-    return Refused(
+def superseded() -> RpcError:
+    return RpcError(
         common_pb2.ERROR_REASON_OUT_OF_ORDER,
         "another handle has opened this producer with the same epoch: open it again",
     )

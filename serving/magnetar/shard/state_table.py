@@ -18,10 +18,10 @@ from contextlib import suppress
 
 import structlog
 
-from magnetar.catalog.errors import RETRY_AFTER_MS, refusal_of
+from magnetar.catalog.errors import RETRY_AFTER_MS, rpc_error_of
 from magnetar.catalog.internal_topics import TABLE_SUBSCRIPTION
 from magnetar.managed_log.errors import LogReleased
-from magnetar.node.rpc import Refused, unavailable
+from magnetar.node.rpc import RpcError, unavailable
 from magnetar.shard.producers.dedup import LastStored
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import common_pb2
@@ -79,7 +79,7 @@ class StateLog:
         self._waiting: deque[tuple[Mapping[bytes, bytes | None], asyncio.Future[None]]] = deque()
         self.changing: Counter[bytes] = Counter()
         """Keys in `_waiting`."""
-        self._refused: Refused | None = None
+        self._refused: RpcError | None = None
         self._table_bytes = 0
         self._log_bytes = 0
         self._rewriting = self._has_warned = False
@@ -129,7 +129,7 @@ class StateLog:
             )
         size_bytes = sum(len(key) + len(value or b"") + KEY_OVERHEAD_BYTES for key, value in changes.items())
         if size_bytes > CHANGE_BYTES_MAX:
-            raise Refused(
+            raise RpcError(
                 common_pb2.ERROR_REASON_MESSAGE_TOO_LARGE,
                 f"a table cannot change so much at once: change less bytes=`{size_bytes}` max=`{CHANGE_BYTES_MAX}`",
             )
@@ -172,7 +172,7 @@ class StateLog:
         try:
             self.shard.push(self, parse_header(batch, check=False), batch)
         except LogReleased as released:
-            raise refusal_of(released) or released from None
+            raise rpc_error_of(released) or released from None
         self._last = last
 
     def _apply(self, changes: Mapping[bytes, bytes | None]) -> None:
@@ -211,10 +211,10 @@ class StateLog:
     def pause(self) -> None:
         """The topic's shards are never cut."""
 
-    def fail(self, refused: Refused) -> None:
+    def fail(self, refused: RpcError) -> None:
         self._refused = refused
 
-    def end(self, refused: Refused) -> None:
+    def end(self, refused: RpcError) -> None:
         self._refused = refused
         waiting, self._waiting = self._waiting, deque()
         for _, stored in waiting:
@@ -240,7 +240,7 @@ class StateLog:
             elif value is not None:
                 chunk[key] = value
                 size_bytes += len(key) + len(value)
-        with suppress(Refused, LogReleased):  # The next owner rewrites the log.
+        with suppress(RpcError, LogReleased):  # The next owner rewrites the log.
             if chunk:
                 self._put(chunk).add_done_callback(lambda stored: self._rewritten(stored, keys, begin))
             elif skips:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from magnetar.bookie.storage.cookies import BookieRefusal
+from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.bookie.storage.failure_file import check_no_failure, noting
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ def test_the_reason_is_written_before_the_end_and_keeps_the_bookie_down(tmp_path
     ends: list[tuple[str, bool]] = []
     noting(file, lambda message: ends.append((message, file.exists())))("fsync failed:\nno such device")
     assert ends == [("fsync failed:\nno such device", True)]
-    with pytest.raises(BookieRefusal, match="reason=`fsync failed: no such device`") as refused:
+    with pytest.raises(BookieStartError, match="reason=`fsync failed: no such device`") as refused:
         check_no_failure(file)
     assert "\n" not in str(refused.value)
     file.unlink()
@@ -31,7 +31,7 @@ def test_the_reason_is_written_before_the_end_and_keeps_the_bookie_down(tmp_path
 
 def test_a_bookie_does_not_start_if_it_could_not_write_the_file() -> None:
     """Else it would start again after a failed fsync. Not even root creates files in /proc."""
-    with pytest.raises(BookieRefusal, match="cannot write failure_file"):
+    with pytest.raises(BookieStartError, match="cannot write failure_file"):
         check_no_failure(Path("/proc/failed"))
 
 
@@ -39,7 +39,7 @@ def test_a_file_that_cannot_be_written_does_not_delay_the_end(tmp_path: Path) ->
     ends: list[str] = []
     noting(tmp_path / "none" / "failed", ends.append)("fsync failed")
     assert ends == ["fsync failed"]
-    with pytest.raises(BookieRefusal, match="create it"):
+    with pytest.raises(BookieStartError, match="create it"):
         check_no_failure(tmp_path / "none" / "failed")
 
 

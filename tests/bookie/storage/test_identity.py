@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from magnetar.bookie.storage.cookies import BookieRefusal, Identity, establish_identity, repair_identity
+from magnetar.bookie.storage.cookies import BookieStartError, Identity, establish_identity, repair_identity
 from magnetar.bookie.storage.directory import DirectoryInUse, DirectoryLock
 from magnetar.bookie.storage.entry_store import GroupWrites, StoreFailed
 from magnetar.ledger.transport.bookie_rpc import AddStatus, EntryOutcome
@@ -60,7 +60,7 @@ async def test_bookies_of_a_cluster_share_its_instance_id_and_not_their_director
 
 async def test_an_empty_directory_under_a_known_name_is_refused_with_the_remedy(metadata: MetadataStore) -> None:
     await establish(MemoryEntryStore(), metadata)
-    with pytest.raises(BookieRefusal, match=r"disk was lost or swapped.*--repair-bookie b0") as refusal:
+    with pytest.raises(BookieStartError, match=r"disk was lost or swapped.*--repair-bookie b0") as refusal:
         await establish(MemoryEntryStore(), metadata)
     assert "\n" not in str(refusal.value)
 
@@ -71,7 +71,7 @@ async def test_a_directory_with_a_cookie_that_is_not_registered_is_refused(
     store = MemoryEntryStore()
     await establish(store, metadata)
     await metadata.txn([], [Delete(keyspace.cookie("b0"))])
-    with pytest.raises(BookieRefusal, match="knows no bookie"):
+    with pytest.raises(BookieStartError, match="knows no bookie"):
         await establish(store.crash(), metadata)
 
 
@@ -106,7 +106,7 @@ async def test_the_directory_of_another_bookie_is_refused(metadata: MetadataStor
     store = MemoryEntryStore()
     await establish(store, metadata, "b0")
     await establish(MemoryEntryStore(), metadata, "b1")
-    with pytest.raises(BookieRefusal, match="belongs to bookie `b0`"):
+    with pytest.raises(BookieStartError, match="belongs to bookie `b0`"):
         await establish(store.crash(), metadata, "b1")
 
 
@@ -115,7 +115,7 @@ async def test_swapped_directories_are_refused(metadata: MetadataStore, keyspace
     identity = await establish(store, metadata)
     other = replace(identity.cookie, directory_id="elsewhere")
     await metadata.txn([], [Put(keyspace.cookie("b0"), encode_cookie(other))])
-    with pytest.raises(BookieRefusal, match="another data directory"):
+    with pytest.raises(BookieStartError, match="another data directory"):
         await establish(store.crash(), metadata)
 
 
@@ -123,14 +123,14 @@ async def test_a_directory_of_another_cluster_is_refused(metadata: MetadataStore
     store = MemoryEntryStore()
     await establish(store, metadata)
     async with MemoryStore() as elsewhere:
-        with pytest.raises(BookieRefusal, match="another cluster"):
+        with pytest.raises(BookieStartError, match="another cluster"):
             await establish(store.crash(), elsewhere)
 
 
 async def test_a_store_without_a_cookie_is_refused(metadata: MetadataStore) -> None:
     store = MemoryEntryStore()
     await store.commit(GroupWrites())
-    with pytest.raises(BookieRefusal, match="without a cookie"):
+    with pytest.raises(BookieStartError, match="without a cookie"):
         await establish(store, metadata)
 
 
@@ -174,7 +174,7 @@ async def test_the_directory_that_a_repair_abandoned_is_refused(metadata: Metada
     store = MemoryEntryStore()
     await establish(store, metadata)
     await repair_identity(metadata, keyspace, "b0")
-    with pytest.raises(BookieRefusal, match="start it with an empty one"):
+    with pytest.raises(BookieStartError, match="start it with an empty one"):
         await establish(store.crash(), metadata)
 
 
@@ -225,15 +225,15 @@ async def test_an_incomplete_store_returns_its_entries_and_denies_none(
     bookie = await bookies.start(store=lost)
     local = bookie.local()
     read = await local.read(writer(7).read(0, 1, fence=True))
-    assert [answer.outcome.name for answer in read.answers] == ["HAVE", "UNKNOWN"]
+    assert [response.outcome.name for response in read.responses] == ["HAVE", "UNKNOWN"]
     lac = await local.read_lac(writer(7).lac())
     assert (lac.outcome, lac.fenced) == (EntryOutcome.UNKNOWN, True)
-    assert (await local.read(writer(8).read(0, 0))).answers[0].outcome is EntryOutcome.UNKNOWN
+    assert (await local.read(writer(8).read(0, 0))).responses[0].outcome is EntryOutcome.UNKNOWN
     assert (await local.read_lac(writer(9).lac(fence=True))).outcome is EntryOutcome.UNKNOWN
     assert (await local.add(writer(10).add(0))).status is AddStatus.REFUSED
     assert (await local.add(writer(10).add(0, recovery=True))).status is AddStatus.OK
     # Ledgers created after the loss are complete.
-    assert (await local.read(writer(101).read(0, 0))).answers[0].outcome is EntryOutcome.PROVABLY_NOT
+    assert (await local.read(writer(101).read(0, 0))).responses[0].outcome is EntryOutcome.PROVABLY_NOT
     assert (await local.add(writer(101).add(0))).status is AddStatus.OK
     registered = await metadata.get(keyspace.bookie("bookie0"))
     assert registered is not None
@@ -267,13 +267,13 @@ async def test_a_bookie_remembers_that_its_gaps_are_known_until_it_loses_more(
 
 async def test_a_second_bookie_of_the_same_id_is_refused(bookies: Any, tmp_path: Path) -> None:
     await bookies.start()
-    with pytest.raises(BookieRefusal, match="in use"):
+    with pytest.raises(BookieStartError, match="in use"):
         await bookies.start(store=bookies.store.crash(), data_dir=tmp_path / "elsewhere")
 
 
 async def test_a_directory_in_use_is_refused_and_free_again_after_the_holder(bookies: Any, tmp_path: Path) -> None:
     first = await bookies.start(rocksdb=True)
-    with pytest.raises(BookieRefusal, match=r"another process uses the data directory: .*pid=`\d+`"):
+    with pytest.raises(BookieStartError, match=r"another process uses the data directory: .*pid=`\d+`"):
         await bookies.start("bookie1", rocksdb=True, data_dir=first.settings.data_dir)
     await first.stop()
     again = await bookies.start(rocksdb=True)
@@ -302,7 +302,9 @@ async def test_a_damaged_store_is_refused_with_cause_and_remedy(bookies: Any, wr
     await bookie.stop()
     manifest = next((tmp_path / "bookie0" / "store" / "rocksdb").glob("MANIFEST-*"))
     manifest.write_bytes(manifest.read_bytes()[:40])
-    with pytest.raises(BookieRefusal, match=r"store is damaged: .*away and start with --repair-bookie bookie0") as seen:
+    with pytest.raises(
+        BookieStartError, match=r"store is damaged: .*away and start with --repair-bookie bookie0"
+    ) as seen:
         await bookies.start(rocksdb=True)
     assert "\n" not in str(seen.value)
 
@@ -311,5 +313,5 @@ async def test_a_lost_store_under_its_side_file_is_refused(bookies: Any, tmp_pat
     bookie = await bookies.start(rocksdb=True)
     await bookie.stop()
     shutil.rmtree(tmp_path / "bookie0" / "store" / "rocksdb")
-    with pytest.raises(BookieRefusal, match="without a cookie"):
+    with pytest.raises(BookieStartError, match="without a cookie"):
         await bookies.start(rocksdb=True)

@@ -294,7 +294,7 @@ async def flushed(directory: Path) -> None:
     await store.close()
 
 
-async def damaged_answers(directory: Path, writer: Any) -> tuple[int, list[bytes | Damaged | None]]:
+async def damaged_responses(directory: Path, writer: Any) -> tuple[int, list[bytes | Damaged | None]]:
     """The number of entries that read as damaged. Fails if one is missing or has different bytes."""
     store = await open_store(directory)
     try:
@@ -320,7 +320,7 @@ async def test_a_flipped_bit_of_a_blob_file_reads_as_damaged_never_as_absent(
     await flushed(crashed)
     blobs = only(crashed, "*.blob")
     flip(blobs, blobs.stat().st_size * percent // 100)
-    count, _ = await damaged_answers(crashed, writer)
+    count, _ = await damaged_responses(crashed, writer)
     assert count <= 1
 
 
@@ -330,7 +330,7 @@ async def test_a_truncated_blob_file_reads_as_damaged_never_as_absent(crashed: P
     with blobs.open("r+b") as file:
         file.truncate(blobs.stat().st_size // 2)
     try:
-        count, _ = await damaged_answers(crashed, writer)
+        count, _ = await damaged_responses(crashed, writer)
     except StoreDamaged:
         return
     assert count >= GROUPS // 2 - 1

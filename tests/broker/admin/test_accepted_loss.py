@@ -42,19 +42,19 @@ async def test_a_topic_goes_on_after_the_lasting_loss_of_two_disks(cluster: Clus
     async with ProduceClient(calls) as producer:
         await producer.open(shard)
         await producer.publish(batch(0))
-        await producer.answers(1)
+        await producer.responses(1)
         [segment] = (await calls.describe_topic()).shards[0].segments
         ledger = segment.ledger_id
         assert not (await recover(calls, ledger, accept_loss=True)).needed
         cluster.cut = {"bookie2"}
         await producer.publish(batch(1, 0))
-        await producer.answers(1)
+        await producer.responses(1)
         come_back(cluster, (await broker.shard(TOPIC, shard)).log, "bookie2")
         await producer.publish(batch(2, 1))
-        await producer.answers(1)
+        await producer.responses(1)
         cluster.cut = {"bookie2"}
         await producer.publish(batch(7, 2, 5))
-        await producer.answers(1)
+        await producer.responses(1)
         come_back(cluster, (await broker.shard(TOPIC, shard)).log, "bookie2")
     cluster.cut = {"bookie0", "bookie1"}
     looked = await recover(calls, ledger)
@@ -83,7 +83,7 @@ async def test_a_topic_goes_on_after_the_lasting_loss_of_two_disks(cluster: Clus
     async with ProduceClient(calls) as producer, ConsumeClient(calls) as consumer:
         assert (await producer.open(shard)).last_sequence == 2, "the producer goes on behind what is left"
         await producer.publish(batch(8, 2))
-        assert [offset for *_, offset in await producer.answers(1)] == [3]
+        assert [offset for *_, offset in await producer.responses(1)] == [3]
         for number, kind in enumerate((STREAM, QUEUE), 1):
             await consumer.open(shard, number, name=f"s{number}", kind=kind)
             assert await consumer.offsets(3, batch_size=1, handle=number) == [0, 2, 3]
@@ -130,7 +130,7 @@ async def test_a_topic_goes_on_whose_open_ledgers_were_deleted_after_the_backup_
     async with ProduceClient(calls) as producer:
         await producer.open(shard)
         await producer.publish(batch(0))
-        await producer.answers(1)
+        await producer.responses(1)
     await cluster.kill(broker)
     found = [item async for item in listing.items(cluster.store, KEYSPACE.shards_prefix())]
     open_ledgers = [decode_ledger(item.value) for item in found if KEYSPACE.parse(item.key)[0] is KeyKind.SHARD_LEDGER]
@@ -148,4 +148,4 @@ async def test_a_topic_goes_on_whose_open_ledgers_were_deleted_after_the_backup_
     async with ProduceClient(calls) as producer:
         await producer.open(shard)
         await producer.publish(batch(1))
-        assert len(await producer.answers(1)) == 1
+        assert len(await producer.responses(1)) == 1

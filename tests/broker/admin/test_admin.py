@@ -23,7 +23,7 @@ from magnetar.metadata.model.codec import (
 )
 from magnetar.metadata.model.records import Anchor, CopyReason, CopyTask, RepairSettings, SubscriptionType, TopicRecord
 from magnetar.metadata.store import Delete, DeletePrefix, MetadataUnavailable, Operation, Put
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import preferred_broker
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, metadata_pb2
@@ -43,7 +43,7 @@ async def publish(
     opened = await client.open(shard, handle)
     start = opened.last_sequence + 1
     await client.publish(*(batch(i, i - 1, size=size, slot=slot) for i in range(start, start + batches)), handle=handle)
-    await client.answers(batches)
+    await client.responses(batches)
 
 
 async def subscribe(calls: Calls, name: str, position: metadata_pb2.StartPosition | None = None, kind: int = 0) -> None:
@@ -264,8 +264,8 @@ async def test_a_subscription_that_stale_reads_do_not_show_keeps_its_position(
     await subscribe(calls, "s")
     assert "s" in served.log.cursors
     cluster.store.past[KEYSPACE.subscriptions_prefix(TOPIC)] = without
-    for follow in (served.subscription_changed("s"), served.adopt(), served.answer_descendant("s", "")):
-        with pytest.raises((Refused, MetadataUnavailable), match=r"try again|old data"):
+    for follow in (served.subscription_changed("s"), served.adopt(), served.respond_to_descendant("s", "")):
+        with pytest.raises((RpcError, MetadataUnavailable), match=r"try again|old data"):
             await follow
     assert "s" in served.log.cursors
     cluster.store.heal()
@@ -349,14 +349,14 @@ async def test_a_topic_that_was_created_again_survives_reads_that_show_the_delet
     (shard,) = (await calls.create_topic()).shards
     cluster.store.past[KEYSPACE.topic(TOPIC)] = marked
     broker.topics._missed_changes(())
-    with pytest.raises(Refused, match="being deleted"):
+    with pytest.raises(RpcError, match="being deleted"):
         await broker.served.open(shard.shard_id)
     cluster.store.heal()
     await broker.topics.read(TOPIC)
     assert (await broker.served.open(shard.shard_id)).shard_id == shard.shard_id
 
 
-class Gate:
+class Authorizer:
     """A call that waits, with its answer, until it is let through."""
 
     def __init__(self, call: Callable[..., Awaitable[Any]]) -> None:
@@ -364,10 +364,10 @@ class Gate:
         self._call = call
 
     async def __call__(self, *arguments: Any) -> Any:
-        answer = await self._call(*arguments)
+        response = await self._call(*arguments)
         self.reached.set()
         await self.let_through.wait()
-        return answer
+        return response
 
 
 async def test_a_subscription_that_is_deleted_while_a_consumer_opens_it_leaves_no_cursor(
@@ -377,7 +377,7 @@ async def test_a_subscription_that_is_deleted_while_a_consumer_opens_it_leaves_n
     shard = await broker.shard(TOPIC, (await calls.create_topic()).shards[0].shard_id)
     await broker.topics.subscriptions.create(TOPIC, "s", SubscriptionType.QUEUE, Anchor.LATEST)
     await eventually(lambda: "s" in shard.log.cursors)
-    gate = Gate(broker.topics.subscriptions.open)
+    gate = Authorizer(broker.topics.subscriptions.open)
     monkeypatch.setattr(broker.topics.subscriptions, "open", gate)
     opening = asyncio.create_task(shard.subscription("s", SubscriptionType.QUEUE, Anchor.LATEST, True))
     await gate.reached.wait()
@@ -395,7 +395,7 @@ async def test_a_subscription_that_is_deleted_while_it_is_moved_leaves_no_cursor
     record = await broker.topics.subscriptions.create(TOPIC, "s", SubscriptionType.QUEUE, Anchor.LATEST)
     await broker.topics.subscriptions.delete(TOPIC, "s")
     await eventually(lambda: "s" not in shard.log.cursors)
-    with pytest.raises(Refused, match="does not exist"):
+    with pytest.raises(RpcError, match="does not exist"):
         await shard.seek(record.name, 0)
     assert "s" not in shard.log.cursors
 
@@ -410,7 +410,7 @@ async def test_a_consumer_creates_its_subscription_again_if_a_restored_backup_la
     ).subscription_id
     await broker.topics.subscriptions.delete(TOPIC, "s")
     await eventually(lambda: "s" not in shard.log.cursors)
-    with pytest.raises(Refused, match="does not exist"):
+    with pytest.raises(RpcError, match="does not exist"):
         await shard.subscription("s", SubscriptionType.QUEUE, Anchor.EARLIEST, True, former)
     topic = await cluster.store.get(KEYSPACE.topic(TOPIC))
     assert topic is not None
@@ -423,7 +423,7 @@ async def test_a_subscription_that_is_created_while_changes_are_caught_up_keeps_
     broker: Broker, calls: Calls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shard = await broker.shard(TOPIC, (await calls.create_topic()).shards[0].shard_id)
-    gate = Gate(broker.topics.subscriptions.all)
+    gate = Authorizer(broker.topics.subscriptions.all)
     monkeypatch.setattr(broker.topics.subscriptions, "all", gate)
     catching_up = asyncio.create_task(broker.changes.catch_up())
     await gate.reached.wait()
@@ -497,8 +497,8 @@ async def test_a_seek_moves_all_shards_or_one_and_a_dry_run_none(
     async def seek(shard: int = 0, dry_run: bool = False) -> list[tuple[int, int, int]]:
         request = pb.SeekSubscriptionRequest(topic=TOPIC, subscription="s", shard_id=shard, dry_run=dry_run)
         request.position.offset = 2
-        answer = await calls.admin("SeekSubscription", request, pb.SeekSubscriptionResponse)
-        return [(cursor.shard_id, cursor.floor, cursor.backlog_messages) for cursor in answer.shards]
+        response = await calls.admin("SeekSubscription", request, pb.SeekSubscriptionResponse)
+        return [(cursor.shard_id, cursor.floor, cursor.backlog_messages) for cursor in response.shards]
 
     assert await seek(dry_run=True) == [(low.shard_id, 2, 8), (high.shard_id, 2, 2)]
     assert (await describe(calls, "s")).backlog_messages == 0
@@ -592,7 +592,7 @@ async def test_ledgers_are_listed_in_pages_with_their_topic_and_found(
         await client.send_open(other, 2, topic=other_topic)
         await client.until(lambda: bool(client.opened))
         await client.publish(batch(0), handle=2)
-        await client.answers(1)
+        await client.responses(1)
 
     async def page(topic: str = "", after: int = 0, limit: int = 0) -> pb.AdminServiceListLedgersResponse:
         request = pb.AdminServiceListLedgersRequest(topic=topic, after=after, limit=limit)
@@ -609,9 +609,9 @@ async def test_ledgers_are_listed_in_pages_with_their_topic_and_found(
     paged: list[int] = []
     more = True
     while more:
-        answer = await page(after=paged[-1] if paged else 0, limit=2)
-        paged.extend(ledger.record.ledger_id for ledger in answer.ledgers)
-        more = answer.more
+        response = await page(after=paged[-1] if paged else 0, limit=2)
+        paged.extend(ledger.record.ledger_id for ledger in response.ledgers)
+        more = response.more
     assert paged == ids
     assert [ledger.record.ledger_id for ledger in (await page(TOPIC)).ledgers] == [
         ledger.record.ledger_id for ledger in everything if ledger.topic == TOPIC
@@ -731,9 +731,9 @@ async def test_a_bookie_that_started_empty_is_a_problem_until_it_has_its_ledgers
     later = CopyTask(1000, "bookie2", "bookie2", CopyReason.UNREPLICATED, last_entry=5)
     tasks = [Put(KEYSPACE.copy(one.ledger_id, one.replica_slot), encode_copy(one)) for one in (task, later)]
     await cluster.store.txn([], [Put(KEYSPACE.bookie("bookie2"), reborn, found.lease_id), *tasks])
-    answer = await health_when(calls, lambda found: not found.healthy)
-    assert (answer.healthy, answer.under_replicated_ledgers) == (False, 1)
-    assert any("bookie2 started with an empty directory" in problem for problem in answer.problems)
+    response = await health_when(calls, lambda found: not found.healthy)
+    assert (response.healthy, response.under_replicated_ledgers) == (False, 1)
+    assert any("bookie2 started with an empty directory" in problem for problem in response.problems)
     await cluster.store.txn([], [Delete(KEYSPACE.copy(999, "bookie2"))])
     assert (await health(calls)).healthy
 

@@ -32,7 +32,7 @@ from magnetar.metadata.model.records import (
     Loss,
 )
 from magnetar.metadata.store import Delete, MetadataStore, MetadataUnavailable, Operation, Put
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.v1 import admin_pb2, common_pb2, metadata_pb2
 from magnetar.v1 import repair_pb2 as pb
 from testing.faulty_store import FaultyStore, before, lose_reply, lose_request
@@ -98,12 +98,12 @@ async def test_a_drain_is_recorded_once_and_ended(world: World) -> None:
 async def test_a_drain_is_refused_when_too_few_bookies_would_accept_new_ledgers(world: World) -> None:
     await world.add("a", "b", "c")
     await world.add("d", state=BookieState.READ_ONLY)
-    with pytest.raises(Refused, match=r"too few bookies would be left .* left=`2` needed=`3`") as refused:
+    with pytest.raises(RpcError, match=r"too few bookies would be left .* left=`2` needed=`3`") as refused:
         await world.drain("a")
     assert refused.value.reason == REFUSED
     await world.add("e")
     await world.drain("a")
-    with pytest.raises(Refused, match="left=`2`"):
+    with pytest.raises(RpcError, match="left=`2`"):
         await world.drain("b")
     await world.store.txn([], [Delete(KEYS.bookie("e"))])
     assert not (await world.drain("a")).changed, "a repeated drain returns the progress"
@@ -116,9 +116,9 @@ async def test_a_drain_that_leaves_ledgers_in_fewer_racks_warns_and_is_recorded(
     await world.add("full", rack="r3", state=BookieState.READ_ONLY)
     await world.store.txn([], [Put(KEYS.index(name, 1), b"") for name in ("r1a", "only")])
     for dry_run in (True, False):
-        answer = await world.drain("only", dry_run=dry_run)
-        assert answer.changed
-        assert answer.warning.startswith(
+        response = await world.drain("only", dry_run=dry_run)
+        assert response.changed
+        assert response.warning.startswith(
             "only is the only bookie of rack r3 that accepts copies: its ledgers will be spread"
         )
     assert (await world.undrain("only")).changed
@@ -137,29 +137,29 @@ def with_change_before(store: MetadataStore, operation: Operation) -> FaultyStor
 async def test_of_two_simultaneous_drains_that_leave_too_few_bookies_the_second_is_refused(world: World) -> None:
     await world.add("a", "b", "c", "d")
     late = World(with_change_before(world.store, Put(KEYS.bookie_drain("b"), encode_drain(Drain("b")))))
-    with pytest.raises(Refused, match="another change to the cluster came first"):
+    with pytest.raises(RpcError, match="another change to the cluster came first"):
         await late.drain("a")
-    with pytest.raises(Refused, match="left=`2`"):
+    with pytest.raises(RpcError, match="left=`2`"):
         await late.drain("a")
 
 
 @pytest.mark.parametrize("verb", ["drain", "undrain", "decommission"])
 async def test_an_unknown_bookie_is_refused(world: World, verb: str) -> None:
     await world.add("a", "b", "c", "d")
-    with pytest.raises(Refused, match="there is no such bookie"):
+    with pytest.raises(RpcError, match="there is no such bookie"):
         await getattr(world, verb)("x")
-    with pytest.raises(Refused, match="invalid bookie id"):
+    with pytest.raises(RpcError, match="invalid bookie id"):
         await getattr(world, verb)("../a")
 
 
 async def test_a_bookie_is_removed_when_it_is_empty_and_has_stopped(world: World) -> None:
     await world.add("a", "b", "c", "d")
     await world.store.txn([], [Put(KEYS.index("a", 1), b"")])
-    with pytest.raises(Refused, match=r"the bookie still stores data: drain it first.* ledgers=`1`"):
+    with pytest.raises(RpcError, match=r"the bookie still stores data: drain it first.* ledgers=`1`"):
         await world.decommission("a")
     await world.drain("a")
     await world.store.txn([], [Delete(KEYS.index("a", 1)), Put(KEYS.loss("a"), encode_loss(Loss("a", 1)))])
-    with pytest.raises(Refused, match="the bookie is running: stop it"):
+    with pytest.raises(RpcError, match="the bookie is running: stop it"):
         await world.decommission("a")
     await world.store.txn([], [Delete(KEYS.bookie("a"))])
     await world.decommission("a", dry_run=True)
@@ -174,7 +174,7 @@ async def test_a_bookie_that_starts_while_it_is_removed_stays(world: World) -> N
     registered = await world.store.get(KEYS.bookie("a"))
     await world.store.txn([], [Delete(KEYS.bookie("a"))])
     late = World(with_change_before(world.store, Put(KEYS.bookie("a"), registered.value)))
-    with pytest.raises(Refused, match="another change to the cluster came first"):
+    with pytest.raises(RpcError, match="another change to the cluster came first"):
         await late.decommission("a")
     assert KEYS.cookie("a") in await world.keys(KEYS.cookies_prefix())
 
@@ -188,10 +188,10 @@ async def test_a_bookie_without_a_session_is_listed_as_lost() -> None:
             *(Put(KEYS.index("b0", number), b"") for number in (7, 8)),
         ]
         await store.txn([], changes)
-        answer = admin_pb2.ListBookiesResponse.FromString(
+        response = admin_pb2.ListBookiesResponse.FromString(
             await BookieAdmin(store, KEYS, 3, 3, lambda: 7, no_open_ledgers).list_bookies(b"", None)
         )
-    lost, read_only = answer.bookies
+    lost, read_only = response.bookies
     assert (lost.bookie_id, lost.state, lost.ledgers) == ("b0", metadata_pb2.BOOKIE_STATE_UNSPECIFIED, 2)
     assert (read_only.bookie_id, read_only.state) == ("b1", metadata_pb2.BOOKIE_STATE_READ_ONLY)
     assert (read_only.address, read_only.rack, read_only.disk_free_bytes) == ("host:1", "rack7", 10)
@@ -231,7 +231,7 @@ async def test_a_lost_disk_is_forgotten_once_and_only_of_a_bookie_that_is_away(w
             await world.admin.forget_disk(request.SerializeToString(), None)
         ).ledgers
 
-    with pytest.raises(Refused, match="the bookie is running"):
+    with pytest.raises(RpcError, match="the bookie is running"):
         await forget()
     await world.store.txn([], [Delete(KEYS.bookie("a"))])
     assert await forget(dry_run=True) == 2

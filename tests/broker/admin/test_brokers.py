@@ -26,8 +26,8 @@ async def test_a_broker_is_listed_with_the_shards_of_its_present_session() -> No
                 for number, owner in enumerate(owners, 1)
             ],
         )
-        answer = pb.ListBrokersResponse.FromString(await BrokerAdmin(store, KEYS).list_brokers(b"", None))
-    [broker] = answer.brokers
+        response = pb.ListBrokersResponse.FromString(await BrokerAdmin(store, KEYS).list_brokers(b"", None))
+    [broker] = response.brokers
     assert (broker.broker_id, broker.address, broker.shards) == ("b0", "host:1", 1)
 
 
@@ -37,5 +37,5 @@ async def test_the_end_of_a_drain_is_reported_although_the_store_does_not_answer
         await store.txn([], [Put(KEYS.broker_drain("b0"), b"")])
         store.faults.append(lose_reply)
         request = pb.UndrainBrokerRequest(broker_id="b0").SerializeToString()
-        answer = await BrokerAdmin(store, KEYS).undrain(request, None)
-    assert pb.UndrainBrokerResponse.FromString(answer).was_draining
+        response = await BrokerAdmin(store, KEYS).undrain(request, None)
+    assert pb.UndrainBrokerResponse.FromString(response).was_draining

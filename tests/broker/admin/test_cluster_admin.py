@@ -9,7 +9,7 @@ import pytest
 
 from magnetar.broker.broker import Broker
 from magnetar.metadata.store import MetadataUnavailable
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import preferred_broker
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
@@ -45,7 +45,7 @@ async def topic(cluster: Cluster, connect: Connect) -> Topic:
         async with ProduceClient(calls[name]) as client:
             await client.open(shard.shard_id)
             await client.publish(*(batch(i, i - 1, slot=shard.first_slot) for i in range(MESSAGES)))
-            await client.answers(MESSAGES)
+            await client.responses(MESSAGES)
     return Topic(brokers, {name: shard.shard_id for name, shard in shards.items()}, calls)
 
 
@@ -81,20 +81,20 @@ async def test_a_seek_at_any_broker_moves_the_subscription_in_all_shards_or_in_o
     request = pb.SeekSubscriptionRequest(topic=TOPIC, subscription="audit")
     request.position.offset = 3
     for calls in topic.calls.values():
-        answer = await calls.admin("SeekSubscription", request, pb.SeekSubscriptionResponse)
-        floors = {place.shard_id: place.floor for place in answer.shards}
+        response = await calls.admin("SeekSubscription", request, pb.SeekSubscriptionResponse)
+        floors = {place.shard_id: place.floor for place in response.shards}
         assert {floors[shard] for shard in topic.shards.values()} == {3}
         assert len(floors) == 12
         assert (await describe(calls)).backlog_messages == 6
         one = pb.SeekSubscriptionRequest(topic=TOPIC, subscription="audit", shard_id=topic.shards["b"])
         one.position.earliest = True
-        answer = await calls.admin("SeekSubscription", one, pb.SeekSubscriptionResponse)
-        assert [(place.shard_id, place.floor) for place in answer.shards] == [(topic.shards["b"], 0)]
+        response = await calls.admin("SeekSubscription", one, pb.SeekSubscriptionResponse)
+        assert [(place.shard_id, place.floor) for place in response.shards] == [(topic.shards["b"], 0)]
         assert (await describe(calls)).backlog_messages == 9
         one.dry_run = True
         one.position.offset = 5
-        answer = await calls.admin("SeekSubscription", one, pb.SeekSubscriptionResponse)
-        assert answer.shards[0].floor == 5
+        response = await calls.admin("SeekSubscription", one, pb.SeekSubscriptionResponse)
+        assert response.shards[0].floor == 5
         assert (await describe(calls)).backlog_messages == 9
 
 
@@ -123,8 +123,8 @@ async def test_a_subscription_created_at_any_broker_misses_nothing_that_is_publi
 
 async def test_a_topic_is_deleted_by_any_broker_though_others_serve_its_shards(cluster: Cluster, topic: Topic) -> None:
     request = pb.DeleteTopicRequest(topic=TOPIC)
-    answer = await topic.calls["a"].admin("DeleteTopic", request, pb.DeleteTopicResponse)
-    assert (answer.shards, answer.messages) == (12, MESSAGES * 3)
+    response = await topic.calls["a"].admin("DeleteTopic", request, pb.DeleteTopicResponse)
+    assert (response.shards, response.messages) == (12, MESSAGES * 3)
     left = await cluster.store.range(KEYSPACE.root)
     kinds = {item.key.removeprefix(KEYSPACE.root).split("/")[0] for item in left.items}
     assert kinds <= {"ids", "brokers", "bookies", "cookies", "elections", "instance", "level"}
@@ -196,8 +196,8 @@ async def test_a_broker_that_another_one_asks_forwards_nothing(topic: Topic, mon
         ),
         "SeekSubscription": (seek, pb.SeekSubscriptionResponse),
     }
-    for method, (request, answer) in requests.items():
-        error = await refusal(calls.admin(method, request, answer))
+    for method, (request, response) in requests.items():
+        error = await refusal(calls.admin(method, request, response))
         assert (error.reason, error.owner) == (common_pb2.ERROR_REASON_NOT_OWNER, topic.brokers["b"].address)
 
 
@@ -209,7 +209,7 @@ async def test_brokers_that_name_each_other_as_owner_are_asked_a_bounded_number_
     def sent_to(broker: Broker, other: Broker) -> None:
         async def shard(_topic: str, shard_id: int) -> None:
             asked.append(broker.settings.id)
-            raise Refused(common_pb2.ERROR_REASON_NOT_OWNER, "not here", owner=other.address)
+            raise RpcError(common_pb2.ERROR_REASON_NOT_OWNER, "not here", owner=other.address)
 
         monkeypatch.setattr(broker, "shard", shard)
 

@@ -15,11 +15,11 @@ async def test_a_running_consumer_can_delay_messages_once_the_level_is_raised(cl
         await producer.send_many([b"held", b"next"])
         async with client.queue_consumer(TOPIC, subscription="s", start=EARLIEST) as queue:
             held = await queue.receive()
-            [feed] = queue._intake.subscription_feeds
-            assert not feed.stores_delays
+            [fetcher] = queue._topic_consumer.subscription_fetchers
+            assert not fetcher.stores_delays
             await client.admin.cluster.raise_level()
             await broker.features.read()
-            await eventually(lambda: feed.is_open and feed.stores_delays)
+            await eventually(lambda: fetcher.is_open and fetcher.stores_delays)
             await queue.nack(held, delay=3600)
             assert (await queue.receive()).payload == b"next"
             assert [

@@ -80,6 +80,6 @@ async def test_splits_at_the_same_time_stop_at_the_greatest_number_of_shards(bro
         topics = client.admin.topics
         shards = (await topics.create("t", shards=4)).shards
         await topics.policy("t", max_shards=5)
-        answers = await asyncio.gather(*(topics.split("t", one.shard) for one in shards), return_exceptions=True)
-        assert sum("its policy allows 5" in str(answer) for answer in answers) == 3
+        responses = await asyncio.gather(*(topics.split("t", one.shard) for one in shards), return_exceptions=True)
+        assert sum("its policy allows 5" in str(response) for response in responses) == 3
         assert sum(shard.state == "OPEN" for shard in (await topics.describe("t")).shards) == 5

@@ -13,7 +13,7 @@ from magnetar.metadata.model.codec import decode_repair, encode_copy, encode_los
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import CopyReason, CopyTask, Loss, RepairSettings
 from magnetar.metadata.store import Put
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2, metadata_pb2
 from magnetar.v1 import repair_pb2 as pb
 from testing.memory_store import MemoryStore
@@ -44,7 +44,7 @@ async def test_repair_is_shown_and_changed(store: MemoryStore) -> None:
     found = await store.get(KEYS.repair())
     assert decode_repair(found.value) == RepairSettings(False, 0.0, 5)
     for wrong in ({"bytes_per_s": 0}, {"delay_s": -1.0}, {"delay_s": float("nan")}, {"delay_s": 1e9}):
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(RpcError) as refused:
             await configure(store, **wrong)
         assert refused.value.reason == common_pb2.ERROR_REASON_INVALID_ARGUMENT
 

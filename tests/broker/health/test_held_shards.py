@@ -34,7 +34,7 @@ async def test_a_subscription_that_holds_a_shard_for_a_day_is_named_until_it_has
     async with ProduceClient(calls) as producer, ConsumeClient(calls) as consumer:
         await producer.open(parent)
         await producer.publish(batch(0), batch(1, 0))
-        await producer.answers(2)
+        await producer.responses(2)
         for handle, name in ((1, "slow"), (2, "fast")):
             await consumer.open(parent, handle, name=name, kind=STREAM)
         request = admin_pb2.SplitShardRequest(topic=TOPIC, shard_id=parent, mark=b"m")
@@ -44,12 +44,12 @@ async def test_a_subscription_that_holds_a_shard_for_a_day_is_named_until_it_has
         await consumer.open(child, 3, name="slow", kind=STREAM)
         served = broker.served.get(child)
         assert served is not None
-        await eventually(lambda: served.barred_subscriptions == 1)
+        await eventually(lambda: served.blocked_subscriptions == 1)
         assert await held(cluster, broker, 0) == []
         (notice,) = await held(cluster, broker, 3)
         assert notice.startswith(
             f"subscription slow of topic {TOPIC} has not consumed shard {parent}, which was split or merged 3 days ago"
         )
         await consumer.ack((0, 2), request_id=8, handle=1)
-        await eventually(lambda: served.barred_subscriptions == 0)
+        await eventually(lambda: served.blocked_subscriptions == 0)
         assert await held(cluster, broker, 3) == []

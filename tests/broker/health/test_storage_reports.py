@@ -49,5 +49,5 @@ async def test_messages_that_wait_for_full_disks_are_a_problem(cluster: Cluster,
             found = await problems(calls)
         assert "bookie bookie0 is read-only" in found
         await cluster.fill_disks(0.5)
-        await producer.answers(1)
+        await producer.responses(1)
     assert await problems(calls) == ""

@@ -27,7 +27,7 @@ from magnetar.metadata.model.levels import FEATURE_LEVELS, VIEW
 from magnetar.metadata.store import Delete, Operation, Put
 from magnetar.node.authorization import Rule
 from magnetar.node.certificates import KeyPair, new_authority
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.node.tls import ServerCertificate
 from magnetar.rpc.channel import error_of
 from magnetar.v1 import access_pb2 as pb
@@ -157,8 +157,8 @@ async def test_a_list_of_few_topics_does_not_read_all_others(operator: Person, c
     for topics, reads_max in (("b/b/last", 1), ("*/b/last", 10)):
         await operator.grant("token:ann", topics, pb.ACTION_CONSUME)
         reads.clear()
-        answer = await ann.ask("ListTopics", limit=1)
-        assert (list(answer.topics), answer.more) == (["b/b/last"], False)
+        response = await ann.ask("ListTopics", limit=1)
+        assert (list(response.topics), response.more) == (["b/b/last"], False)
         assert len(reads) <= reads_max
 
 
@@ -403,14 +403,14 @@ async def test_answers_do_not_show_whether_a_foreign_topic_exists(
     operator: Person, ann: str, broker: Broker, ca: Path
 ) -> None:
     await operator.create("b/b/there")
-    answers = set()
+    responses = set()
     async with connect(broker.tls_address, ca=ca, token=ann) as client:
         for name in ("there", "gone"):
             with pytest.raises(NotAuthorized) as refusal:
                 async with client.queue_consumer(f"b/b/{name}", subscription="s") as consumer:
                     await consumer.receive()
-            answers.add(str(refusal.value).replace(name, "NAME"))
-    assert len(answers) == 1
+            responses.add(str(refusal.value).replace(name, "NAME"))
+    assert len(responses) == 1
 
 
 async def test_a_subscription_outside_the_grant_cannot_be_touched(operator: Person, broker: Broker, ca: Path) -> None:
@@ -521,7 +521,7 @@ async def test_many_wrong_tokens_keep_out_no_other_client_behind_their_address(
     def count_until_refused() -> None:
         try:
             count()
-        except Refused:
+        except RpcError:
             access._lookups_since_s = -math.inf  # Another second begins before the client tries again.
             raise
 

@@ -8,7 +8,7 @@ import pytest
 
 from magnetar.broker.broker import Broker
 from magnetar.client import EARLIEST, Client, NotAuthorized, TopicNotFound
-from magnetar.node.authorization import Caller, Gate, Resource, Rule
+from magnetar.node.authorization import Authorizer, Caller, Resource, Rule
 from magnetar.v1 import broker_pb2, common_pb2
 from testing.broker_world import Calls, Cluster, ProduceClient, batch, refusal
 
@@ -42,7 +42,7 @@ def grants() -> Grants:
 @pytest.fixture
 async def client(cluster: Cluster, grants: Grants) -> AsyncIterator[Client]:
     """May use `own`. There is a topic of another tenant."""
-    broker = await cluster.start_broker(gate=Gate("test", no_tokens, grants.authorize))
+    broker = await cluster.start_broker(gate=Authorizer("test", no_tokens, grants.authorize))
     async with Client(f"127.0.0.1:{broker.port}", timeout=20) as client:
         for topic in (OWN, FOREIGN):
             async with client.producer(topic) as producer:
@@ -103,8 +103,8 @@ async def test_a_watch_shows_no_foreign_topic(
 ) -> None:
     request = broker_pb2.WatchTopicsRequest(patterns=["foreign/x/*", "own/x/*"]).SerializeToString()
     watch = connect(cluster.brokers[0]).channel.unary_stream("/magnetar.v1.BrokerService/WatchTopics")(request)
-    answer = broker_pb2.WatchTopicsResponse.FromString(await watch.read())
-    assert [found.topic for found in answer.topics] == [OWN]
+    response = broker_pb2.WatchTopicsResponse.FromString(await watch.read())
+    assert [found.topic for found in response.topics] == [OWN]
     watch.cancel()
 
 
@@ -120,13 +120,13 @@ async def test_the_hint_for_a_wrong_name_names_no_foreign_topic(client: Client) 
 async def test_what_was_sent_before_a_token_ended_is_stored(
     cluster: Cluster, connect: Callable[[Broker], Calls]
 ) -> None:
-    gate = Gate("test", no_tokens, Grants().authorize)
+    gate = Authorizer("test", no_tokens, Grants().authorize)
     calls = connect(await cluster.start_broker(gate=gate))
     shard_id = (await calls.resolve()).shards[0].shard_id
     async with ProduceClient(calls) as producer:
         await producer.open(shard_id)
         await producer.publish(batch(0))
-        assert len(await producer.answers(1)) == 1
+        assert len(await producer.responses(1)) == 1
         [stream] = gate.streams
         stream.end("the token has expired")
         assert (await producer.receive()).error.reason == common_pb2.ERROR_REASON_UNAUTHENTICATED

@@ -11,9 +11,9 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.broker.broker import Broker
 from magnetar.client import EARLIEST, connect
-from magnetar.client._transport.broker_error import BrokerRefusal
+from magnetar.client._transport.broker_error import BrokerError
 from magnetar.node.certificates import KeyPair, new_authority
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.node.tls import ServerCertificate
 from magnetar.placement.broker_links import BrokerLinks
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
@@ -103,7 +103,7 @@ async def test_a_port_that_changes_meanwhile_is_no_fault_of_a_scheduled_message(
     links = BrokerLinks(broker.view, broker.ports, None)
     links.here = broker.ports.internal_address
     rpc = OwnBrokerRpc(links)
-    with pytest.raises(BrokerRefusal, match="this port expects TLS") as refused:
+    with pytest.raises(BrokerError, match="this port expects TLS") as refused:
         await rpc.call(links.here, "/magnetar.v1.BrokerService/Resolve", b"", 20)
     assert not refused.value.no_broker
     await rpc.close()
@@ -176,7 +176,7 @@ async def test_a_broker_that_was_away_is_reached_by_tls_when_it_is_back(
     async def ask() -> None:
         await peers.call(address, f"{ADMIN_SERVICE}ReportLoads", pb.ReportLoadsRequest(), pb.ReportLoadsResponse)
 
-    with pytest.raises(Refused):
+    with pytest.raises(RpcError):
         await ask()
     ports = {"listen": "", "internal_listen": address}
     await all_see([one, await cluster.start_broker("broker1", encrypted=certificate, tls_dir="tls", **ports)])
@@ -185,6 +185,6 @@ async def test_a_broker_that_was_away_is_reached_by_tls_when_it_is_back(
             try:
                 await ask()
                 break
-            except Refused:
+            except RpcError:
                 await asyncio.sleep(0.1)
     await peers.close()

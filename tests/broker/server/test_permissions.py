@@ -16,7 +16,7 @@ from magnetar.auth.grants import ALL_TOPICS, allowing, refusal
 from magnetar.bookie.service import BookieService
 from magnetar.metadata.model.access_records import Action, GrantRecord
 from magnetar.metadata.server.server import MetadataServer
-from magnetar.node.authorization import Caller, Gate, PortKind, Resource, Rule, enforce
+from magnetar.node.authorization import Authorizer, Caller, PortKind, Resource, Rule, enforce
 from magnetar.node.rpc import Service
 from magnetar.node.server import serve
 from magnetar.rpc.channel import error_of
@@ -85,12 +85,12 @@ def answering(service: Service) -> Service:
     async def unary(_request: bytes, _context: Any) -> bytes:
         return b""
 
-    async def answer(_request: bytes, _stream: Any) -> None: ...
+    async def response(_request: bytes, _stream: Any) -> None: ...
 
     async def stream(_stream: Any) -> None: ...
 
     handlers = {
-        method.name: stream if method.client_streaming else answer if method.server_streaming else unary
+        method.name: stream if method.client_streaming else response if method.server_streaming else unary
         for method in service.descriptor.methods
     }
     return Service(service.descriptor, handlers, service.rules)
@@ -137,7 +137,7 @@ async def is_let_in(channel: grpc.aio.Channel, method: Any, caller: str) -> bool
 @pytest.mark.slow
 async def test_exactly_these_callers_get_in(services: list[Service]) -> None:
     expected = {name: set(callers) for callers, line in WHO_MAY.items() for name in line.split()}
-    gate = Gate("test", authenticate, enforce(granted))
+    gate = Authorizer("test", authenticate, enforce(granted))
     server = await serve([answering(service) for service in services], "127.0.0.1:0", gate=gate)
     found: dict[str, set[str]] = {}
     async with grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:

@@ -17,8 +17,8 @@ Connect = Callable[[Broker], Calls]
 async def listed(calls: Calls, *, open_only: bool = True) -> dict[str, tuple[int, int]]:
     """Messages and uncounted shards of each subscription."""
     request = pb.ListSubscriptionsRequest(topic=TOPIC, open_only=open_only)
-    answer = await calls.admin("ListSubscriptions", request, pb.ListSubscriptionsResponse)
-    return {one.subscription: (one.backlog_messages, one.uncounted_shards) for one in answer.subscriptions}
+    response = await calls.admin("ListSubscriptions", request, pb.ListSubscriptionsResponse)
+    return {one.subscription: (one.backlog_messages, one.uncounted_shards) for one in response.subscriptions}
 
 
 async def subscribe(calls: Calls, name: str) -> None:
@@ -43,7 +43,7 @@ async def test_idle_shards_are_described_from_their_records_and_stay_closed(clus
     async with ProduceClient(connect(owner)) as client:
         await client.open(shard.shard_id)
         await client.publish(batch(9, count=10, size=100))
-        await client.answers(1)
+        await client.responses(1)
     async with ConsumeClient(connect(owner)) as client:
         await client.open(shard.shard_id, name="billing", start=EARLIEST)
         await client.ack((0, 4), handle=1, request_id=1)

@@ -49,7 +49,7 @@ class Scraped:
                 await client.open(shard, place + 1)
                 slot = place * (1 << 16) // len(self.shards)
                 await client.publish(batch(messages - 1, count=messages, size=100, slot=slot), handle=place + 1)
-                await client.answers(1)
+                await client.responses(1)
 
     async def health(self) -> pb.ClusterHealthResponse:
         return await self.calls.admin("ClusterHealth", pb.ClusterHealthRequest(), pb.ClusterHealthResponse)

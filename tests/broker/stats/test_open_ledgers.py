@@ -21,8 +21,8 @@ async def test_bytes_of_a_bookie_include_the_open_ledgers_of_all_brokers(
 
     async def stored() -> list[int]:
         """By each bookie: every ledger has a replica on each of the three."""
-        answer = await calls.admin("ListBookies", pb.ListBookiesRequest(), pb.ListBookiesResponse)
-        return [bookie.bytes // SIZE for bookie in answer.bookies]
+        response = await calls.admin("ListBookies", pb.ListBookiesRequest(), pb.ListBookiesResponse)
+        return [bookie.bytes // SIZE for bookie in response.bookies]
 
     shards = [shard.shard_id for shard in (await calls.create_topic(shards=8)).shards]
     assert await stored() == [0, 0, 0]
@@ -31,7 +31,7 @@ async def test_bytes_of_a_bookie_include_the_open_ledgers_of_all_brokers(
         async with ProduceClient(connect(broker)) as client:
             await client.open(shards[place])
             await client.publish(batch(0, size=SIZE, slot=place * (1 << 16) // len(shards)))
-            await client.answers(1)
+            await client.responses(1)
         assert await stored() == [total] * 3
 
 

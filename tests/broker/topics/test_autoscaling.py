@@ -11,7 +11,7 @@ import pytest
 from magnetar.broker.broker import Broker
 from magnetar.catalog import layout
 from magnetar.client import EARLIEST, Client, connect
-from magnetar.metadata.model.records import CutKind, ShardState, TopicRecord
+from magnetar.metadata.model.records import ReshardKind, ShardState, TopicRecord
 from magnetar.metadata.store import Delete
 from magnetar.placement.balancing import loads
 from magnetar.placement.resharding import autoscale
@@ -94,7 +94,11 @@ async def test_a_busy_topic_splits_and_a_quiet_one_merges(brokers: list[Broker],
         await scale(leader, 1)
         await publish(client, 2 * EACH)
         await take()
-    assert [cut.kind for cut in (await record_of(leader)).cuts] == [CutKind.SPLIT, CutKind.MERGE, CutKind.MERGE]
+    assert [cut.kind for cut in (await record_of(leader)).cuts] == [
+        ReshardKind.SPLIT,
+        ReshardKind.MERGE,
+        ReshardKind.MERGE,
+    ]
     assert received == {f"k{key}": list(range(key, 3 * EACH, KEYS)) for key in range(KEYS)}
 
 
@@ -104,7 +108,7 @@ async def test_a_busy_shard_that_cannot_be_split_is_in_the_health_of_the_cluster
     leader = await elected(brokers)
     await publish(client, 0)
     await client.admin.topics.policy(TOPIC, split_above=1)
-    monkeypatch.setattr(autoscale, "ROOM", 0.0)
+    monkeypatch.setattr(autoscale, "CAPACITY", 0.0)
     await leader.autoscale_task.round()
     assert open_shards(await record_of(leader)) == 1
     [notice] = (await client.admin.cluster.health()).notices

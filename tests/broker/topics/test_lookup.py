@@ -155,7 +155,7 @@ async def test_every_broker_names_the_owner_and_sends_clients_to_the_preferred_o
     async with ProduceClient(a) as client:
         await client.open(preferred["b"])
         await client.publish(batch(0, slot=layout.shards[at].first_slot))
-        assert await client.answers(1) == [(1, 0, 0, 0)]
+        assert await client.responses(1) == [(1, 0, 0, 0)]
     while (await watch.owners())[at] != brokers["a"].address:
         pass
 
@@ -178,13 +178,13 @@ async def test_without_a_session_a_broker_sends_clients_elsewhere_and_serves_wha
         assert (await refusal(calls.resolve())).reason == common_pb2.ERROR_REASON_UNAVAILABLE
         assert broker.problems() == ["broker broker0 has no session: the metadata store does not answer"]
         await client.publish(batch(0))
-        await client.answers(1)
+        await client.responses(1)
         cluster.store.lost_keys.clear()
         await eventually(lambda: broker.ownership.session is not None)
         served = await broker.shard(TOPIC, shard)
         await eventually(lambda: served.log.record.owner == broker.ownership.session)
         await client.publish(batch(1, 0))
-        await client.answers(1)
+        await client.responses(1)
         assert served.log.epoch == 1
     assert broker.problems() == []
 

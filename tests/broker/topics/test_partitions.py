@@ -9,7 +9,7 @@ import pytest
 
 from magnetar.broker.broker import Broker
 from magnetar.client import AlreadyExists, Client, InvalidArgument, OrderRefused, connect
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from testing.broker_world import PATIENCE_S
 
 
@@ -56,5 +56,5 @@ async def test_the_first_use_by_a_kafka_client_gives_a_topic_partitions(broker: 
         await topics.split(used)
     assert len((await topics.describe(used)).partitions) == 2
     await topics.split(cut)
-    with pytest.raises(Refused, match="SEALED"):
+    with pytest.raises(RpcError, match="SEALED"):
         await broker.topics.with_partitions(cut)

@@ -24,7 +24,7 @@ from magnetar.client import (
     QuotaExceeded,
     connect,
 )
-from magnetar.managed_log.segments.retention import KeepingRules
+from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.model.records import Anchor, SubscriptionType
 from magnetar.metadata.store import Put
@@ -119,11 +119,11 @@ async def test_nothing_is_deleted_while_the_policy_of_a_topic_is_not_known(
     await cluster.end_session(broker)
     successor = await cluster.start_broker("broker1")
 
-    async def from_the_past(topic: str) -> KeepingRules:
+    async def from_the_past(topic: str) -> RetentionRules:
         raise topic_not_found(topic)
 
     with monkeypatch.context() as patched:
-        patched.setattr(successor.topics, "known_keeping", lambda topic: None)
+        patched.setattr(successor.topics, "known_retention", lambda topic: None)
         patched.setattr(successor.topics, "keeping", from_the_past)
         shard = await successor.shard("public/default/kept", former.shard_id)
         await successor.served.trim()

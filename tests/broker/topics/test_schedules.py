@@ -31,9 +31,9 @@ from magnetar.client import (
     Reader,
     connect,
 )
-from magnetar.client._producer.router import Lanes
+from magnetar.client._producer.router import Router
 from magnetar.client._producer.scheduled import ScheduledSends
-from magnetar.client._transport.broker_error import BrokerRefusal
+from magnetar.client._transport.broker_error import BrokerError
 from magnetar.metadata.store import Delete
 from magnetar.placement.shard_table import ServingState
 from magnetar.roles.schedule_client import schedule_client
@@ -191,11 +191,11 @@ async def test_a_message_is_not_lost_behind_one_that_creates_its_schedule_again(
     broker: Broker, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Behind a higher sequence it would count as stored."""
-    fail, later = Lanes.lane_failed, []
+    fail, later = Router.shard_failed, []
 
-    def fail_and_send(lanes: Lanes, refused: BrokerRefusal) -> None:
+    def fail_and_send(shard_producers: Router, refused: BrokerError) -> None:
         later.append(asyncio.create_task(send(2)))
-        fail(lanes, refused)
+        fail(shard_producers, refused)
 
     async with client.producer("orders", name="shop") as producer:
 
@@ -207,7 +207,7 @@ async def test_a_message_is_not_lost_behind_one_that_creates_its_schedule_again(
             shard.pause_producers()
         first = asyncio.create_task(send(1))
         await asyncio.sleep(0)
-        monkeypatch.setattr(Lanes, "lane_failed", fail_and_send)
+        monkeypatch.setattr(Router, "shard_failed", fail_and_send)
         await client.admin.topics.delete("orders.later")
         assert (await first).offset == 0
         with pytest.raises(InvalidArgument, match="send it again first"):
@@ -703,7 +703,7 @@ async def test_a_batch_that_cannot_be_read_does_not_hold_up_others(
         await raw.send_open(shard_id, topic="public/default/orders.later")
         await raw.until(lambda: bool(raw.opened))
         await raw.publish(bytes(damaged))
-        await raw.answers(1)
+        await raw.responses(1)
         await producer.send(b"2", deliver_after=timedelta(hours=1))
     shard = broker.served.get(shard_id)
     assert shard is not None

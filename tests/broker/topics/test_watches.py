@@ -91,22 +91,22 @@ async def test_the_first_answer_has_the_age_of_the_oldest_subscription(calls: Ca
 
 
 async def test_a_watch_shows_only_topics_that_its_client_may_consume(broker: Broker, calls: Calls) -> None:
-    answers: asyncio.Queue[bytes] = asyncio.Queue()
+    responses: asyncio.Queue[bytes] = asyncio.Queue()
 
     def authorize(_caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
         if resource is None:
             return None
         return None if (rule, resource.subscription) == (Rule.CONSUME, "s") and "mine" in resource.topic else "no"
 
-    stream = ServerStream(SimpleNamespace(write=answers.put), Caller(), authorize)  # type: ignore[arg-type]
+    stream = ServerStream(SimpleNamespace(write=responses.put), Caller(), authorize)  # type: ignore[arg-type]
     await calls.resolve("secret-1")
     await calls.resolve("mine-1")
     request = broker_pb2.WatchTopicsRequest(patterns=["*"], subscription="s").SerializeToString()
     watching = asyncio.create_task(broker._topic_watches.watch(request, stream))
 
     async def names() -> list[str]:
-        answer = await asyncio.wait_for(answers.get(), PATIENCE_S)
-        return [one.topic.rpartition("/")[2] for one in broker_pb2.WatchTopicsResponse.FromString(answer).topics]
+        response = await asyncio.wait_for(responses.get(), PATIENCE_S)
+        return [one.topic.rpartition("/")[2] for one in broker_pb2.WatchTopicsResponse.FromString(response).topics]
 
     assert await names() == ["mine-1"]
     await calls.resolve("secret-2")
@@ -119,19 +119,19 @@ async def test_a_client_that_does_not_read_costs_no_memory_and_misses_nothing(
     broker: Broker, calls: Calls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watches, "CHANGES_MAX", 2)
-    answers: asyncio.Queue[bytes] = asyncio.Queue(maxsize=1)
-    stream = ServerStream(SimpleNamespace(write=answers.put), Caller(), lambda *_: None)  # type: ignore[arg-type]
+    responses: asyncio.Queue[bytes] = asyncio.Queue(maxsize=1)
+    stream = ServerStream(SimpleNamespace(write=responses.put), Caller(), lambda *_: None)  # type: ignore[arg-type]
     request = broker_pb2.WatchTopicsRequest(patterns=["t*"]).SerializeToString()
     watching = asyncio.create_task(broker._topic_watches.watch(request, stream))
-    await eventually(answers.full)
+    await eventually(responses.full)
     [watch] = broker._topic_watches._watches
     for number in range(9):
         await calls.resolve(f"t{number}")
         assert len(watch.changes) <= 2
     found: set[str] = set()
     while len(found) < 9:
-        answer = broker_pb2.WatchTopicsResponse.FromString(await asyncio.wait_for(answers.get(), PATIENCE_S))
-        found |= {one.topic for one in answer.topics}
+        response = broker_pb2.WatchTopicsResponse.FromString(await asyncio.wait_for(responses.get(), PATIENCE_S))
+        found |= {one.topic for one in response.topics}
     watching.cancel()
 
 

@@ -13,7 +13,7 @@ import pytest
 from magnetar.broker.broker import Broker
 from magnetar.client import EARLIEST, LATEST, Client, Message, MessageId, connect
 from magnetar.client._producer.receipts import EndOf
-from magnetar.client.consumer import intake_of
+from magnetar.client.consumer import topic_consumer_of
 from magnetar.client.positions import start_position
 from magnetar.metadata.cluster.backup import restored
 from magnetar.metadata.model.codec import encode_counter
@@ -202,8 +202,8 @@ async def test_a_queue_gets_everything_again_from_a_shard_that_has_heard_of_its_
     await topic.publish(EACH)
     async with client.queue_consumer(TOPIC, subscription="q", start=EARLIEST) as queue:
         for _ in range(2):
-            for feed in intake_of(queue).open_feeds:
-                await EndOf(feed.seek(start_position(EARLIEST), b"mark"))
+            for fetcher in topic_consumer_of(queue).open_fetchers:
+                await EndOf(fetcher.seek(start_position(EARLIEST), b"mark"))
             assert sorted(int(message.payload) for message in await take(queue, EACH)) == list(range(EACH))
 
 

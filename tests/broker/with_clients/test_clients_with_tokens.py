@@ -19,9 +19,9 @@ from magnetar.client import EARLIEST, Client, InvalidArgument, NotAuthenticated,
 from magnetar.metadata.model.access_codec import encode_mode
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.store import Put
-from magnetar.node.authorization import Caller, Gate, Resource, Rule
+from magnetar.node.authorization import Authorizer, Caller, Resource, Rule
 from magnetar.node.certificates import KeyPair, issue, new_authority
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.node.tls import ServerCertificate
 from magnetar.shard.subscriptions.subscription import Subscription
 from magnetar.v1 import common_pb2
@@ -38,11 +38,11 @@ class Tokens:
 
     def __init__(self) -> None:
         self.valid = {"first"}
-        self.gate = Gate("test", self.authenticate, self.authorize)
+        self.gate = Authorizer("test", self.authenticate, self.authorize)
 
     async def authenticate(self, token: str, caller: Caller) -> Caller:
         if token not in self.valid:
-            raise Refused(common_pb2.ERROR_REASON_UNAUTHENTICATED, "the token is not valid")
+            raise RpcError(common_pb2.ERROR_REASON_UNAUTHENTICATED, "the token is not valid")
         return replace(caller, principal=f"token:{token}")
 
     def authorize(self, caller: Caller, _rule: Rule, _resource: Resource | None) -> str | None:

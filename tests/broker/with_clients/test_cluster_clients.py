@@ -285,13 +285,13 @@ async def test_a_client_of_another_protocol_is_refused_with_both_ranges(
 
     hello = common_pb2.Hello(protocol_min=7, protocol_max=9, name="from the future")
     async with grpc.aio.insecure_channel(brokers[0].address) as channel:
-        for method, request, answer in (
+        for method, request, response in (
             ("Produce", broker_pb2.ProduceRequest(hello=hello), broker_pb2.ProduceResponse),
             ("Consume", broker_pb2.ConsumeRequest(hello=hello), broker_pb2.ConsumeResponse),
         ):
             call = channel.stream_stream(f"/magnetar.v1.BrokerService/{method}")()
             await call.write(request.SerializeToString())
-            error = answer.FromString(await call.read()).error
+            error = response.FromString(await call.read()).error
             assert error.reason == common_pb2.ERROR_REASON_UNSUPPORTED_VERSION
             assert "this broker is too old for the client" in error.message
             assert "client=`7-9` broker=`2-2`" in error.message

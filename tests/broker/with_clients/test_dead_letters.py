@@ -23,10 +23,10 @@ from magnetar.client import (
     QueueConsumer,
     connect,
 )
-from magnetar.client._fetcher.ack_timeout_fetcher import TimedFeed
+from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed
-from magnetar.client.consumer import intake_of
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
+from magnetar.client.consumer import topic_consumer_of
 from testing.broker_world import PATIENCE_S, Cluster, eventually
 
 DEAD = "jobs.q.dead"
@@ -47,7 +47,7 @@ async def publish(client: Client, *payloads: bytes, key: str | None = None) -> N
 def give_up_at_once(client: Client) -> QueueConsumer:
     """What is given back comes again at once, also if its copy is not stored."""
     queue = client.queue_consumer("jobs", subscription="q", start=EARLIEST, dead_letter=DeadLetter(after=1))
-    letters = intake_of(queue).letters
+    letters = topic_consumer_of(queue).letters
     assert letters is not None
     letters._delay_s = 0.0
     return queue
@@ -126,12 +126,12 @@ async def test_a_copy_that_was_not_acknowledged_is_stored_once_when_it_is_repeat
     await publish(client, b"bad")
     given_up = asyncio.Event()
 
-    def crash(source: SubscriptionFeed, batch: MessageBatch, index: int) -> NoReturn:
+    def crash(source: SubscriptionFetcher, batch: MessageBatch, index: int) -> NoReturn:
         given_up.set()
         raise MagnetarError("the process ended")
 
     with monkeypatch.context() as patch:
-        patch.setattr(SubscriptionFeed, "acknowledge_aside", crash)
+        patch.setattr(SubscriptionFetcher, "acknowledge_aside", crash)
         async with give_up_at_once(client) as queue:
             await queue.nack(await queue.receive(PATIENCE_S))
             await given_up.wait()
@@ -270,7 +270,7 @@ async def test_a_message_whose_time_was_over_can_still_be_given_up(client: Clien
     async with queue:
         message = await queue.receive(PATIENCE_S)
         source = message.batch.source
-        assert isinstance(source, TimedFeed)
+        assert isinstance(source, AckTimeoutFetcher)
         await eventually(lambda: not source._is_held(message.batch, message.index))
         await queue.dead_letter(message, "no such customer")
         assert await backlog(client, "jobs", "q") == 0
@@ -292,8 +292,8 @@ async def test_a_dead_letter_whose_consumer_has_failed_does_not_keep_it_from_clo
     async with client.queue_consumer("jobs", subscription="q", start=EARLIEST, dead_letter=DeadLetter()) as queue:
         given_up = queue.dead_letter(await queue.receive())
         await copying.wait()
-        [feed] = queue._intake.subscription_feeds
-        feed.abandon()
+        [fetcher] = queue._topic_consumer.subscription_fetchers
+        fetcher.abandon()
         failed.set()
         async with asyncio.timeout(5):
             with pytest.raises(ClusterUnavailable):

@@ -272,16 +272,16 @@ async def test_blocking_clients_do_the_same(client: Client) -> None:
 
 async def test_messages_wait_until_their_schemas_were_read() -> None:
     """The first attempt meets a cluster that does not answer."""
-    answers: list[Any] = [ClusterUnavailable("no answer"), {1: (Schema.json("{}"), {})}]
+    responses: list[Any] = [ClusterUnavailable("no answer"), {1: (Schema.json("{}"), {})}]
     changed, failures = asyncio.Event(), []
 
     class Registry:
         async def _by_id(self, ids: set[int]) -> Any:
             assert ids == {1}
-            answer = answers.pop(0)
-            if isinstance(answer, Exception):
-                raise answer
-            return answer
+            response = responses.pop(0)
+            if isinstance(response, Exception):
+                raise response
+            return response
 
     class Batch:
         payloads = (prefix_of(1) + b"{}", b"plain")
@@ -289,7 +289,7 @@ async def test_messages_wait_until_their_schemas_were_read() -> None:
 
     reader = SchemaReader(Order, Registry(), changed.set, failures.append)  # type: ignore[arg-type]
     batch: Any = Batch()
-    while answers:
+    while responses:
         assert not reader.has_schemas(batch)
         assert not reader.has_schemas(batch)  # It is being read.
         await changed.wait()
@@ -301,11 +301,11 @@ async def test_messages_wait_until_their_schemas_were_read() -> None:
 
 async def test_a_schema_that_is_registered_later_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deserializer, "MISSING_S", 0.0)
-    answers: list[Any] = [{}, {1: (Schema.json("{}"), {})}]
+    responses: list[Any] = [{}, {1: (Schema.json("{}"), {})}]
 
     class Registry:
         async def _by_id(self, _ids: set[int]) -> Any:
-            return answers.pop(0)
+            return responses.pop(0)
 
     class Batch:
         payloads = (prefix_of(1) + b'{"id": 1}',)
@@ -313,7 +313,7 @@ async def test_a_schema_that_is_registered_later_is_found(monkeypatch: pytest.Mo
 
     reader = SchemaReader(Order, Registry(), lambda: None, lambda failure: None)  # type: ignore[arg-type]
     batch: Any = Batch()
-    await eventually(lambda: reader.has_schemas(batch) and not answers)
+    await eventually(lambda: reader.has_schemas(batch) and not responses)
     assert batch.decode(batch.payloads[0]) == Order(id=1)
 
 

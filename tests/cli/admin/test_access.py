@@ -92,8 +92,8 @@ def test_a_person_uses_what_was_granted_and_sees_no_more(cli: Any, folder: Path)
 def test_metrics_come_by_https_alone(cli: Any, folder: Path) -> None:
     """They name topics."""
     trusted = ssl.create_default_context(cafile=str(folder / "security/ca.crt"))
-    with urllib.request.urlopen(f"{cli.https}/metrics", context=trusted, timeout=10) as answer:
-        assert b"magnetar_refused_calls_total" in answer.read()
+    with urllib.request.urlopen(f"{cli.https}/metrics", context=trusted, timeout=10) as response:
+        assert b"magnetar_refused_calls_total" in response.read()
     with pytest.raises(urllib.error.HTTPError, match="403"):
         urllib.request.urlopen(f"{cli.https.replace('https', 'http')}/metrics", timeout=10)
 

@@ -25,9 +25,9 @@ def test_a_full_disk_leaves_no_half_of_a_ca(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without its certificate, the next attempt would find a CA there, and refuse to replace it."""
-    room = [None, OSError(errno.ENOSPC, "No space left on device")]
+    capacity = [None, OSError(errno.ENOSPC, "No space left on device")]
     with monkeypatch.context() as full:
-        full.setattr(os, "fsync", Mock(side_effect=room))
+        full.setattr(os, "fsync", Mock(side_effect=capacity))
         assert run_command_line(["certs", "init", str(tmp_path)]) == 1
     assert "no space left on device" in capsys.readouterr().err
     assert run_command_line(["certs", "init", str(tmp_path)]) == 0

@@ -24,7 +24,7 @@ from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.store import MetadataUnavailable, Put
 from magnetar.node.settings import BrokerSettings
 from magnetar.roles import workers
-from magnetar.roles.process import RoleRefused, exposed, http_for_others
+from magnetar.roles.process import RoleError, exposed, http_for_others
 from magnetar.roles.workers import Worker, worker_assignments
 
 pytestmark = pytest.mark.timeout(180)
@@ -295,8 +295,8 @@ def test_ports_that_ask_for_a_certificate_or_a_grant_are_no_reason_for_a_warning
 
 def fetch(address: str, path: str) -> tuple[int, bytes]:
     try:
-        with urllib.request.urlopen(f"http://{address}/{path}", timeout=20) as answer:
-            return answer.status, answer.read()
+        with urllib.request.urlopen(f"http://{address}/{path}", timeout=20) as response:
+            return response.status, response.read()
     except urllib.error.HTTPError as error:
         return error.code, error.read()
 
@@ -387,7 +387,7 @@ def test_workers_listen_two_ports_apart() -> None:
     assert worker_assignments(settings, 2) == ["id=b-2", "listen=127.0.0.1:0", "kafka_listen=127.0.0.1:9094"]
     settings = BrokerSettings(id="b", tls_dir="/x", internal_listen="127.0.0.1:7850", tls_listen="127.0.0.1:7750")
     assert worker_assignments(settings, 1) == ["id=b-1", "tls_listen=127.0.0.1:7752", "internal_listen=127.0.0.1:7852"]
-    with pytest.raises(RoleRefused, match="choose a lower port or fewer workers"):
+    with pytest.raises(RoleError, match="choose a lower port or fewer workers"):
         worker_assignments(BrokerSettings(id="b", listen="127.0.0.1:65530"), 3)
 
 
@@ -397,7 +397,7 @@ async def test_a_worker_that_keeps_ending_is_not_restarted_without_limit(
     monkeypatch.setattr(workers, "PAUSE_FIRST_S", 0.0)
     worker = Worker("b-0", [sys.executable, "-S", "-c", "print('served'); raise SystemExit(7)"])
     async with asyncio.timeout(PATIENCE_S):
-        with pytest.raises(RoleRefused, match=f"ended {workers.RESTARTS_MAX + 1} times .* exit_code=`7`"):
+        with pytest.raises(RoleError, match=f"ended {workers.RESTARTS_MAX + 1} times .* exit_code=`7`"):
             await worker.run()
     assert capfd.readouterr().out.splitlines().count("served") == workers.RESTARTS_MAX + 1
 
@@ -408,7 +408,7 @@ async def test_a_full_disk_under_the_output_of_a_worker_ends_no_broker(monkeypat
         monkeypatch.setattr("sys.stdout", full)
         monkeypatch.setattr("sys.stderr", full)
         async with asyncio.timeout(PATIENCE_S):
-            with pytest.raises(RoleRefused, match="exit_code=`7`"):
+            with pytest.raises(RoleError, match="exit_code=`7`"):
                 await Worker("b-0", [sys.executable, "-S", "-c", "print('served'); raise SystemExit(7)"]).run()
 
 
@@ -419,7 +419,7 @@ async def test_a_very_long_line_in_the_log_of_a_worker_ends_no_broker(
     line = "x" * 200_000
     program = "import sys; print('served', flush=True); print('x' * 200_000, file=sys.stderr); sys.exit(7)"
     async with asyncio.timeout(PATIENCE_S):
-        with pytest.raises(RoleRefused, match="exit_code=`7`"):
+        with pytest.raises(RoleError, match="exit_code=`7`"):
             await Worker("b-0", [sys.executable, "-S", "-c", program]).run()
     assert line in capfd.readouterr().err.splitlines()
 

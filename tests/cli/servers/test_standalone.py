@@ -25,7 +25,7 @@ from magnetar.cli.servers.role_process import announcing
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.roles import standalone
-from magnetar.roles.errors import StandaloneRefused
+from magnetar.roles.errors import StandaloneError
 from magnetar.roles.standalone import Standalone, bookie_count, run_standalone
 from magnetar.shard.metrics import BrokerMetrics
 
@@ -119,11 +119,11 @@ def families_of_all_roles_but_metadata() -> list[str]:
 def test_it_serves_http_and_keeps_a_second_one_out(magnetar: Any, start: Start, tmp_path: Path) -> None:
     server, where = start(tmp_path)
     for path, words in (("livez", b'"ok": true'), ("readyz", b'"ok": true'), ("metrics", b"magnetar_")):
-        with urllib.request.urlopen(f"{where['http']}/{path}", timeout=10) as answer:
-            assert words in answer.read()
+        with urllib.request.urlopen(f"{where['http']}/{path}", timeout=10) as response:
+            assert words in response.read()
     families = families_of_all_roles_but_metadata()
-    with urllib.request.urlopen(f"{where['http']}/metrics", timeout=10) as answer:
-        shown = answer.read().decode()
+    with urllib.request.urlopen(f"{where['http']}/metrics", timeout=10) as response:
+        shown = response.read().decode()
     assert [name for name in families if f"# TYPE {name} " not in shown] == []
     assert refused(magnetar, tmp_path, str(tmp_path), "another process", "another data directory")
     # The first one did not notice.
@@ -218,7 +218,7 @@ def test_fewer_bookies_than_hold_data_are_refused(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
     assert bookie_count(tmp_path, None) == 2
     assert bookie_count(tmp_path, 2) == 2
-    with pytest.raises(StandaloneRefused, match="holds the data of 2 bookies: start with --bookies 2 or more"):
+    with pytest.raises(StandaloneError, match="holds the data of 2 bookies: start with --bookies 2 or more"):
         bookie_count(tmp_path, 1)
 
 

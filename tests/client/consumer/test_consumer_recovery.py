@@ -75,19 +75,19 @@ async def test_a_reader_that_is_emptied_while_it_is_opened_again_gets_more(
 ) -> None:
     """Its room has to be granted, though nothing more is taken from the buffer."""
     async with client.reader("clicks", prefetch=10) as reader:
-        (feed,) = reader._intake.all_feeds
-        while not reader._inbox:
-            await reader._intake.change()
-        opened, got = feed.opened, list[Message]()
+        (fetcher,) = reader._topic_consumer.all_fetchers
+        while not reader._receive_queue:
+            await reader._topic_consumer.change()
+        opened, got = fetcher.opened, list[Message]()
 
-        def open_and_take(answer: broker_pb2.SubscriptionOpened) -> None:
-            opened(answer)
-            got.extend(reader._inbox.take(10))
+        def open_and_take(response: broker_pb2.SubscriptionOpened) -> None:
+            opened(response)
+            got.extend(reader._receive_queue.take(10))
 
-        feed.opened = open_and_take  # type: ignore[method-assign]
+        fetcher.opened = open_and_take  # type: ignore[method-assign]
         broker.cut()
         while not got:
-            await reader._intake.change()
+            await reader._topic_consumer.change()
         assert numbers([*got, *await take(reader, 90)]) == list(range(100))
 
 

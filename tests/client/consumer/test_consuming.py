@@ -22,8 +22,8 @@ from magnetar.client import (
     MessageId,
     TopicNotFound,
 )
-from magnetar.client._consumer.receive_queue import Inbox
-from magnetar.client.consumer import intake_of
+from magnetar.client._consumer.receive_queue import ReceiveQueue
+from magnetar.client.consumer import topic_consumer_of
 from magnetar.v1 import broker_pb2
 from testing.scripted_broker import ScriptedBroker, ScriptedCluster, Shard, error
 
@@ -110,10 +110,10 @@ async def test_a_handle_whose_opening_was_not_sent_is_not_closed(
 ) -> None:
     """A broker ends the whole stream, also for other consumers, if it is asked to close what it does not know."""
     async with client.stream_consumer("clicks", subscription="s") as consumer:
-        (feed,) = consumer._intake.subscription_feeds
-        stream = feed._stream
+        (fetcher,) = consumer._topic_consumer.subscription_fetchers
+        stream = fetcher._stream
         assert stream is not None
-        stream.close(feed._open(stream), opens_again=True)
+        stream.close(fetcher._open(stream), opens_again=True)
         await consumer.seek(EARLIEST)
         assert not cluster.consumer_closings
 
@@ -150,8 +150,8 @@ async def test_receive_batch_returns_buffered_messages_up_to_a_limit(client: Cli
 async def test_a_message_before_one_that_cannot_be_decoded_is_received(client: Client, shard: Shard) -> None:
     """Both arrive while the user waits for a list."""
     async with client.stream_consumer("clicks", subscription="s") as consumer:
-        intake = intake_of(consumer)
-        arrive, batches = intake.arrived, list[MessageBatch]()
+        topic_consumer = topic_consumer_of(consumer)
+        arrive, batches = topic_consumer.arrived, list[MessageBatch]()
 
         def arrived(batch: MessageBatch) -> None:
             batches.append(batch)
@@ -160,7 +160,7 @@ async def test_a_message_before_one_that_cannot_be_decoded_is_received(client: C
                 for one in batches:
                     arrive(one)
 
-        intake.arrived = arrived  # type: ignore[method-assign]
+        topic_consumer.arrived = arrived  # type: ignore[method-assign]
         waiting = asyncio.create_task(consumer.receive_batch(timeout=5))
         async with client.producer("clicks", batching=Batching(max_messages=1)) as producer:
             await producer.send_many([b"0", b"1"])
@@ -172,7 +172,7 @@ async def test_a_message_before_one_that_cannot_be_decoded_is_received(client: C
 async def test_other_tasks_run_while_messages_are_buffered(
     client: Client, hundred: Shard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("magnetar.client._core.lifetime.TURN_S", 0.0)
+    monkeypatch.setattr("magnetar.client._core.lifetime.TIME_SLICE_S", 0.0)
     turns = 0
 
     async def count() -> None:
@@ -202,7 +202,7 @@ async def test_a_cancelled_receive_loses_no_message(
     client: Client, hundred: Shard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may be cancelled while other tasks have their turn."""
-    monkeypatch.setattr("magnetar.client._core.lifetime.TURN_S", 0.0)
+    monkeypatch.setattr("magnetar.client._core.lifetime.TIME_SLICE_S", 0.0)
     async with client.reader("clicks", stop=LATEST) as reader:
         seen = await take(reader, 1)
         for _ in range(5):
@@ -384,19 +384,19 @@ async def test_a_seek_looks_through_the_buffer_once_however_many_shards_there_ar
     client: Client, cluster: ScriptedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looks = 0
-    drop_void = Inbox.drop_void
+    drop_void = ReceiveQueue.drop_void
 
-    def counted(inbox: Inbox) -> None:
+    def counted(receive_queue: ReceiveQueue) -> None:
         nonlocal looks
         looks += 1
-        drop_void(inbox)
+        drop_void(receive_queue)
 
     cluster.create("wide", shards=8)
     async with client.producer("wide", batching=Batching(max_messages=5)) as producer:
         await producer.send_many([b"%d" % number for number in range(100)], keys=[b"%d" % n for n in range(100)])
     async with client.stream_consumer("wide", subscription="s", start=EARLIEST) as consumer:
         await take(consumer, 10)
-        monkeypatch.setattr(Inbox, "drop_void", counted)
+        monkeypatch.setattr(ReceiveQueue, "drop_void", counted)
         await consumer.seek(EARLIEST)
         assert sorted(numbers(await take(consumer, 100))) == list(range(100))
     assert looks <= 2
@@ -429,19 +429,19 @@ async def test_a_report_that_everything_is_delivered_holds_until_something_comes
     cluster: ScriptedCluster, client: Client, hundred: Shard
 ) -> None:
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
-        intake = intake_of(consumer)
+        topic_consumer = topic_consumer_of(consumer)
         messages = await take(consumer, 100)
-        assert not intake.is_caught_up(1)
+        assert not topic_consumer.is_caught_up(1)
         (session,) = hundred.subscriptions["s"].sessions
         notice = broker_pb2.ConsumerNotice(handle=session.handle, caught_up_to=100)
         session.stream.send(broker_pb2.ConsumeResponse(notices=[notice]))
         # Its answer comes after the notice.
         await consumer.ack(messages[-1])
-        assert intake.is_caught_up(1)
+        assert topic_consumer.is_caught_up(1)
         async with client.producer("clicks") as producer:
             await producer.send(b"100")
         await take(consumer, 1)
-        assert not intake.is_caught_up(1)
+        assert not topic_consumer.is_caught_up(1)
 
 
 async def test_a_standby_consumer_is_caught_up(client: Client, hundred: Shard) -> None:
@@ -449,8 +449,8 @@ async def test_a_standby_consumer_is_caught_up(client: Client, hundred: Shard) -
         client.stream_consumer("clicks", subscription="s", start=EARLIEST) as active,
         client.stream_consumer("clicks", subscription="s") as standby,
     ):
-        assert intake_of(standby).is_caught_up(1)
-        assert not intake_of(active).is_caught_up(1)
+        assert topic_consumer_of(standby).is_caught_up(1)
+        assert not topic_consumer_of(active).is_caught_up(1)
 
 
 async def test_another_type_of_consumer_is_refused_at_the_door(client: Client, hundred: Shard) -> None:

@@ -12,7 +12,7 @@ from magnetar.client._consumer import topic_consumer
 from magnetar.client._fetcher.assignment_task import OnShards
 from magnetar.client._transport.broker_error import unavailable
 from magnetar.client._transport.reconnect import SILENCE_S, ShardLink
-from magnetar.client.consumer import intake_of
+from magnetar.client.consumer import topic_consumer_of
 from magnetar.client.positions import start_position
 from magnetar.v1 import broker_pb2
 from testing.scripted_broker import OPEN, Fate, ScriptedBroker, ScriptedCluster, Shard, Stream, Topic, error
@@ -179,8 +179,8 @@ async def test_an_acknowledgement_outlasts_an_outage_of_an_ancestor(
         with outages_reported_after(0.5, client):
             cluster.brokers[0].cut()
             consumer.ack(messages[-1])
-            while consumer._intake.failure is None:
-                await consumer._intake.change()
+            while consumer._topic_consumer.failure is None:
+                await consumer._topic_consumer.change()
         cluster.on_open, cluster.on_ack = lambda shard: None, lambda: Fate.STORE
         await cluster.until(lambda: middle.subscriptions["s"].floor == 15)
         assert oldest.subscriptions["s"].floor == 10
@@ -192,7 +192,7 @@ async def test_an_acknowledgement_fails_if_an_ancestor_was_closed_before(
     """A consumer closes its shards one after the other."""
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
         messages = await take(consumer, 25)
-        consumer._intake.feeds[generations[0].shard_id].abandon()
+        consumer._topic_consumer.fetchers[generations[0].shard_id].abandon()
         with pytest.raises(ClusterUnavailable, match="was closed"):
             await consumer.ack(messages[-1])
         with pytest.raises(ClusterUnavailable, match="was closed"):
@@ -206,9 +206,9 @@ async def test_a_long_outage_of_several_ancestors_does_not_multiply_what_waits_f
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
         messages = await take(consumer, 25)
         consumer.ack(messages[-1])
-        *ancestors, newest = (consumer._intake.feeds[shard.shard_id] for shard in generations)
-        for feed in ancestors * 10:
-            feed._timed_out(unavailable("the test lets the timeout pass"))
+        *ancestors, newest = (consumer._topic_consumer.fetchers[shard.shard_id] for shard in generations)
+        for fetcher in ancestors * 10:
+            fetcher._timed_out(unavailable("the test lets the timeout pass"))
         assert newest._sent_first == len(ancestors)
         await cluster.until(lambda: [shard.subscriptions["s"].floor for shard in generations] == [10, 20, 25])
 
@@ -261,7 +261,7 @@ async def test_a_shard_that_passes_to_another_consumer_is_read_there_before_its_
             pass  # It is answered on the same stream, behind the notice that the shard has another consumer.
         assert {message.id.shard for message in await take(first, left.end)} == {left.shard_id}
         merged = cluster.merge(topic, left, right)
-        await first._intake._cluster.layouts.refresh("public/default/halves")
+        await first._topic_consumer._cluster.layouts.refresh("public/default/halves")
         async with client.producer("halves") as producer:
             await producer.send(b"20", key="k0")
         assert await first.receive_batch(timeout=0.05) == []
@@ -295,8 +295,8 @@ async def test_nothing_buffered_of_a_child_is_received_once_its_parent_passed_to
         (other,) = (session for session in state.sessions if session is not state.active)
         broker.appoint(parent, state, other)
         assert numbers(await take(second, 10)) == list(range(10))
-        feed = intake_of(first).feeds[parent.shard_id]
-        while feed.is_active:  # noqa: ASYNC110
+        fetcher = topic_consumer_of(first).fetchers[parent.shard_id]
+        while fetcher.is_active:  # noqa: ASYNC110
             await asyncio.sleep(0)
         assert await first.receive_batch(timeout=0.05) == []
         cluster.on_open = lambda shard: None
@@ -363,7 +363,7 @@ async def test_a_seek_reaches_shards_that_the_client_does_not_know_yet(
 
 async def test_prefetch_is_shared_by_open_shards_only(client: Client, generations: list[Shard]) -> None:
     async with client.queue_consumer("clicks", subscription="q", start=EARLIEST, prefetch=90) as consumer:
-        budgets = [feed._credits.messages for feed in intake_of(consumer).feeds.values()]
+        budgets = [fetcher._credits.messages for fetcher in topic_consumer_of(consumer).fetchers.values()]
     assert budgets == [30] * 5, "two of five shards are sealed"
 
 
@@ -375,7 +375,7 @@ async def test_messages_of_a_retired_shard_are_acknowledged_and_sought_without_e
         await consumer.ack(messages[29])
         del topic.shards[generations[0].shard_id]
         topic.epoch += 1
-        await intake_of(consumer)._cluster.layouts.refresh("public/default/clicks")
+        await topic_consumer_of(consumer)._cluster.layouts.refresh("public/default/clicks")
         await consumer.ack(messages[0])
         await consumer.seek(messages[0].id)
         assert await consumer.receive_batch(timeout=0.01) == []
@@ -392,7 +392,7 @@ async def test_a_message_of_a_retired_shard_is_given_back_without_effect(
         (message,) = await take(queue, 1)
         del topic.shards[parent.shard_id]
         topic.epoch += 1
-        await intake_of(queue)._cluster.layouts.refresh("public/default/clicks")
+        await topic_consumer_of(queue)._cluster.layouts.refresh("public/default/clicks")
         async with asyncio.timeout(5):
             await queue.nack(message)
 
@@ -400,9 +400,9 @@ async def test_a_message_of_a_retired_shard_is_given_back_without_effect(
 async def test_a_seek_ends_in_a_shard_that_was_retired_before_its_turn(client: Client, topic: Topic) -> None:
     """As when one of several topics is deleted while the others are sought."""
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
-        (feed,) = intake_of(consumer).subscription_feeds
-        feed.retire()
-        assert feed.seek(start_position(EARLIEST)).ended
+        (fetcher,) = topic_consumer_of(consumer).subscription_fetchers
+        fetcher.retire()
+        assert fetcher.seek(start_position(EARLIEST)).ended
 
 
 async def test_a_reader_with_a_stop_ends_when_the_shard_that_it_waits_for_is_deleted(

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from magnetar.client import EARLIEST, LATEST, Client, InvalidArgument, Message, MessageId, Reader, ShardPosition
-from magnetar.client.consumer import intake_of
+from magnetar.client.consumer import topic_consumer_of
 from magnetar.client.positions import ReceivedShard
 from magnetar.v1 import broker_pb2
 from testing.scripted_broker import ScriptedCluster, Topic, error
@@ -67,7 +67,7 @@ async def test_what_one_thread_leaves_to_others_is_not_behind_a_blocking_reader(
     await publish(client, range(10))
     async with client.reader("clicks") as reader:
         messages = [await reader.receive(timeout=PATIENCE_S) for _ in range(10)]
-        reader._inbox.take_back(messages[4:])
+        reader._receive_queue.take_back(messages[4:])
         start = start_behind(reader)
     async with client.reader("clicks", start=start, stop=LATEST) as reader:
         assert {message.id async for message in reader} == {message.id for message in messages[4:]}
@@ -130,18 +130,18 @@ async def test_a_stream_consumer_knows_what_its_user_has_got(
     first, second = topic.shards
     await publish(client, range(10))
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
-        intake = intake_of(consumer)
+        topic_consumer = topic_consumer_of(consumer)
         received: list[Message] = []
         while len(received) < 10:
-            assert not all(shard.at_end for shard in intake.received().values())
+            assert not all(shard.at_end for shard in topic_consumer.received().values())
             received += await consumer.receive_batch(3, timeout=5)
         for shard in topic.shards.values():
             [session] = shard.subscriptions["s"].sessions
             notice = broker_pb2.ConsumerNotice(handle=session.handle, caught_up_to=shard.end)
             session.stream.send(broker_pb2.ConsumeResponse(notices=[notice]))
-        await until(lambda: all(shard.at_end for shard in intake.received().values()))
-        assert intake.received() == {shard: ReceivedShard((), True, False) for shard in (first, second)}
+        await until(lambda: all(shard.at_end for shard in topic_consumer.received().values()))
+        assert topic_consumer.received() == {shard: ReceivedShard((), True, False) for shard in (first, second)}
         children = {child.shard_id for child in cluster.split(topic, topic.shards[first])}
-        await until(lambda: intake.received().keys() == {first, second, *children})
-        await until(lambda: intake.received()[first].finished)
-        assert {intake.received()[child].parents for child in children} == {(first,)}
+        await until(lambda: topic_consumer.received().keys() == {first, second, *children})
+        await until(lambda: topic_consumer.received()[first].finished)
+        assert {topic_consumer.received()[child].parents for child in children} == {(first,)}

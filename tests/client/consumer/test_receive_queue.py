@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from magnetar.client._consumer.receive_queue import Inbox
+from magnetar.client._consumer.receive_queue import ReceiveQueue
 from magnetar.client._core.completion import Completion
 from magnetar.client.errors import MagnetarError
 from magnetar.client.message import MessageBatch
@@ -74,92 +74,98 @@ def shard() -> Shard:
 
 
 @pytest.fixture
-def inbox(shard: Shard) -> Inbox:
-    inbox = Inbox(chunk_messages=4)
-    inbox.put(delivery(shard, 0, 10))
-    inbox.put(delivery(shard, 10, 3, [0, 2]))
-    return inbox
+def receive_queue(shard: Shard) -> ReceiveQueue:
+    receive_queue = ReceiveQueue(chunk_messages=4)
+    receive_queue.put(delivery(shard, 0, 10))
+    receive_queue.put(delivery(shard, 10, 3, [0, 2]))
+    return receive_queue
 
 
-def test_messages_come_in_order_and_a_chunk_counts_as_taken_when_it_is_created(inbox: Inbox, shard: Shard) -> None:
-    assert inbox.load()
+def test_messages_come_in_order_and_a_chunk_counts_as_taken_when_it_is_created(
+    receive_queue: ReceiveQueue, shard: Shard
+) -> None:
+    assert receive_queue.load()
     assert shard.taken == [(0, 3)]
-    assert offsets(inbox.messages) == [0, 1, 2, 3]
-    assert offsets(inbox.take(100)) == [4, 5, 6, 7, 8, 9, 10, 12]
-    assert not inbox.load()
-    assert not inbox
+    assert offsets(receive_queue.messages) == [0, 1, 2, 3]
+    assert offsets(receive_queue.take(100)) == [4, 5, 6, 7, 8, 9, 10, 12]
+    assert not receive_queue.load()
+    assert not receive_queue
 
 
-def test_columns_have_what_was_not_received_as_messages(inbox: Inbox, shard: Shard) -> None:
-    inbox.load()
-    next(inbox.messages)
-    rest = inbox.take_batch()
+def test_columns_have_what_was_not_received_as_messages(receive_queue: ReceiveQueue, shard: Shard) -> None:
+    receive_queue.load()
+    next(receive_queue.messages)
+    rest = receive_queue.take_batch()
     assert rest is not None
     assert list(rest.offsets) == list(range(1, 10))
     assert rest.payloads == [b"%d" % n for n in range(1, 10)]
-    following = inbox.take_batch()
+    following = receive_queue.take_batch()
     assert following is not None
     assert list(following.offsets) == [10, 12]
-    assert inbox.take_batch() is None
+    assert receive_queue.take_batch() is None
     assert shard.taken == [(0, 3), (4, 9), (10, 12)]
 
 
-def test_a_seek_drops_message_objects_too(inbox: Inbox, shard: Shard) -> None:
-    inbox.load()
-    next(inbox.messages)
+def test_a_seek_drops_message_objects_too(receive_queue: ReceiveQueue, shard: Shard) -> None:
+    receive_queue.load()
+    next(receive_queue.messages)
     shard.generation += 1
-    inbox.drop_void()
-    assert inbox.take(100) == []
+    receive_queue.drop_void()
+    assert receive_queue.take(100) == []
     assert shard.lost == 8
-    inbox.put(delivery(shard, 50, 1))
-    assert offsets(inbox.take(100)) == [50]
+    receive_queue.put(delivery(shard, 50, 1))
+    assert offsets(receive_queue.take(100)) == [50]
 
 
-def test_deliveries_from_before_a_seek_that_arrive_after_it_are_dropped(inbox: Inbox, shard: Shard) -> None:
-    inbox.take(100)
+def test_deliveries_from_before_a_seek_that_arrive_after_it_are_dropped(
+    receive_queue: ReceiveQueue, shard: Shard
+) -> None:
+    receive_queue.take(100)
     late = delivery(shard, 20, 2)
     shard.generation += 1
-    inbox.put(late)
-    assert inbox.take(10) == []
+    receive_queue.put(late)
+    assert receive_queue.take(10) == []
     assert shard.lost == 2
 
 
-def test_dropping_a_source_leaves_the_others_and_the_messages_that_are_made(inbox: Inbox, shard: Shard) -> None:
+def test_dropping_a_source_leaves_the_others_and_the_messages_that_are_made(
+    receive_queue: ReceiveQueue, shard: Shard
+) -> None:
     other = Shard()
-    inbox.put(delivery(other, 100, 2))
-    inbox.load()
-    inbox.drop_from(shard)
-    assert offsets(inbox.take(100)) == [0, 1, 2, 3, 100, 101]
+    receive_queue.put(delivery(other, 100, 2))
+    receive_queue.load()
+    receive_queue.drop_from(shard)
+    assert offsets(receive_queue.take(100)) == [0, 1, 2, 3, 100, 101]
     assert shard.lost == 8
 
 
 def test_a_batch_that_cannot_be_decoded_is_skipped_after_what_came_before_it(shard: Shard) -> None:
-    inbox = Inbox()
-    inbox.put(delivery(shard, 0, 2))
+    receive_queue = ReceiveQueue()
+    receive_queue.put(delivery(shard, 0, 2))
     broken = delivery(shard, 2, 2)
     broken._data = broken._data[:-1]
-    inbox.put(broken)
-    inbox.put(delivery(shard, 4, 1))
-    assert offsets(inbox.take(100)) == [0, 1]
+    receive_queue.put(broken)
+    receive_queue.put(delivery(shard, 4, 1))
+    assert offsets(receive_queue.take(100)) == [0, 1]
     with pytest.raises(MagnetarError, match="first_offset=`2`"):
-        inbox.take(100)
-    assert offsets(inbox.take(100)) == [4]
+        receive_queue.take(100)
+    assert offsets(receive_queue.take(100)) == [4]
 
 
 def test_what_was_dropped_of_a_slot_does_not_come_back_with_its_neighbours(shard: Shard) -> None:
-    inbox = Inbox(chunk_messages=4)
-    inbox.put(keyed_delivery(shard, 1, 2, 1, 2, 1, 2))
-    inbox.load()
-    dropped = inbox.drop_slots(shard, {2})
+    receive_queue = ReceiveQueue(chunk_messages=4)
+    receive_queue.put(keyed_delivery(shard, 1, 2, 1, 2, 1, 2))
+    receive_queue.load()
+    dropped = receive_queue.drop_slots(shard, {2})
     assert sorted(offset for batch in dropped for offset in batch.offsets) == [1, 3, 5]
-    inbox.take_back()
-    assert offsets(inbox.take(100)) == [0, 2, 4]
+    receive_queue.take_back()
+    assert offsets(receive_queue.take(100)) == [0, 2, 4]
 
 
 def test_columns_have_each_message_once_after_a_slot_was_dropped(shard: Shard) -> None:
-    inbox = Inbox(chunk_messages=4)
-    inbox.put(keyed_delivery(shard, 1, 2, 1, 2, 1, 2))
-    inbox.load()
-    inbox.drop_slots(shard, {2})
-    columns = iter(inbox.take_batch, None)
+    receive_queue = ReceiveQueue(chunk_messages=4)
+    receive_queue.put(keyed_delivery(shard, 1, 2, 1, 2, 1, 2))
+    receive_queue.load()
+    receive_queue.drop_slots(shard, {2})
+    columns = iter(receive_queue.take_batch, None)
     assert [offset for batch in columns for offset in batch.offsets] == [0, 2, 4]

@@ -25,14 +25,14 @@ async def shard(cluster: ScriptedCluster, client: Client) -> Shard:
 async def ask_to_release(shard: Shard, consumer: StreamConsumer, within_ms: int = 1000 * PATIENCE_S) -> None:
     """The only consumer: once it has closed its handle it gets the shard again, from the first message that is not
     acknowledged. Returns when its client knows."""
-    (feed,) = consumer._intake.subscription_feeds
-    loop, known, noticed = asyncio.get_running_loop(), asyncio.Event(), feed.noticed
+    (fetcher,) = consumer._topic_consumer.subscription_fetchers
+    loop, known, noticed = asyncio.get_running_loop(), asyncio.Event(), fetcher.noticed
 
     def notice_it(notice: broker_pb2.ConsumerNotice) -> None:
         noticed(notice)
         loop.call_soon_threadsafe(known.set)
 
-    feed.noticed = notice_it  # type: ignore[method-assign]
+    fetcher.noticed = notice_it  # type: ignore[method-assign]
     (session,) = shard.subscriptions["s"].sessions
     notice = broker_pb2.ConsumerNotice(handle=session.handle, release_within_ms=within_ms)
     session.stream.send(broker_pb2.ConsumeResponse(notices=[notice]))

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from magnetar.client import EARLIEST, ClientClosed, ClusterUnavailable, ConsumerStopped
-from magnetar.client._consumer.yield_budget import STRIDE_MESSAGES_MAX, Stride
-from magnetar.client.consumer import intake_of
+from magnetar.client._consumer.yield_budget import YIELD_BUDGET_MESSAGES_MAX, YieldBudget
+from magnetar.client.consumer import topic_consumer_of
 from testing.clock import Clock
 
 QUICK_S, SLOW_S = 0.000_001, 1.0
@@ -16,7 +16,7 @@ QUICK_S, SLOW_S = 0.000_001, 1.0
 
 def strides(durations):
     """The durations of messages, grouped by the readings of the clock."""
-    now, groups, stride, messages = 1.0, [], Stride([]), iter(durations)
+    now, groups, stride, messages = 1.0, [], YieldBudget([]), iter(durations)
     for first in messages:
         stride.begin(now, messages)
         groups.append([first, *stride.messages])
@@ -82,7 +82,9 @@ async def test_another_event_loop_gets_no_message_of_a_stride(client, clicks, cl
 @pytest.mark.parametrize(
     ("change", "error"),
     [
-        pytest.param(lambda one: intake_of(one).request_failed(ClusterUnavailable("no")), ClusterUnavailable, id="ack"),
+        pytest.param(
+            lambda one: topic_consumer_of(one).request_failed(ClusterUnavailable("no")), ClusterUnavailable, id="ack"
+        ),
         pytest.param(lambda one: one._lifetime.fail(ClientClosed("no")), ClientClosed, id="failed"),
         pytest.param(lambda one: one._lifetime.close(), ClientClosed, id="closing"),
         pytest.param(lambda one: one._lifetime.forked(), ClientClosed, id="forked"),
@@ -95,7 +97,7 @@ async def test_a_failure_within_a_stride_is_raised_by_the_next_call(client, clic
         change(consumer)
         with pytest.raises(error):
             await consumer.receive()
-        await intake_of(consumer).stop()
+        await topic_consumer_of(consumer).stop()
         consumer._lifetime.end()
 
 
@@ -112,7 +114,7 @@ async def test_nothing_is_received_while_on_shards_runs(client, clicks, clock, a
         messages = [await consumer.receive() for _ in range(20)]
         may_return.clear()
         try:
-            intake_of(consumer).shares.gain(99)
+            topic_consumer_of(consumer).shares.gain(99)
             assert await consumer.receive_batch(timeout=0.01) == []
             if acknowledges:
                 consumer.ack(messages[-1])
@@ -123,7 +125,7 @@ async def test_nothing_is_received_while_on_shards_runs(client, clicks, clock, a
         assert (await consumer.receive()).payload == b"20"
 
 
-@pytest.mark.parametrize(("kind", "slow_max"), [("stream_consumer", STRIDE_MESSAGES_MAX), ("queue_consumer", 1)])
+@pytest.mark.parametrize(("kind", "slow_max"), [("stream_consumer", YIELD_BUDGET_MESSAGES_MAX), ("queue_consumer", 1)])
 @pytest.mark.parametrize("call", ["receive", "__anext__"])
 async def test_slow_messages_after_quick_ones_hold_up_other_tasks_once(client, clicks, clock, kind, slow_max, call):
     turns = 0

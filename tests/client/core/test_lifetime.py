@@ -119,7 +119,7 @@ async def test_closing_a_client_waits_for_what_another_call_is_closing(
     closing = [asyncio.create_task(one.close()) for one in ((producer if first == "producer" else client), client)]
     await asyncio.sleep(0.01)
     assert not any(task.done() for task in closing)
-    cluster.answer(cluster.topics[TOPIC].shards[1])
+    cluster.response(cluster.topics[TOPIC].shards[1])
     await asyncio.gather(*closing)
     assert (await receipt).offset == 0
 
@@ -359,7 +359,9 @@ async def test_no_task_is_left_behind(broker: ScriptedBroker) -> None:
         await producer.send(b"x")
         consumer.ack(await consumer.receive(timeout=5))
     left = {task.get_name() for task in asyncio.all_tasks()} - before
-    assert not [name for name in left if name.startswith(("/magnetar", "Lane", "SubscriptionFeed", "resolve"))]
+    assert not [
+        name for name in left if name.startswith(("/magnetar", "ShardProducer", "SubscriptionFetcher", "resolve"))
+    ]
 
 
 ASYNCHRONOUS_PARENT = """
@@ -506,7 +508,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
 async def test_in_another_event_loop_each_call_fails_at_once_and_the_owner_continues(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("magnetar.client._core.lifetime.TURN_S", 0.0)
+    monkeypatch.setattr("magnetar.client._core.lifetime.TIME_SLICE_S", 0.0)
 
     async def attempt(call: Callable[[], Any]) -> Any:
         return await call()

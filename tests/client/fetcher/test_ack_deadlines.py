@@ -12,7 +12,7 @@ from magnetar.client import EARLIEST, Backoff, Client, InvalidArgument, Message,
 from magnetar.client._consumer import worker
 from magnetar.client._consumer.worker_task import WorkerTask
 from magnetar.client._fetcher.ack_deadlines import AckDeadlines
-from magnetar.client._fetcher.ack_timeout_fetcher import TimedFeed
+from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from testing.broker_world import eventually
 from testing.scripted_broker import Fate, ScriptedCluster
 
@@ -87,7 +87,7 @@ async def test_an_attempt_whose_time_was_over_does_not_end_the_next_one(queue: Q
         again = await queue.receive(10)
         again.extend(3600)
         source = again.batch.source
-        assert isinstance(source, TimedFeed)
+        assert isinstance(source, AckTimeoutFetcher)
         await queue.nack(first)
         assert source._is_held(again.batch, again.index)
         await queue.ack(first)
@@ -163,9 +163,9 @@ async def test_a_handler_whose_time_is_over_before_it_has_begun_keeps_no_other_f
     def begin_late(worker: WorkerTask, message: Message) -> None:
         begin(worker, message)
         source = message.batch.source
-        assert isinstance(source, TimedFeed)
+        assert isinstance(source, AckTimeoutFetcher)
         if message.id.offset == 0 and not message.redelivery_count:
-            source._give_back_late(message.batch, message.index)
+            source._release_late(message.batch, message.index)
 
     async def handle(message: Message) -> None:
         begun.append((message.payload, message.redelivery_count))

@@ -6,13 +6,13 @@ import asyncio
 
 import pytest
 
-from magnetar.client._fetcher.assignment import Shares
-from magnetar.client._fetcher.assignment_task import SharesTask
+from magnetar.client._fetcher.assignment import ShardAssignment
+from magnetar.client._fetcher.assignment_task import AssignmentTask
 from magnetar.client.errors import InvalidArgument
 
 
 def test_changes_are_told_once() -> None:
-    shares = Shares()
+    shares = ShardAssignment()
     shares.gain(2)
     shares.gain(1)
     assert shares.take_changes() == ([1, 2], [])
@@ -25,14 +25,14 @@ def test_changes_are_told_once() -> None:
 
 
 def test_a_shard_that_was_lost_before_the_user_knew_of_it_is_not_told() -> None:
-    shares = Shares()
+    shares = ShardAssignment()
     shares.gain(1)
     shares.lose(1)
     assert not shares.has_changed
 
 
 def test_a_shard_that_came_back_meanwhile_is_in_both_lists() -> None:
-    shares = Shares()
+    shares = ShardAssignment()
     shares.gain(1)
     shares.take_changes()
     shares.lose(1)
@@ -50,7 +50,7 @@ async def test_a_caller_that_gives_up_cancels_no_call() -> None:
         calls.append((gained, released))
         await may_end.wait()
 
-    task = SharesTask(on_shards, released.append)
+    task = AssignmentTask(on_shards, released.append)
     may_end.set()
     task.gain(1)
     await task.announce()
@@ -78,7 +78,7 @@ async def test_its_error_is_raised_once(is_async: bool) -> None:
     async def fail_later(gained: list[int], released: list[int]) -> None:
         fail(gained, released)
 
-    task = SharesTask(fail_later if is_async else fail, lambda shard: None)
+    task = AssignmentTask(fail_later if is_async else fail, lambda shard: None)
     task.gain(1)
     with pytest.raises(KeyError):
         await task.announce()
@@ -87,4 +87,4 @@ async def test_its_error_is_raised_once(is_async: bool) -> None:
 
 def test_something_that_is_no_function_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="on_shards must be a function"):
-        SharesTask([1], lambda shard: None)  # type: ignore[arg-type]
+        AssignmentTask([1], lambda shard: None)  # type: ignore[arg-type]

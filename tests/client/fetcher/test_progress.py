@@ -36,7 +36,7 @@ class Consumer:
 
     def __init__(self, position: Any) -> None:
         self.position = position
-        self.inbox: list[Delivered] = []
+        self.receive_queue: list[Delivered] = []
         self.got: list[int] = []
         self.last: Any = None
 
@@ -49,17 +49,17 @@ class Consumer:
         self.forget(void)
         if new is not None:
             indices = selection.indices(new, BATCH)
-            self.inbox.append(Delivered(first, indices, self.position.generation, hold))
+            self.receive_queue.append(Delivered(first, indices, self.position.generation, hold))
         return void
 
     def forget(self, void: Void) -> Void:
         if void is not Void.NONE:
-            self.inbox.clear()
+            self.receive_queue.clear()
         return void
 
     def take(self) -> Any:
         """The user gets the next batch."""
-        batch: Any = self.inbox.pop(0)
+        batch: Any = self.receive_queue.pop(0)
         self.position.took(batch, len(batch))
         self.got += batch.offsets
         return batch
@@ -102,7 +102,7 @@ class TestStream:
         assert stream.open(0, epoch=1) is Void.NONE
         for first in (0, 10, 20, 30):
             stream.deliver(first)
-        while stream.inbox:
+        while stream.receive_queue:
             stream.take()
         assert stream.got == list(range(40))
 
@@ -130,7 +130,7 @@ class TestStream:
         stream.take()
         assert stream.open(0, epoch=2, active=False) is Void.BUFFERED
         assert stream.deliver(0, epoch=3) is Void.NONE
-        assert not stream.inbox  # the user has it
+        assert not stream.receive_queue  # the user has it
         stream.deliver(10, epoch=3)
         stream.take()
         assert stream.got == list(range(20))
@@ -167,7 +167,7 @@ class TestStream:
         batch = stream.take()
         stream.deliver(10)
         assert stream.deliver(0, epoch=2) is Void.ALL
-        assert [one.first_offset for one in stream.inbox] == [0]
+        assert [one.first_offset for one in stream.receive_queue] == [0]
         assert not stream.position.ack(batch, 9)
 
     def test_the_answer_to_an_acknowledgement_from_before_a_move_does_not_raise_the_floor(
@@ -185,11 +185,11 @@ class TestStream:
         seek = stream.seek()
         stream.deliver(10)
         stream.deliver(20, epoch=2)  # another client seeks, too
-        assert not stream.inbox
+        assert not stream.receive_queue
         assert not stream.position.ack(batch, 9)
         stream.position.seeked(seek, 5, 3)
         stream.deliver(30, epoch=2)
-        assert not stream.inbox
+        assert not stream.receive_queue
         stream.deliver(0, epoch=3)
         assert stream.take().offsets == [5, 6, 7, 8, 9]
 
@@ -200,7 +200,7 @@ class TestStream:
         assert stream.open(0, epoch=1) is Void.NONE
         stream.deliver(0)
         stream.deliver(10)
-        assert not stream.inbox
+        assert not stream.receive_queue
         stream.position.seeked(seek, 10, 2)
         stream.deliver(10, epoch=2)
         assert stream.take().offsets == list(range(10, 20))
@@ -210,7 +210,7 @@ class TestStream:
         first, second = stream.seek(), stream.seek()
         stream.position.seeked(first, 50, 2)
         stream.deliver(50, epoch=2)
-        assert not stream.inbox
+        assert not stream.receive_queue
         stream.position.seeked(second, 10, 3)
         stream.deliver(10, epoch=3)
         assert stream.take().offsets[0] == 10
@@ -264,7 +264,7 @@ class TestQueue:
         queue.position.ack_batch(queue.take())
         queue.open(0, epoch=1)
         queue.deliver(0, redelivered=True)
-        assert not queue.inbox
+        assert not queue.receive_queue
 
     def test_a_message_is_acknowledged_or_given_back_once(self, queue: Consumer) -> None:
         queue.deliver(0)
@@ -282,7 +282,7 @@ class TestQueue:
         seek = queue.seek()
         queue.open(0, epoch=1)
         queue.deliver(10)
-        assert not queue.inbox
+        assert not queue.receive_queue
         assert queue.position.held() == []
         assert not queue.position.ack(batch, 0)
         queue.position.seeked(seek, 0, 2)
@@ -341,7 +341,7 @@ class TestSeeksOfTheWholeSubscription:
         assert consumer.forget(consumer.position.seek_above(1)) is Void.ALL
         assert not consumer.position.ack(batch, 0)
         consumer.deliver(10)
-        assert not consumer.inbox
+        assert not consumer.receive_queue
         consumer.forget(consumer.position.sought(2, 1))
         consumer.deliver(0, epoch=2)
         assert consumer.take().offsets == list(range(10))
@@ -370,7 +370,7 @@ def test_a_reader_keeps_its_position_and_ends_at_its_stop() -> None:
     reader.deliver(20)
     assert reader.position.finished
     reader.deliver(30)
-    assert [offset for batch in reader.inbox for offset in batch.offsets] == list(range(3, 25))
+    assert [offset for batch in reader.receive_queue for offset in batch.offsets] == list(range(3, 25))
 
 
 def test_a_reader_is_behind_what_was_lost_before_a_delivery() -> None:
@@ -380,4 +380,4 @@ def test_a_reader_is_behind_what_was_lost_before_a_delivery() -> None:
     reader.deliver(20)
     assert reader.position.finished
     assert reader.take().offsets == list(range(10))
-    assert not reader.inbox
+    assert not reader.receive_queue

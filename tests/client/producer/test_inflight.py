@@ -175,7 +175,7 @@ def test_a_duplicate_ends_with_the_offsets_of_the_original_once_that_is_stored(c
     chain.opened(-1, [], WINDOW)
     send(chain, 0, 4)
     again = make(2, 2, numbered=True)
-    assert chain.answer_later(again) == []
+    assert chain.respond_later(again) == []
     assert again in chain.store(StoredSequences(0, 3, 10))
     assert [again.offset_of(i) for i in range(2)] == [12, 13]
 
@@ -186,8 +186,8 @@ def test_a_duplicate_of_something_older_than_sixteen_batches_has_no_offset(chain
         send(chain, number)
         chain.store(StoredSequences(number, number, 100 + number))
     old, young = make(2, 1, numbered=True), make(10, 1, numbered=True)
-    assert chain.answer_later(old) == [old]
-    assert chain.answer_later(young) == [young]
+    assert chain.respond_later(old) == [old]
+    assert chain.respond_later(young) == [young]
     assert (old.offset_of(0), young.offset_of(0)) == (None, 110)
 
 

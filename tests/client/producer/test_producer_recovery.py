@@ -238,7 +238,7 @@ async def test_keyless_messages_leave_a_shard_that_is_silent(cluster: ScriptedCl
             await producer.send(b"first", key=key_in(shard))
         cluster.on_batch = lambda shard, header: Fate.DROP if shard is silent else Fate.STORE
         waiting = producer.send_nowait(b"waits", key=key_in(silent))
-        producer._lanes._lanes[silent.shard_id]._progress_at -= SILENCE_S
+        producer._router._router[silent.shard_id]._progress_at -= SILENCE_S
         async with asyncio.timeout(PROMPT_S):
             ids = [await producer.send(b"x") for _ in range(20)]
         assert {id.shard for id in ids} == {other.shard_id}
@@ -269,16 +269,16 @@ async def test_a_shard_that_answers_slowly_but_steadily_is_waited_for(
     async with connecting(2.0) as client, client.producer("clicks", batching=SINGLE) as producer:
         cluster.window_bytes = 1
         loop = asyncio.get_running_loop()
-        answers: list[object] = []
+        responses: list[object] = []
         for broker in cluster.brokers:
             original = broker._stored
-            broker._stored = lambda *args, original=original: answers.append(  # type: ignore[method-assign]
+            broker._stored = lambda *args, original=original: responses.append(  # type: ignore[method-assign]
                 loop.call_later(0.15, original, *args)
             )
         begin = loop.time()
         await producer.send_many([b"%d" % number for number in range(16)])
         assert loop.time() - begin > 2.2
-    assert len(answers) == 16
+    assert len(responses) == 16
 
 
 async def test_no_broker_at_all_is_a_clear_error(connecting: Callable[[float], Client], broker: ScriptedBroker) -> None:
@@ -293,10 +293,10 @@ async def test_the_window_bounds_what_is_under_way(cluster: ScriptedCluster, cli
     cluster.window_bytes = 3000
     unanswered: list[int] = []
     async with client.producer("clicks", batching=SINGLE) as producer:
-        (lane,) = producer._lanes._row
+        (shard_producer,) = producer._router._row
 
         def look(shard: Shard, header: BatchHeader) -> Fate:
-            unanswered.append(lane.chain.unanswered)
+            unanswered.append(shard_producer.chain.unanswered)
             return Fate.STORE
 
         cluster.on_batch = look

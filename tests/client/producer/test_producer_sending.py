@@ -23,7 +23,7 @@ from magnetar.client import (
     QueueFull,
     Receipt,
 )
-from magnetar.client._producer.shard_producer import BATCHES_IN_FLIGHT, Lane
+from magnetar.client._producer.shard_producer import BATCHES_IN_FLIGHT, ShardProducer
 from magnetar.client._producer.validation import MESSAGE_BYTES_MAX
 from magnetar.wire.batch import BatchHeader
 from testing.scripted_broker import Fate, ScriptedBroker, ScriptedCluster, Shard, error
@@ -346,9 +346,11 @@ async def test_many_messages_that_wait_for_room_end_a_linger_once(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each time would send a small frame at once, instead of gathering batches for a larger one."""
-    flushed: list[Lane] = []
-    flush = Lane.flush
-    monkeypatch.setattr(Lane, "flush", lambda lane: (flushed.append(lane), flush(lane)))
+    flushed: list[ShardProducer] = []
+    flush = ShardProducer.flush
+    monkeypatch.setattr(
+        ShardProducer, "flush", lambda shard_producer: (flushed.append(shard_producer), flush(shard_producer))
+    )
     async with client.producer("clicks", batching=Batching(linger=LINGER_S), max_pending_bytes=100) as producer:
         sending = [asyncio.create_task(producer.send(bytes(80))) for _ in range(9)]
         await asyncio.sleep(0)
@@ -371,11 +373,11 @@ async def test_no_batch_lingers_when_a_message_finds_no_room(client: Client) -> 
 async def test_a_batch_may_linger_longer_than_the_clients_timeout(client: Client) -> None:
     async with client.producer("clicks", batching=Batching(linger=LINGER_S)) as producer:
         receipt = producer.send_nowait(b"x")
-        (lane,) = producer._lanes._row
-        lane._progress_at -= 1000.0
-        lane._check_progress()
+        (shard_producer,) = producer._router._row
+        shard_producer._progress_at -= 1000.0
+        shard_producer._check_progress()
         assert not receipt.done()
-        assert not lane.silent
+        assert not shard_producer.silent
 
 
 async def test_send_nowait_refuses_what_is_over_budget_and_send_waits_in_order(

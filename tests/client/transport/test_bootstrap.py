@@ -11,7 +11,7 @@ import pytest
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._transport import bootstrap
 from magnetar.client._transport.bootstrap import Brokers
-from magnetar.client._transport.broker_error import REFUSED, BrokerRefusal, unavailable
+from magnetar.client._transport.broker_error import REFUSED, BrokerError, unavailable
 from magnetar.client.admin import BookieServers, BrokerServers
 from magnetar.client.errors import OrderRefused
 from magnetar.v1 import admin_pb2, repair_pb2
@@ -59,7 +59,7 @@ class EndingBroker:
             return admin_pb2.ListBookiesResponse(bookies=bookies).SerializeToString()
         request = repair_pb2.DecommissionBookieRequest.FromString(data)
         if request.bookie_id not in self.bookies:
-            raise BrokerRefusal(REFUSED, "there is no such bookie")
+            raise BrokerError(REFUSED, "there is no such bookie")
         if not request.dry_run:
             self.bookies.remove(request.bookie_id)
             raise unavailable("the connection broke")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from magnetar.client._transport.broker_error import PROTOCOL_VIOLATION, BrokerRefusal
+from magnetar.client._transport.broker_error import PROTOCOL_VIOLATION, BrokerError
 from magnetar.client._transport.connection import ProduceStream
 from magnetar.v1 import broker_pb2
 
@@ -26,7 +26,7 @@ class SilentRpc:
 async def test_columns_of_different_lengths_are_a_violation_of_the_protocol() -> None:
     stream = ProduceStream(SilentRpc(), "broker:1", lambda: None)  # type: ignore[arg-type]
     frame = broker_pb2.ProduceResponse(stored=broker_pb2.StoredBatches(handles=[1, 2], first_sequences=[0]))
-    with pytest.raises(BrokerRefusal) as refused:
+    with pytest.raises(BrokerError) as refused:
         stream._receive(frame.SerializeToString())
     assert refused.value.reason == PROTOCOL_VIOLATION
     await asyncio.wait([stream.stop()])

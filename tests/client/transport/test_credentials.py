@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from magnetar.client import InvalidArgument, connect
-from magnetar.client._transport.broker_error import UNAUTHENTICATED, BrokerRefusal
+from magnetar.client._transport.broker_error import UNAUTHENTICATED, BrokerError
 from magnetar.client._transport.contexts import ClientContext, client_context
 from magnetar.client._transport.credentials import Credentials, TokenSource, credentials
 from magnetar.node.certificates import KeyPair, new_authority
@@ -143,12 +143,12 @@ async def test_a_function_may_be_a_coroutine() -> None:
 
 
 async def test_a_function_that_fails_is_named_at_once_and_waited_for_later() -> None:
-    answers = iter(["first"])
-    source = TokenSource(lambda: next(answers, None) or 1 // 0)
+    responses = iter(["first"])
+    source = TokenSource(lambda: next(responses, None) or 1 // 0)
     assert await source.current() == "first"
-    with pytest.raises(BrokerRefusal, match="ZeroDivisionError") as later:
+    with pytest.raises(BrokerError, match="ZeroDivisionError") as later:
         await source.instead_of("first")
     assert not later.value.final
-    with pytest.raises(BrokerRefusal, match="ZeroDivisionError") as at_once:
+    with pytest.raises(BrokerError, match="ZeroDivisionError") as at_once:
         await TokenSource(lambda: 1 // 0).current()
     assert at_once.value.reason == UNAUTHENTICATED

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 
 from magnetar.client import EARLIEST, LATEST, Batching, Client, ClusterUnavailable, InvalidArgument, connect
-from magnetar.client._producer import router as client_lanes
+from magnetar.client._producer import router as client_shard_producers
 from magnetar.client._transport.lookup import Layout
-from magnetar.client.consumer import intake_of
+from magnetar.client.consumer import topic_consumer_of
 from magnetar.client.positions import Edge
 from magnetar.wire.batch import BatchHeader
 from magnetar.wire.slots import slot_of
@@ -145,12 +145,12 @@ async def test_an_older_layout_changes_nothing(cluster: ScriptedCluster, client:
     topic = cluster.create("clicks", shards=2)
     topic.epoch = 5
     async with client.producer("clicks") as producer:
-        lanes = list(producer._lanes._row)
+        shard_producers = list(producer._router._row)
         topic.epoch = 4
         cluster.add_shard(topic, 0, 65535)
-        refresh: Callable[[str], object] = producer._lanes._cluster.layouts.refresh
+        refresh: Callable[[str], object] = producer._router._cluster.layouts.refresh
         await refresh("public/default/clicks")  # type: ignore[misc]
-        assert producer._lanes._row == lanes
+        assert producer._router._row == shard_producers
 
 
 async def test_clients_go_on_in_a_topic_that_was_split_deleted_and_created_again(
@@ -163,7 +163,7 @@ async def test_clients_go_on_in_a_topic_that_was_split_deleted_and_created_again
         client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer,
     ):
         again = cluster.create("clicks")
-        refresh = producer._lanes._cluster.layouts.refresh
+        refresh = producer._router._cluster.layouts.refresh
         await refresh(topic.name)
         message_id = await producer.send(b"0", key="k")
         assert message_id.shard == serving(again, "k").shard_id
@@ -187,15 +187,15 @@ async def test_a_message_is_stored_once_although_a_broker_still_reports_the_dele
     async with client.producer("clicks", batching=Batching(max_messages=1)) as producer:
         again = cluster.create("clicks")
         again.created_us = former.created_us + 1
-        lanes = producer._lanes
-        lanes._adopt(Layout.of(again.layout()))
+        shard_producers = producer._router
+        shard_producers._adopt(Layout.of(again.layout()))
         cluster.on_batch = lambda shard, header: Fate.STORE_SILENTLY if header.previous < 0 else Fate.DROP
         sending = [asyncio.create_task(producer.send(b"%d" % number, key="k")) for number in range(2)]
         await cluster.until(lambda: len(cluster.headers) == 2)
         cluster.on_batch = store
         for topic in (former, again):
-            lanes._adopt(Layout.of(topic.layout()))
-            lanes._use_next()
+            shard_producers._adopt(Layout.of(topic.layout()))
+            shard_producers._use_next()
         await asyncio.gather(*sending)
         assert serving(again, "k").payloads() == [b"0", b"1"]
 
@@ -212,12 +212,12 @@ async def test_no_acknowledgement_counts_as_stored_because_a_broker_reports_the_
         messages = [await consumer.receive(5) for _ in range(2)]
         cluster.on_ack = lambda: Fate.DROP
         unconfirmed = consumer.ack(messages[0])
-        intake_of(consumer)._adopt(Layout.of(former.layout()))
+        topic_consumer_of(consumer)._adopt(Layout.of(former.layout()))
         for acknowledgement in (unconfirmed, consumer.ack(messages[1])):
             with pytest.raises(ClusterUnavailable, match="another topic of this name"):
                 await acknowledgement
         cluster.on_ack = lambda: Fate.STORE
-        intake_of(consumer)._adopt(Layout.of(again.layout()))
+        topic_consumer_of(consumer)._adopt(Layout.of(again.layout()))
         assert (await consumer.receive(5)).payload == b"0"
 
 
@@ -231,7 +231,7 @@ async def test_what_was_acknowledged_in_a_topic_that_is_created_again_raises_not
         messages = [await consumer.receive(5) for _ in range(2)]
         cluster.on_ack = lambda: Fate.DROP
         unconfirmed = consumer.ack(messages[0])
-        intake_of(consumer)._adopt(Layout.of(cluster.create("clicks").layout()))
+        topic_consumer_of(consumer)._adopt(Layout.of(cluster.create("clicks").layout()))
         await unconfirmed
         await consumer.ack(messages[1])
 
@@ -246,9 +246,9 @@ async def test_a_reader_goes_on_where_it_was_although_a_broker_reports_the_delet
     async with client.producer("clicks") as producer, client.reader("clicks", start=start) as reader:
         await producer.send(b"0")
         assert (await reader.receive(5)).payload == b"0"
-        reader._intake._adopt(Layout.of(former.layout()))
+        reader._topic_consumer._adopt(Layout.of(former.layout()))
         await producer.send(b"1")
-        reader._intake._adopt(Layout.of(again.layout()))
+        reader._topic_consumer._adopt(Layout.of(again.layout()))
         assert (await reader.receive(5)).payload == b"1"
 
 
@@ -312,12 +312,12 @@ async def pushing() -> AsyncIterator[ScriptedCluster]:
     await cluster.stop()
 
 
-@pytest.mark.parametrize("answers", [True, False])
+@pytest.mark.parametrize("responses", [True, False])
 async def test_a_new_layout_waits_for_the_answers_of_closed_shards_for_a_while(
-    pushing: ScriptedCluster, monkeypatch: pytest.MonkeyPatch, answers: bool
+    pushing: ScriptedCluster, monkeypatch: pytest.MonkeyPatch, responses: bool
 ) -> None:
     """What is stored in the parent would lose its offset if it moved first. Newer messages come behind it."""
-    monkeypatch.setattr(client_lanes, "ANSWERS_S_MAX", 1000.0 if answers else 0.01)
+    monkeypatch.setattr(client_shard_producers, "RESPONSES_S_MAX", 1000.0 if responses else 0.01)
     topic = pushing.create("clicks")
     parent = serving(topic, "k")
     pushing.on_batch = lambda shard, header: Fate.STORE_SILENTLY if shard is parent else Fate.STORE
@@ -326,16 +326,16 @@ async def test_a_new_layout_waits_for_the_answers_of_closed_shards_for_a_while(
         first = producer.send_nowait(b"0", key="k")
         await pushing.until(lambda: len(parent.log) == 1)
         pushing.split(topic, parent)
-        producer._lanes._cluster.layouts.listen(
+        producer._router._cluster.layouts.listen(
             topic.name, lambda layout: adopted.set() if layout.epoch == topic.epoch else None
         )
         pushing.push(topic)
         await adopted.wait()
         second = producer.send_nowait(b"1", key="k")
-        if answers:
+        if responses:
             assert not first.done()
-            pushing.answer(parent)
-        assert (await first).offset == (0 if answers else None)
+            pushing.response(parent)
+        assert (await first).offset == (0 if responses else None)
         assert (await second).offset == 1
     assert serving(topic, "k").payloads() == [b"1"]
 
@@ -346,10 +346,10 @@ async def test_a_batch_that_lingers_for_a_closed_shard_does_not_open_it_again(
     topic = cluster.create("clicks")
     async with client.producer("clicks", batching=Batching(linger=60.0)) as producer:
         receipt = producer.send_nowait(b"0", key="k")
-        (closed,) = producer._lanes._row
+        (closed,) = producer._router._row
         batch = closed.outbox.open
         cluster.split(topic, serving(topic, "k"))
-        await producer._lanes._cluster.layouts.refresh(topic.name)
+        await producer._router._cluster.layouts.refresh(topic.name)
         closed._linger_over(batch)
         assert not closed.started
         await receipt

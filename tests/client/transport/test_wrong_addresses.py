@@ -16,16 +16,16 @@ SSH = b"SSH-2.0-OpenSSH_9.2\r\n"
 
 
 @pytest.fixture
-async def greeting_with(request: pytest.FixtureRequest) -> AsyncIterator[str]:
+async def handshake_with(request: pytest.FixtureRequest) -> AsyncIterator[str]:
     """Address of a server that answers whatever comes with these bytes, and then hangs up."""
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def response(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.write(request.param)
         await writer.drain()
         writer.close()
 
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(response, "127.0.0.1", 0) as server:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
 
@@ -34,9 +34,9 @@ async def first_use(client: Client) -> None:
         pass
 
 
-@pytest.mark.parametrize("greeting_with", [HTTP, SSH], indirect=True, ids=["http", "ssh"])
-async def test_a_port_that_does_not_speak_grpc_is_a_wrong_argument(greeting_with: str) -> None:
-    async with connect(greeting_with) as client:
+@pytest.mark.parametrize("handshake_with", [HTTP, SSH], indirect=True, ids=["http", "ssh"])
+async def test_a_port_that_does_not_speak_grpc_is_a_wrong_argument(handshake_with: str) -> None:
+    async with connect(handshake_with) as client:
         with pytest.raises(InvalidArgument, match="name a broker's port for clients, by default 7650, one below"):
             await client.admin.topics.list()
         with pytest.raises(InvalidArgument, match="instead of gRPC"):
@@ -62,18 +62,18 @@ async def test_a_call_that_only_a_newer_broker_knows_names_the_older_side(client
     assert not isinstance(refused.value, InvalidArgument)
 
 
-@pytest.mark.parametrize("greeting_with", [HTTP], indirect=True, ids=["http"])
-async def test_one_right_address_is_enough(greeting_with: str, broker: ScriptedBroker) -> None:
-    async with connect(f"{greeting_with},{broker.address}") as client:
+@pytest.mark.parametrize("handshake_with", [HTTP], indirect=True, ids=["http"])
+async def test_one_right_address_is_enough(handshake_with: str, broker: ScriptedBroker) -> None:
+    async with connect(f"{handshake_with},{broker.address}") as client:
         await first_use(client)
 
 
-@pytest.mark.parametrize("greeting_with", [HTTP], indirect=True, ids=["http"])
+@pytest.mark.parametrize("handshake_with", [HTTP], indirect=True, ids=["http"])
 async def test_a_broker_that_is_away_is_waited_for_beside_a_wrong_address(
-    greeting_with: str, broker: ScriptedBroker
+    handshake_with: str, broker: ScriptedBroker
 ) -> None:
     await broker.stop()
-    async with connect(f"{greeting_with},{broker.address}", timeout=0.3) as client:
+    async with connect(f"{handshake_with},{broker.address}", timeout=0.3) as client:
         with pytest.raises(ClusterUnavailable):
             await client.admin.topics.list()
 

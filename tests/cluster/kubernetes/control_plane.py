@@ -89,28 +89,28 @@ class ControlPlane:
     def apply(self, path: str, resource: Resource) -> None:
         """Creates or changes it. `path` is what follows the version in its URL."""
         name = path.removesuffix("/status").rpartition("/")[2]
-        answer = self._api.patch(
+        response = self._api.patch(
             _path(resource["apiVersion"], path),
             params={"fieldManager": "test", "force": "true"},
             headers={"Content-Type": "application/apply-patch+yaml"},
             json={**resource, "metadata": {"name": name, **resource.get("metadata", {})}},
         )
-        assert answer.is_success, answer.text
+        assert response.is_success, response.text
 
     def report(self, pod: Resource, status: Resource) -> None:
         """Replaces the status of a pod, unless it was deleted meanwhile."""
-        answer = self._api.patch(
+        response = self._api.patch(
             f"{_path_of(pod)}/status",
             headers={"Content-Type": "application/merge-patch+json"},
             json={"metadata": {"uid": pod["metadata"]["uid"]}, "status": status},
         )
-        assert answer.is_success or answer.status_code in (404, 409), answer.text
+        assert response.is_success or response.status_code in (404, 409), response.text
 
     def remove(self, pod: Resource) -> None:
         """Ends the deletion of a pod. Another one of its name stays."""
         options = {"gracePeriodSeconds": 0, "preconditions": {"uid": pod["metadata"]["uid"]}}
-        answer = self._api.request("DELETE", _path_of(pod), json=options)
-        assert answer.is_success or answer.status_code in (404, 409), answer.text
+        response = self._api.request("DELETE", _path_of(pod), json=options)
+        assert response.is_success or response.status_code in (404, 409), response.text
 
     def define(self, group: str, kind: str) -> None:
         """A kind of an operator that is not installed; it may have any fields."""

@@ -18,7 +18,7 @@ from cluster.network import Network
 NODES = 4
 VOLUMES = 16
 SHOWN_CHARACTERS = 600
-TURN_S = 0.25
+TIME_SLICE_S = 0.25
 PROBE_EVERY_S = 1.0
 RESTART_AFTER_S = 3.0
 
@@ -78,7 +78,7 @@ class Nodes:
     def _run(self) -> None:
         try:
             self._register()
-            while not self._closed.wait(TURN_S):
+            while not self._closed.wait(TIME_SLICE_S):
                 issue_certificates(self._plane)
                 write_hosts(self._plane, self.hosts)
                 secrets = by_name(self._plane.all("v1", "secrets"))
@@ -94,10 +94,10 @@ class Nodes:
 
     def _register(self) -> None:
         """As in clouds, a claim gets its volume when a pod needs it."""
-        room = {"cpu": "64", "memory": "256Gi", "pods": "100"}
+        capacity = {"cpu": "64", "memory": "256Gi", "pods": "100"}
         status = {
-            "capacity": room,
-            "allocatable": room,
+            "capacity": capacity,
+            "allocatable": capacity,
             "addresses": [{"type": "InternalIP", "address": self._network.outside_address}],
             "daemonEndpoints": {"kubeletEndpoint": {"Port": self._streams.server_port}},
         }

@@ -91,8 +91,8 @@ class _Connection(BaseHTTPRequestHandler):
         """One request a connection, which has a stream for errors and then one for data."""
         for stream, request in self._frames():
             if request:
-                answer = subprocess.run(relay, input=request, stdout=subprocess.PIPE, timeout=COMMAND_S).stdout
-                self._send(stream, answer, FIN)
+                response = subprocess.run(relay, input=request, stdout=subprocess.PIPE, timeout=COMMAND_S).stdout
+                self._send(stream, response, FIN)
                 self._send(stream - 2, b"", FIN)
 
     def _frames(self) -> Iterator[tuple[int, bytes]]:

@@ -12,8 +12,8 @@ import pytest
 from magnetar.broker.broker import Broker
 from magnetar.client import EARLIEST, LATEST, Client, DeadLetter
 from magnetar.console.app import create_app
-from magnetar.console.data.query_cache import Answers
-from magnetar.console.http.permissions import Powers
+from magnetar.console.data.query_cache import QueryCache
+from magnetar.console.http.permissions import Permissions
 from testing.broker_world import Cluster
 from testing.console_text import main_text, text_of
 
@@ -22,9 +22,9 @@ MAILER = f"{TOPIC}/subscriptions/mailer"
 HERE = {"Sec-Fetch-Site": "same-origin"}
 
 
-def forms_of(answer: httpx.Response) -> list[dict[str, str]]:
+def forms_of(response: httpx.Response) -> list[dict[str, str]]:
     """The fields of each form in the main part, as a browser would send them."""
-    main = answer.text.partition("<main")[2]
+    main = response.text.partition("<main")[2]
     return [
         {
             unescape(name): unescape(value)
@@ -208,7 +208,7 @@ async def test_other_sites_change_nothing(browser: httpx.AsyncClient, client: Cl
 
 async def test_a_console_that_only_looks_has_no_changes(client: Client, broker: Broker) -> None:
     await client.admin.topics.create("orders")
-    transport = httpx.ASGITransport(create_app(client, Answers(30.0), Powers(changes=False)))
+    transport = httpx.ASGITransport(create_app(client, QueryCache(30.0), Permissions(changes=False)))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as browser:
         for path in (TOPIC, "/brokers", "/storage"):
             assert "/change/" not in (await browser.get(path)).text

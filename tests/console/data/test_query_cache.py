@@ -8,7 +8,7 @@ import pytest
 
 from magnetar.client import TopicNotFound
 from magnetar.console.data import query_cache as module
-from magnetar.console.data.query_cache import ANSWERS_MAX, RETRY_S, SHARE_MIN, Answers, Seen
+from magnetar.console.data.query_cache import RESPONSES_MAX, RETRY_S, SHARE_MIN, QueryCache, Seen
 from testing.clock import Clock
 
 
@@ -17,13 +17,13 @@ class Question:
 
     def __init__(self) -> None:
         self.asked = 0
-        self.may_answer = asyncio.Event()
-        self.may_answer.set()
+        self.may_response = asyncio.Event()
+        self.may_response.set()
         self.error: Exception | None = None
 
     async def __call__(self) -> int:
         self.asked += 1
-        await self.may_answer.wait()
+        await self.may_response.wait()
         if self.error is not None:
             raise self.error
         return self.asked
@@ -31,52 +31,52 @@ class Question:
 
 async def test_an_answer_serves_all_until_it_is_due_again() -> None:
     question, clock = Question(), Clock(100.0, 0.0)
-    answers = Answers(5.0, clock)
-    assert await asyncio.gather(*(answers.get("q", question) for _ in range(100))) == [Seen(1)] * 100
+    responses = QueryCache(5.0, clock)
+    assert await asyncio.gather(*(responses.get("q", question) for _ in range(100))) == [Seen(1)] * 100
     clock.now += 1.9
-    assert await answers.get("q", question) == Seen(1, age_s=pytest.approx(1.9))
+    assert await responses.get("q", question) == Seen(1, age_s=pytest.approx(1.9))
     clock.now += 0.2
-    assert await answers.get("q", question) == Seen(2)
+    assert await responses.get("q", question) == Seen(2)
 
 
 async def test_a_slow_cluster_is_asked_less_often_and_no_page_waits_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PAGE_WAIT_S", 0.01)
     question, clock = Question(), Clock(100.0, 0.0)
-    question.may_answer.clear()
-    answers = Answers(60.0, clock)
-    assert await answers.get("q", question) == Seen(None)
+    question.may_response.clear()
+    responses = QueryCache(60.0, clock)
+    assert await responses.get("q", question) == Seen(None)
     clock.now += 1.0
-    assert await answers.get("q", question) == Seen(None)
+    assert await responses.get("q", question) == Seen(None)
     monkeypatch.setattr(module, "PAGE_WAIT_S", 30.0)
-    question.may_answer.set()
-    assert await answers.get("q", question) == Seen(1)
+    question.may_response.set()
+    assert await responses.get("q", question) == Seen(1)
     clock.now += SHARE_MIN - 0.1
-    assert (await answers.get("q", question)).value == 1
+    assert (await responses.get("q", question)).value == 1
     clock.now += 0.2
-    assert (await answers.get("q", question)).value == 2
+    assert (await responses.get("q", question)).value == 2
 
 
 async def test_an_error_leaves_the_last_answer() -> None:
     question, clock = Question(), Clock(100.0, 0.0)
-    answers = Answers(5.0, clock)
-    await answers.get("q", question)
+    responses = QueryCache(5.0, clock)
+    await responses.get("q", question)
     question.error = TopicNotFound("the topic does not exist")
     clock.now += 3.0
-    assert await answers.get("q", question) == Seen(1, "the topic does not exist", 3.0)
+    assert await responses.get("q", question) == Seen(1, "the topic does not exist", 3.0)
     question.error = None
     clock.now += RETRY_S
-    assert await answers.get("q", question, every_s=30.0) == Seen(3), "names of topics are not missing for 30 s"
+    assert await responses.get("q", question, every_s=30.0) == Seen(3), "names of topics are not missing for 30 s"
     silent = Question()
-    silent.may_answer.clear()
-    assert (await Answers(0.01).get("q", silent)).problem == "the cluster did not answer within 0.01 s"
+    silent.may_response.clear()
+    assert (await QueryCache(0.01).get("q", silent)).problem == "the cluster did not answer within 0.01 s"
 
 
 async def test_memory_is_bounded() -> None:
     question = Question()
-    answers = Answers(5.0)
-    for key in range(ANSWERS_MAX + 10):
-        await answers.get(key, question)
-    assert len(answers._questions) == ANSWERS_MAX
+    responses = QueryCache(5.0)
+    for key in range(RESPONSES_MAX + 10):
+        await responses.get(key, question)
+    assert len(responses._questions) == RESPONSES_MAX
 
 
 async def test_what_is_asked_rarely_may_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,8 +84,8 @@ async def test_what_is_asked_rarely_may_take_long(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(module, "PATIENT_S", 0.3)
     monkeypatch.setattr(module, "PAGE_WAIT_S", 30.0)
     silent = Question()
-    silent.may_answer.clear()
-    assert (await Answers(0.01).get("q", silent, every_s=0.3)).problem == "the cluster did not answer within 0.3 s"
+    silent.may_response.clear()
+    assert (await QueryCache(0.01).get("q", silent, every_s=0.3)).problem == "the cluster did not answer within 0.3 s"
 
 
 async def test_no_page_waits_again_for_what_took_long(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,10 +97,10 @@ async def test_no_page_waits_again_for_what_took_long(monkeypatch: pytest.Monkey
         clock.now += 31.0
         return await question()
 
-    answers = Answers(60.0, clock)
-    assert (await answers.get("q", slow)).value == 1
-    question.may_answer.clear()
+    responses = QueryCache(60.0, clock)
+    assert (await responses.get("q", slow)).value == 1
+    question.may_response.clear()
     clock.now += 31.0 * SHARE_MIN
     async with asyncio.timeout(20.0):
-        assert (await answers.get("q", slow)).value == 1
-    await answers.close()
+        assert (await responses.get("q", slow)).value == 1
+    await responses.close()

@@ -12,7 +12,7 @@ from starlette.types import Receive, Scope, Send
 
 from magnetar.console.app import guarded
 from magnetar.console.http.certificate_renewal import _written
-from magnetar.console.http.permissions import Powers, powers_of
+from magnetar.console.http.permissions import Permissions, permissions_of
 from magnetar.console.http.site import Site, site_of
 from magnetar.console.routes.login_throttle import (
     ADDRESS_CHARACTERS_MAX,
@@ -100,8 +100,8 @@ def test_wrong_attempts_of_one_address_have_a_limit_and_bounded_memory() -> None
 
 
 def test_a_person_is_offered_what_the_token_and_the_console_allow() -> None:
-    def offered(*actions: str, **powers: bool) -> list[bool]:
-        found = powers_of(actions, Powers(**powers))
+    def offered(*actions: str, **permissions: bool) -> list[bool]:
+        found = permissions_of(actions, Permissions(**permissions))
         return [found.changes, found.messages, found.changes and found.servers, found.cluster]
 
     assert offered("view") == [False, False, False, True]

@@ -83,7 +83,7 @@ def console(context: Path, tokens: dict[str, str], folder: Path) -> Iterator[str
     server = tomllib.loads(text)["server"]
     before = os.environ.get("MAGNETAR_CONTEXT")
     os.environ["MAGNETAR_CONTEXT"] = str(context.parent / "console.toml")
-    web = ConsoleServer(server, port, answer_s=PATIENCE_S, team=team)
+    web = ConsoleServer(server, port, response_s=PATIENCE_S, team=team)
     try:
         yield web.start()
     finally:
@@ -106,25 +106,27 @@ def log_in(browser: httpx.Client, token: str, **params: str) -> httpx.Response:
 
 
 def test_without_a_login_there_is_only_the_login(browser: httpx.Client) -> None:
-    answer = browser.get("/topics?q=a")
-    assert answer.url.path == "/login"
-    assert answer.url.params["next"] == "/topics?q=a"
-    assert "Log in You see and change what your token allows" in body_text(answer)
+    response = browser.get("/topics?q=a")
+    assert response.url.path == "/login"
+    assert response.url.params["next"] == "/topics?q=a"
+    assert "Log in You see and change what your token allows" in body_text(response)
     assert browser.get("/", headers={"Sec-Fetch-Dest": "empty"}).status_code == 401
     assert browser.get("/static/console.css").status_code == 200
     assert browser.get("/", headers={"Host": "localhost"}).status_code == 421
 
 
 def test_a_login_is_a_cookie_that_only_this_site_gets(browser: httpx.Client, tokens: dict[str, str]) -> None:
-    answer = browser.post("/login?next=/topics", data={FIELD: tokens["eve"]}, follow_redirects=False)
-    assert (answer.status_code, answer.headers["location"]) == (303, "/topics")
-    cookie = answer.headers["set-cookie"]
+    response = browser.post("/login?next=/topics", data={FIELD: tokens["eve"]}, follow_redirects=False)
+    assert (response.status_code, response.headers["location"]) == (303, "/topics")
+    cookie = response.headers["set-cookie"]
     assert cookie.startswith("__Host-magnetar-")
     assert tokens["eve"] not in cookie
     assert {"HttpOnly", "Secure", "SameSite=lax", "Path=/", "Max-Age=43200"} <= set(cookie.split("; "))
     for elsewhere in ("//evil.example", "https://evil.example", "/\\evil.example", "topics", "/\t/evil.example", "//["):
-        answer = browser.post("/login", params={"next": elsewhere}, data={FIELD: tokens["eve"]}, follow_redirects=False)
-        assert answer.headers["location"] == "/"
+        response = browser.post(
+            "/login", params={"next": elsewhere}, data={FIELD: tokens["eve"]}, follow_redirects=False
+        )
+        assert response.headers["location"] == "/"
 
 
 def test_each_person_sees_what_their_token_allows(browser: httpx.Client, tokens: dict[str, str]) -> None:
@@ -155,7 +157,7 @@ def test_other_sites_cannot_log_in_or_out(browser: httpx.Client, tokens: dict[st
 def test_a_revoked_token_ends_its_login(
     browser: httpx.Client, context: Path, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("magnetar.console.routes.sessions.RIGHTS_S", 0.0)
+    monkeypatch.setattr("magnetar.console.routes.sessions.PERMISSIONS_S", 0.0)
     monkeypatch.setattr("magnetar.console.data.query_cache.SHARE_MIN", 0)
     assert "Topics" in log_in(browser, tokens["leo"], next="/topics").text
     with connect(context=context) as client:
@@ -167,7 +169,7 @@ def test_a_login_ends_when_the_cluster_takes_tokens_for_nothing(
     browser: httpx.Client, context: Path, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else whose token was revoked would stay, and could do everything."""
-    monkeypatch.setattr("magnetar.console.routes.sessions.RIGHTS_S", 0.0)
+    monkeypatch.setattr("magnetar.console.routes.sessions.PERMISSIONS_S", 0.0)
     monkeypatch.setattr("magnetar.console.data.query_cache.SHARE_MIN", 0)
     assert log_in(browser, tokens["ann"]).url.path == "/"
     with connect(context=context) as client:
@@ -183,10 +185,10 @@ def test_wrong_tokens_are_refused_and_then_no_longer_tried(browser: httpx.Client
     """From another address, as a proxy on this machine reports it."""
     browser.headers["X-Forwarded-For"] = "192.0.2.1"
     for wrong in (tokens["eve"][:-1], "", "x" * 20_000, *["nonsense"] * (WRONG_MAX - 3)):
-        answer = log_in(browser, wrong)
-        assert (answer.status_code, "The token is not valid" in answer.text) == (403, True)
-    answer = log_in(browser, tokens["eve"])
-    assert (answer.status_code, "Too many wrong tokens" in answer.text) == (429, True)
+        response = log_in(browser, wrong)
+        assert (response.status_code, "The token is not valid" in response.text) == (403, True)
+    response = log_in(browser, tokens["eve"])
+    assert (response.status_code, "Too many wrong tokens" in response.text) == (429, True)
     browser.headers["X-Forwarded-For"] = "192.0.2.2"
     assert log_in(browser, tokens["eve"]).url.path == "/"
 

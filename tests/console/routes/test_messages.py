@@ -15,8 +15,8 @@ from magnetar.client import EARLIEST, Client, MessageId, Schema
 from magnetar.console.app import create_app
 from magnetar.console.data import search_task
 from magnetar.console.data.downloads import DOWNLOADS_AT_ONCE
-from magnetar.console.data.query_cache import SEARCHES_AT_ONCE, Answers
-from magnetar.console.http.permissions import Powers
+from magnetar.console.data.query_cache import SEARCHES_AT_ONCE, QueryCache
+from magnetar.console.http.permissions import Permissions
 from testing.console_text import text_of
 
 MESSAGES = "/topics/public/default/orders/messages"
@@ -30,8 +30,8 @@ async def publish(client: Client, count: int, keys: int = 10) -> list[MessageId]
         return list(await producer.send_many(payloads, [f"user-{number % keys}" for number in range(count)]))
 
 
-def ids_on(answer: httpx.Response) -> list[str]:
-    return re.findall(r'href="/messages/(\d+:\d+)"', answer.text)
+def ids_on(response: httpx.Response) -> list[str]:
+    return re.findall(r'href="/messages/(\d+:\d+)"', response.text)
 
 
 async def test_the_newest_messages_come_first_and_the_search_goes_on(
@@ -42,10 +42,10 @@ async def test_the_newest_messages_come_first_and_the_search_goes_on(
     seen: list[str] = []
     path = MESSAGES
     for _ in range(3):
-        answer = await browser.get(path)
-        assert "of 120 messages in 2 shards" in answer.text
-        seen += ids_on(answer)
-        further = re.search(r'href="([^"]+)">Search older', answer.text)
+        response = await browser.get(path)
+        assert "of 120 messages in 2 shards" in response.text
+        seen += ids_on(response)
+        further = re.search(r'href="([^"]+)">Search older', response.text)
         path = "" if further is None else further[1].replace("&amp;", "&")
     assert path == ""
     assert (len(seen), set(seen)) == (120, sent)
@@ -57,13 +57,13 @@ async def test_a_search_forwards_goes_on_in_shards_that_were_split_since(
 ) -> None:
     await client.admin.topics.create("orders")
     sent = await publish(client, 60)
-    answer = await browser.get(MESSAGES, params={"from": "earliest"})
+    response = await browser.get(MESSAGES, params={"from": "earliest"})
     await client.admin.topics.split("orders")
     sent += await publish(client, 20)
-    further = re.search(r'href="([^"]+)">Search newer', answer.text)
+    further = re.search(r'href="([^"]+)">Search newer', response.text)
     assert further is not None
     newer = await browser.get(further[1].replace("&amp;", "&"))
-    assert sorted(ids_on(answer) + ids_on(newer)) == sorted(map(str, sent))
+    assert sorted(ids_on(response) + ids_on(newer)) == sorted(map(str, sent))
 
 
 @pytest.mark.slow
@@ -74,14 +74,14 @@ async def test_a_download_has_what_the_search_finds_whole(browser: httpx.AsyncCl
         large = await producer.send(b"\xff" * 9_000, key="large")
     link = re.search(r'href="([^"]+)">Download', (await browser.get(MESSAGES)).text)
     assert link is not None
-    answer = await browser.get(link[1].replace("&amp;", "&"))
-    lines = [json.loads(line) for line in answer.text.splitlines()]
+    response = await browser.get(link[1].replace("&amp;", "&"))
+    lines = [json.loads(line) for line in response.text.splitlines()]
     assert {line["id"] for line in lines} == {str(id) for id in (*ids, large)}
     [found] = [line for line in lines if line["key"] == "large"]
     assert base64.b64decode(found["payload_base64"]) == b"\xff" * 9_000
-    assert 'filename="orders.jsonl"' in answer.headers["content-disposition"]
-    answer = await browser.get(f"{MESSAGES}/download", params={"from": "earliest", "key": "user-3"})
-    assert [json.loads(line)["key"] for line in answer.text.splitlines()] == ["user-3"] * 12
+    assert 'filename="orders.jsonl"' in response.headers["content-disposition"]
+    response = await browser.get(f"{MESSAGES}/download", params={"from": "earliest", "key": "user-3"})
+    assert [json.loads(line)["key"] for line in response.text.splitlines()] == ["user-3"] * 12
     elsewhere = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "document"}
     assert (await browser.get(f"{MESSAGES}/download", headers=elsewhere)).status_code == 404
     assert (await browser.get(f"{MESSAGES}/download", params={"from": "soon"})).status_code == 503
@@ -117,8 +117,8 @@ async def test_a_search_by_key_text_place_or_time(browser: httpx.AsyncClient, cl
     assert "in 1 shard," in by_key
     assert re.findall(r"\{&#34;order&#34;: (\d+)\}", by_key) == ["23"]
     begun = ids[30]
-    answer = await browser.get(MESSAGES, params={"from": str(begun)})
-    assert ids_on(answer) == [str(id) for id in ids[30:] if id.shard == begun.shard]
+    response = await browser.get(MESSAGES, params={"from": str(begun)})
+    assert ids_on(response) == [str(id) for id in ids[30:] if id.shard == begun.shard]
     assert len(
         ids_on(await browser.get(MESSAGES, params={"from": "2020-01-01 10:00", "shard": str(begun.shard)}))
     ) == sum(id.shard == begun.shard for id in ids)
@@ -135,8 +135,8 @@ async def test_a_message_is_found_by_its_id(browser: httpx.AsyncClient, client: 
     await client.admin.topics.create("orders")
     await client.admin.subscriptions.create("orders", "mailer", start=EARLIEST)
     first, second = await publish(client, 2)
-    answer = await browser.get("/search", params={"q": f" {second} "})
-    assert answer.headers["location"] == f"/messages/{second}"
+    response = await browser.get("/search", params={"q": f" {second} "})
+    assert response.headers["location"] == f"/messages/{second}"
     page = await text_of(browser, f"/messages/{second}")
     assert "key user-1, 12 B" in page
     assert "mailer waiting 1 - -" in page
@@ -188,15 +188,15 @@ async def test_a_download_takes_no_more_memory_than_a_search(
 ) -> None:
     await publish(client, 300)
     monkeypatch.setattr(search_task, "BYTES_MAX", 10_000)
-    answer = await browser.get(f"{MESSAGES}/download")
-    assert 10_000 < len(answer.content) < 20_000
-    assert 'filename="orders-part.jsonl"' in answer.headers["content-disposition"]
+    response = await browser.get(f"{MESSAGES}/download")
+    assert 10_000 < len(response.content) < 20_000
+    assert 'filename="orders-part.jsonl"' in response.headers["content-disposition"]
 
 
 async def test_few_downloads_are_under_way(client: Client) -> None:
     """A browser that has paused one keeps its place."""
     await publish(client, 1)
-    app, paused, goes_on = create_app(client, Answers(30.0)), asyncio.Semaphore(0), asyncio.Event()
+    app, paused, goes_on = create_app(client, QueryCache(30.0)), asyncio.Semaphore(0), asyncio.Event()
     path = f"{MESSAGES}/download"
     scope = {"type": "http", "method": "GET", "path": path, "headers": [(b"host", b"localhost")], "query_string": b""}
 
@@ -213,8 +213,8 @@ async def test_few_downloads_are_under_way(client: Client) -> None:
         downloads.append(asyncio.create_task(app(dict(scope), receive, send)))
         await paused.acquire()
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as browser:
-        answer = await browser.get(path)
-        assert (answer.status_code, "downloads run already" in answer.text) == (503, True)
+        response = await browser.get(path)
+        assert (response.status_code, "downloads run already" in response.text) == (503, True)
         goes_on.set()
         await asyncio.gather(*downloads)
         assert (await browser.get(path)).status_code == 200
@@ -232,7 +232,7 @@ async def test_searches_have_limits(
     monkeypatch.setattr(search_task, "WINDOW_BYTES_MAX", 1)
     assert len(ids_on(await browser.get(MESSAGES))) > 0, "messages that are larger than expected come one by one"
     busy = await asyncio.gather(*(browser.get(MESSAGES) for _ in range(SEARCHES_AT_ONCE + 1)))
-    assert sum("3 searches run already" in answer.text for answer in busy) == 1
+    assert sum("3 searches run already" in response.text for response in busy) == 1
 
 
 async def test_the_newest_messages_can_be_followed(browser: httpx.AsyncClient, client: Client) -> None:
@@ -248,15 +248,15 @@ async def test_the_newest_messages_can_be_followed(browser: httpx.AsyncClient, c
 
 async def test_another_site_starts_no_search(browser: httpx.AsyncClient, client: Client) -> None:
     await publish(client, 1)
-    answer = await browser.get(MESSAGES, params={"key": "user-0"}, headers={"Sec-Fetch-Site": "cross-site"})
-    assert "Another site has filled in this form" in answer.text
-    assert 'value="user-0"' in answer.text
-    assert ids_on(answer) == []
+    response = await browser.get(MESSAGES, params={"key": "user-0"}, headers={"Sec-Fetch-Site": "cross-site"})
+    assert "Another site has filled in this form" in response.text
+    assert 'value="user-0"' in response.text
+    assert ids_on(response) == []
 
 
 async def test_a_console_without_messages_still_finds_them(client: Client) -> None:
     [id] = await publish(client, 1)
-    transport = httpx.ASGITransport(create_app(client, Answers(30.0), Powers(messages=False)))
+    transport = httpx.ASGITransport(create_app(client, QueryCache(30.0), Permissions(messages=False)))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as browser:
         assert (await browser.get(MESSAGES)).status_code == 404
         assert (await browser.get(f"/messages/{id}/payload")).status_code == 404

@@ -14,7 +14,7 @@ from magnetar.client import EARLIEST, Client, ConsumerDescription, SubscriptionD
 from magnetar.console.app import create_app
 from magnetar.console.data.history import TrafficHistory
 from magnetar.console.data.history_clock import now_s
-from magnetar.console.data.query_cache import Answers
+from magnetar.console.data.query_cache import QueryCache
 from testing.broker_world import PATIENCE_S, Cluster, eventually
 from testing.console_text import text_of
 
@@ -44,10 +44,10 @@ async def test_problems_come_first_with_commands_to_copy(
     async with asyncio.timeout(PATIENCE_S):
         while not (await client.admin.cluster.health()).problems:
             pass
-    answer = (await browser.get("/")).text
-    assert answer.index("<strong>Problem</strong>") < answer.index("Brokers</h2>")
-    assert "bookie bookie2 has no session" in answer
-    assert "<code>magnetar cluster repair --on</code>" in answer
+    response = (await browser.get("/")).text
+    assert response.index("<strong>Problem</strong>") < response.index("Brokers</h2>")
+    assert "bookie bookie2 has no session" in response
+    assert "<code>magnetar cluster repair --on</code>" in response
 
 
 async def test_a_disk_that_fills_comes_first_with_what_keeps_its_space(
@@ -104,9 +104,9 @@ async def test_looking_for_a_topic_creates_none(browser: httpx.AsyncClient, clie
 @pytest.mark.parametrize("hostile", ["<script>alert(1)</script>", '"><img src=x>', "\u202egnp.exe", "a\rdata: b"])
 async def test_text_of_users_stays_text(browser: httpx.AsyncClient, hostile: str) -> None:
     for path in ("/topics", "/topics/a/b/c/subscriptions/x"):
-        answer = (await browser.get(path, params={"q": hostile})).text
-        assert hostile not in answer
-        assert "<img" not in answer
+        response = (await browser.get(path, params={"q": hostile})).text
+        assert hostile not in response
+        assert "<img" not in response
     name = hostile.replace("/", "").replace("\r", "%0D")
     assert hostile not in (await browser.get(f"/topics/a/b/{name}")).text
 
@@ -114,9 +114,9 @@ async def test_text_of_users_stays_text(browser: httpx.AsyncClient, hostile: str
 @pytest.mark.parametrize("host", ["evil.example", "evil.example:7640", "127.0.0.1.evil.example", "", "10.0.0.1:7640"])
 async def test_only_names_of_this_machine_are_answered(browser: httpx.AsyncClient, host: str) -> None:
     """Else a web page whose name resolves to 127.0.0.1 could read the cluster."""
-    answer = await browser.get("/", headers={"Host": host})
-    assert answer.status_code == 421
-    assert "magnetar" not in answer.text.lower()
+    response = await browser.get("/", headers={"Host": host})
+    assert response.status_code == 421
+    assert "magnetar" not in response.text.lower()
 
 
 async def test_other_sites_link_to_pages_and_load_none_as_images(browser: httpx.AsyncClient) -> None:
@@ -128,17 +128,17 @@ async def test_other_sites_link_to_pages_and_load_none_as_images(browser: httpx.
 
 async def test_every_answer_forbids_foreign_scripts_and_frames(browser: httpx.AsyncClient) -> None:
     for path, code in (("/", 200), ("/static/console.js", 200), ("/static/../app.py", 404), ("/none", 404)):
-        answer = await browser.get(path)
-        assert answer.status_code == code
-        assert "default-src 'none'; frame-ancestors 'none'" in answer.headers["content-security-policy"]
-        assert answer.headers["cache-control"] == "no-store"
+        response = await browser.get(path)
+        assert response.status_code == code
+        assert "default-src 'none'; frame-ancestors 'none'" in response.headers["content-security-policy"]
+        assert response.headers["cache-control"] == "no-store"
     assert (await browser.post("/")).status_code == 405
 
 
 @pytest.mark.slow
 async def test_traffic_and_what_keeps_the_space_are_shown_with_their_past(client: Client, broker: Broker) -> None:
-    answers, history = Answers(PATIENCE_S), TrafficHistory()
-    transport = httpx.ASGITransport(create_app(client, answers, history=history))
+    responses, history = QueryCache(PATIENCE_S), TrafficHistory()
+    transport = httpx.ASGITransport(create_app(client, responses, history=history))
     await client.admin.topics.create("orders")
     await client.admin.subscriptions.create("orders", "billing", start=EARLIEST)
     async with client.producer("orders") as producer, asyncio.timeout(PATIENCE_S):
@@ -155,7 +155,7 @@ async def test_traffic_and_what_keeps_the_space_are_shown_with_their_past(client
             r"Busiest topics .* orders \d+ .* Furthest behind .* orders / billing \d+ ", await text_of(browser, "/")
         )
         assert re.search(r"What keeps the space .* orders / billing \d+\.\d KiB", await text_of(browser, "/storage"))
-    await answers.close()
+    await responses.close()
 
 
 @pytest.mark.parametrize("hostile", ["<script>alert(1)</script>", "$(reboot)", "\u202egnp.exe", "a\rdata: b"])
@@ -164,15 +164,15 @@ async def test_names_of_clients_stay_text(client: Client, hostile: str) -> None:
     consumer = ConsumerDescription(hostile, 1, True, 0, 0, 0, hostile)
     described = SubscriptionDescription("s", "queue", 0, 0, 0.0, (), (consumer,), ())
 
-    async def answer() -> SubscriptionDescription:
+    async def response() -> SubscriptionDescription:
         return described
 
-    answers = Answers(PATIENCE_S)
-    await answers.get(("subscription", "a/b/c", "s"), answer, every_s=3600.0)
-    transport = httpx.ASGITransport(create_app(client, answers))
+    responses = QueryCache(PATIENCE_S)
+    await responses.get(("subscription", "a/b/c", "s"), response, every_s=3600.0)
+    transport = httpx.ASGITransport(create_app(client, responses))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as browser:
         shown = (await browser.get("/topics/a/b/c/subscriptions/s")).text
-    await answers.close()
+    await responses.close()
     assert '<td data-column="consumer"' in shown
     assert hostile not in shown or hostile == "$(reboot)"
     assert hostile not in " ".join(re.findall(r"<code>(.*?)</code>", shown))

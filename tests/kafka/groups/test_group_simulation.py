@@ -25,10 +25,10 @@ class Member:
 
     def step(self, world):
         if self.waits:
-            answer = world.answers.pop(self.waits, None)
-            if answer is not None:
+            response = world.responses.pop(self.waits, None)
+            if response is not None:
                 self.waits = 0
-                self.answered(answer, world)
+                self.answered(response, world)
         elif self.assignment is None:
             self.join(world)
         else:
@@ -44,18 +44,18 @@ class Member:
         self.joined = None
         world.group.join(request, world.now_s)
 
-    def answered(self, answer, world):
-        if answer.error is ErrorCode.MEMBER_ID_REQUIRED:
-            self.member_id = answer.member_id
-        elif answer.error is not ErrorCode.NONE:
-            self.failed(answer.error)
+    def answered(self, response, world):
+        if response.error is ErrorCode.MEMBER_ID_REQUIRED:
+            self.member_id = response.member_id
+        elif response.error is not ErrorCode.NONE:
+            self.failed(response.error)
         elif self.joined is None:
-            self.joined, self.member_id, self.generation = answer, answer.member_id, answer.generation
-            assigned = {member_id: b"%d" % answer.generation for member_id, _, _ in answer.members}
+            self.joined, self.member_id, self.generation = response, response.member_id, response.generation
+            assigned = {member_id: b"%d" % response.generation for member_id, _, _ in response.members}
             self.waits = world.caller()
             world.group.sync(self.waits, self.member_id, self.instance_id, self.generation, assigned, world.now_s)
         else:
-            self.assignment = answer.assignment
+            self.assignment = response.assignment
 
     def failed(self, error):
         if error is not ErrorCode.NONE:
@@ -69,7 +69,7 @@ class World:
     def __init__(self, seed):
         self.rng = random.Random(seed)
         self.group = ConsumerGroup()
-        self.now_s, self.callers, self.answers = 0.0, 0, {}
+        self.now_s, self.callers, self.responses = 0.0, 0, {}
         self.stored, self.storing = GroupRecord(), []
         self.members = []
 
@@ -93,8 +93,8 @@ class World:
             if isinstance(effect, StoreGroup):
                 self.storing.append(effect)
             else:
-                assert effect.caller not in self.answers
-                self.answers[effect.caller] = effect
+                assert effect.caller not in self.responses
+                self.responses[effect.caller] = effect
 
     def disturb(self):
         match self.rng.randrange(6):
@@ -107,7 +107,7 @@ class World:
                 old = self.members[at]
                 self.members[at] = Member(old.name, is_static=old.instance_id is not None)
             case 2:  # The coordinator moves. Its clients repeat what was not answered.
-                self.group, self.storing, self.answers = ConsumerGroup(self.stored, self.now_s), [], {}
+                self.group, self.storing, self.responses = ConsumerGroup(self.stored, self.now_s), [], {}
                 for member in self.members:
                     if member.waits:
                         member.waits, member.joined, member.assignment = 0, None, None
@@ -136,5 +136,5 @@ def test_whatever_happens_the_living_members_share_one_generation_afterwards():
         for member in world.members:
             assert member.assignment == group.members[member.member_id].assignment != b"", seed
         taken = [one.offered_bytes + len(one.assignment) + MEMBER_BYTES for one in group.members.values()]
-        assert group._room.used_bytes == sum(taken), seed
+        assert group._capacity.used_bytes == sum(taken), seed
         assert ConsumerGroup(world.stored).record() == group.record() == world.stored, seed

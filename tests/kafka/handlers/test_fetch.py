@@ -10,7 +10,7 @@ import pytest
 from magnetar.catalog.errors import not_owner
 from magnetar.catalog.partitions import Partitions
 from magnetar.kafka.handlers import fetch, list_offsets
-from magnetar.kafka.network.response_memory import ANSWER_BYTES_LEAST, UNREAD_BYTES_MAX
+from magnetar.kafka.network.response_memory import RESPONSE_BYTES_LEAST, UNREAD_BYTES_MAX
 from magnetar.kafka.partitions import lookup
 from magnetar.kafka.partitions import reader as partition_read
 from magnetar.kafka.partitions.conversion import BATCH_BYTES
@@ -44,10 +44,10 @@ async def test_messages_of_both_doors_are_in_one_order(reader, produce, shard):
     async with produce() as native:
         await native.open(shard.shard_id)
         await native.publish(batch(1, count=2, keys=[b"k", b"k"]))
-        await native.answers(1)
+        await native.responses(1)
         assert await reader.publish(record_batch([b"kafka", KafkaRecord(None, b"k")], codec=1)) == 2
         await native.publish(batch(2, 1, size=3))
-        await native.answers(1)
+        await native.responses(1)
     found = await reader.read(partition_bytes=1 << 20)
     assert [offset for offset, _ in found] == [0, 1, 2, 3, 4]
     assert [(record.value, record.key) for _, record in found] == [
@@ -108,21 +108,21 @@ async def test_a_shard_that_moves_away_ends_the_wait(reader, shard):
 
 
 async def test_an_offset_beyond_the_end_is_out_of_range_only_at_the_owner(reader, shard, monkeypatch):
-    (answer,) = await reader.fetch(7, max_wait_ms=LONG_MS)
-    assert (answer["error_code"], answer["high_watermark"]) == (ErrorCode.OFFSET_OUT_OF_RANGE, -1)
+    (response,) = await reader.fetch(7, max_wait_ms=LONG_MS)
+    assert (response["error_code"], response["high_watermark"]) == (ErrorCode.OFFSET_OUT_OF_RANGE, -1)
 
     async def replaced():
         raise not_owner(shard.shard_id)
 
     monkeypatch.setattr(shard, "check_owned", replaced)
-    (answer,) = await reader.fetch(7, max_wait_ms=LONG_MS)
-    assert answer["error_code"] == ErrorCode.NOT_LEADER_OR_FOLLOWER
+    (response,) = await reader.fetch(7, max_wait_ms=LONG_MS)
+    assert response["error_code"] == ErrorCode.NOT_LEADER_OR_FOLLOWER
 
 
 async def test_a_partition_with_an_error_has_empty_records(reader, shard):
     """Where they are missing, librdkafka cannot read the whole answer, and reads nothing from other partitions."""
-    (answer,) = await reader.fetch(7, max_wait_ms=LONG_MS)
-    assert (answer["error_code"], answer["records"]) == (ErrorCode.OFFSET_OUT_OF_RANGE, ())
+    (response,) = await reader.fetch(7, max_wait_ms=LONG_MS)
+    assert (response["error_code"], response["records"]) == (ErrorCode.OFFSET_OUT_OF_RANGE, ())
 
 
 async def test_an_answer_has_whole_batches_and_at_least_one(reader, shard):
@@ -158,7 +158,7 @@ async def test_others_are_served_while_a_client_gets_very_many_batches(reader, s
 async def test_answers_are_smaller_while_many_clients_do_not_read_theirs(reader, shard):
     """Each keeps its last one in the broker's memory."""
     for number in range(3):
-        await reader.publish(record_batch([b"%d" % number * (ANSWER_BYTES_LEAST // 2)]))
+        await reader.publish(record_batch([b"%d" % number * (RESPONSE_BYTES_LEAST // 2)]))
     assert [offset for offset, _ in await reader.read()] == [0, 1, 2]
     reader.unread.size_bytes = UNREAD_BYTES_MAX + 1
     assert [offset for offset, _ in await reader.read()] == [0]
@@ -168,7 +168,7 @@ async def test_a_large_native_batch_is_converted_once_for_all_groups(reader, pro
     async with produce() as native:
         await native.open(shard.shard_id)
         await native.publish(batch(2 * SLICE, count=2 * SLICE + 1))
-        await native.answers(1)
+        await native.responses(1)
     found = await asyncio.gather(*(reader.read() for _ in range(3)))
     assert [offset for offset, _ in found[0]] == list(range(2 * SLICE + 1))
     assert found[1] == found[2] == found[0]
@@ -188,14 +188,14 @@ async def test_lost_messages_are_passed(reader, shard):
 
 async def test_what_cannot_be_read_has_an_error_of_its_own(reader, shard):
     await reader.publish(record_batch([b"a"]))
-    answers = await reader.fetch(0, 0, 0, max_wait_ms=LONG_MS)
-    assert [answer.get("error_code", 0) for answer in answers] == [0, 0, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION]
+    responses = await reader.fetch(0, 0, 0, max_wait_ms=LONG_MS)
+    assert [response.get("error_code", 0) for response in responses] == [0, 0, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION]
     for topic in ("absent", "no such name"):
-        (answer,) = await reader.fetch(0, topic=topic)
-        assert answer["error_code"] == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        (response,) = await reader.fetch(0, topic=topic)
+        assert response["error_code"] == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     reader.connection.why_refused = lambda *_: "no right"
-    (answer,) = await reader.fetch(0)
-    assert answer["error_code"] == ErrorCode.TOPIC_AUTHORIZATION_FAILED
+    (response,) = await reader.fetch(0)
+    assert response["error_code"] == ErrorCode.TOPIC_AUTHORIZATION_FAILED
     assert (await reader.offset_at(-1))[0] == ErrorCode.TOPIC_AUTHORIZATION_FAILED
 
 
@@ -220,8 +220,8 @@ async def test_a_request_is_answered_in_time_although_many_partitions_cannot_be_
     monkeypatch.setattr(fetch, "READ_AT_ONCE", 1)
     monkeypatch.setattr(fetch, "READ_S", 0.0)
     monkeypatch.setattr(fetch, "READ_ALL_S", 0.0)
-    answers = await reader.fetch(0, 0, max_wait_ms=LONG_MS)
-    assert [answer.get("error_code", 0) for answer in answers] == [ErrorCode.NOT_LEADER_OR_FOLLOWER, 0]
+    responses = await reader.fetch(0, 0, max_wait_ms=LONG_MS)
+    assert [response.get("error_code", 0) for response in responses] == [ErrorCode.NOT_LEADER_OR_FOLLOWER, 0]
 
 
 async def test_shards_that_cannot_be_opened_now_hold_up_the_others_shortly(reader, broker, shard, monkeypatch):
@@ -258,8 +258,8 @@ async def test_shards_for_which_a_request_does_not_wait_are_opened_all_the_same(
     monkeypatch.setattr(fetch, "OPEN_ALL_S", 0.0)
     partitions = [{"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1}]
     asked = [{"topic": name, "partitions": partitions} for name in names]
-    answer = await reader.call(ApiKey.FETCH, topics=asked, min_bytes=1, max_wait_ms=0, max_bytes=1)
-    errors = [partition["error_code"] for topic in answer["responses"] for partition in topic["partitions"]]
+    response = await reader.call(ApiKey.FETCH, topics=asked, min_bytes=1, max_wait_ms=0, max_bytes=1)
+    errors = [partition["error_code"] for topic in response["responses"] for partition in topic["partitions"]]
     assert errors == [ErrorCode.NOT_LEADER_OR_FOLLOWER] * 3
     await eventually(lambda: {shard.topic for shard in broker.served} >= {f"public/default/{name}" for name in names})
 
@@ -282,23 +282,23 @@ async def test_reading_gives_a_topic_its_partitions_and_looking_does_not(broker,
     await broker.topics.create("public/default/elastic", 1)
     elastic = Policy(ScalingPolicy(auto=AutoScaling.ON))
     await broker.topics.change_policy("public/default/elastic", lambda _: elastic)
-    (answer,) = await reader.fetch(0, topic="elastic")
-    assert answer["error_code"] == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    (response,) = await reader.fetch(0, topic="elastic")
+    assert response["error_code"] == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
 async def test_deleted_messages_are_out_of_range(reader, shard):
     await reader.publish(record_batch([b"a", b"b", b"c"]))
     await shard.log.delete_below(2)
-    (answer,) = await reader.fetch(1, max_wait_ms=LONG_MS)
-    assert answer["error_code"] == ErrorCode.OFFSET_OUT_OF_RANGE
-    (answer,) = await reader.fetch(2)
-    assert answer["log_start_offset"] == 2
+    (response,) = await reader.fetch(1, max_wait_ms=LONG_MS)
+    assert response["error_code"] == ErrorCode.OFFSET_OUT_OF_RANGE
+    (response,) = await reader.fetch(2)
+    assert response["log_start_offset"] == 2
     assert (await reader.offset_at(-2), (await reader.offset_at(0))[1]) == ((0, 2, -1), 2)
 
 
 async def test_sessions_are_not_offered(reader):
-    answer = await reader.call(ApiKey.FETCH, session_id=5, topics=[])
-    assert answer == {"error_code": ErrorCode.FETCH_SESSION_ID_NOT_FOUND, "responses": []}
+    response = await reader.call(ApiKey.FETCH, session_id=5, topics=[])
+    assert response == {"error_code": ErrorCode.FETCH_SESSION_ID_NOT_FOUND, "responses": []}
 
 
 # --- ListOffsets ---
@@ -325,7 +325,7 @@ async def test_a_time_is_found_in_and_between_batches(reader, produce, shard):
     async with produce() as native:
         await native.open(shard.shard_id)
         await native.publish(batch(0))
-        await native.answers(1)
+        await native.responses(1)
     assert (await reader.offset_at(-1), await reader.offset_at(-2)) == ((0, 7, -1), (0, 0, -1))
     found = {time: await reader.offset_at(time) for time in (0, 1000, 1001, 3000, 3001, 5001, 7001)}
     assert found == {

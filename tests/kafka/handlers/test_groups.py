@@ -8,7 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from magnetar.broker.broker import system_time_us
-from magnetar.catalog.errors import not_owner, order_refused
+from magnetar.catalog.errors import not_owner, operation_refused
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.kafka.groups import coordinator, group, group_shard
 from magnetar.kafka.groups.codec import encode_offset, offset_key
@@ -39,8 +39,8 @@ async def test_members_share_a_group_and_commit_their_offsets(client, bootstrap)
         assert await follower.commit(5) == ErrorCode.NONE
         assert await leader.committed() == 5
         left = [{"member_id": follower.member_id}]
-        answer = await leader.ask(ApiKey.LEAVE_GROUP, group_id=GROUP, members=left)
-        assert [one["error_code"] for one in answer["members"]] == [ErrorCode.NONE]
+        response = await leader.ask(ApiKey.LEAVE_GROUP, group_id=GROUP, members=left)
+        assert [one["error_code"] for one in response["members"]] == [ErrorCode.NONE]
         assert (await leader.in_group(ApiKey.HEARTBEAT))["error_code"] == ErrorCode.REBALANCE_IN_PROGRESS
         assert await follower.commit(6) == ErrorCode.UNKNOWN_MEMBER_ID
         assert await leader.committed() == 5
@@ -66,11 +66,11 @@ async def test_a_topic_that_was_created_again_has_no_offsets(client, broker):
     assert await client.commit(8) == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     await broker.topics.create("public/default/orders", 1)
     assert await client.committed() == -1
-    answer = await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=None)
-    assert [topic["partitions"] for topic in answer["topics"]] == [[]]
+    response = await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=None)
+    assert [topic["partitions"] for topic in response["topics"]] == [[]]
     assert await client.commit(2) == ErrorCode.NONE
-    answer = await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=None)
-    assert [one["committed_offset"] for topic in answer["topics"] for one in topic["partitions"]] == [2]
+    response = await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=None)
+    assert [one["committed_offset"] for topic in response["topics"] for one in topic["partitions"]] == [2]
 
 
 async def test_a_broker_that_was_replaced_while_it_slept_does_not_say_that_there_is_no_offset(cluster, client, broker):
@@ -85,11 +85,11 @@ async def test_a_broker_that_was_replaced_while_it_slept_does_not_say_that_there
     async with GroupClient(f"127.0.0.1:{second._kafka.port}") as other:
         assert await other.commit(5) == ErrorCode.NONE
     assert broker.ownership.session is not None
-    answer = await client.ask(
+    response = await client.ask(
         ApiKey.OFFSET_FETCH, group_id=GROUP, topics=[{"name": "orders", "partition_indexes": [0]}]
     )
-    assert answer["error_code"] == ErrorCode.NOT_COORDINATOR
-    assert answer["topics"][0]["partitions"][0]["error_code"] == ErrorCode.NOT_COORDINATOR
+    assert response["error_code"] == ErrorCode.NOT_COORDINATOR
+    assert response["topics"][0]["partitions"][0]["error_code"] == ErrorCode.NOT_COORDINATOR
 
 
 async def test_a_group_that_moves_while_offsets_are_asked_for_does_not_seem_to_have_none(client, broker, monkeypatch):
@@ -103,8 +103,8 @@ async def test_a_group_that_moves_while_offsets_are_asked_for_does_not_seem_to_h
     with monkeypatch.context() as moving:
         moving.setattr(ManagedLog, "ask_ownership", lost_meanwhile)
         asked = [{"name": "orders", "partition_indexes": [0]}]
-        answer = await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=asked)
-    assert answer["error_code"] == ErrorCode.NOT_COORDINATOR
+        response = await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=asked)
+    assert response["error_code"] == ErrorCode.NOT_COORDINATOR
     assert await client.committed() == 5
 
 
@@ -115,9 +115,9 @@ async def test_groups_leave_the_memory_when_their_shard_moves(client, broker):
     groups = await coordinator.groups(GROUP)
     broker.served.release(groups.shard, "lost")
     assert groups not in coordinator._shards.values()
-    assert coordinator._room.used_bytes == 0
+    assert coordinator._capacity.used_bytes == 0
     assert await client.committed() == 5
-    assert coordinator._room.used_bytes > 0
+    assert coordinator._capacity.used_bytes > 0
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
@@ -286,10 +286,10 @@ async def test_a_client_without_a_right_to_the_group_is_refused(client, monkeypa
     assert (await client.in_group(ApiKey.HEARTBEAT))["error_code"] == ErrorCode.GROUP_AUTHORIZATION_FAILED
     assert await client.commit(1) == ErrorCode.GROUP_AUTHORIZATION_FAILED
     asked = [{"name": "orders", "partition_indexes": [0]}]
-    answer = await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=asked)
-    assert answer["error_code"] == ErrorCode.GROUP_AUTHORIZATION_FAILED
-    answer = await client.ask(ApiKey.DESCRIBE_GROUPS, groups=[GROUP], include_authorized_operations=False)
-    assert answer["groups"][0]["error_code"] == ErrorCode.GROUP_AUTHORIZATION_FAILED
+    response = await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=asked)
+    assert response["error_code"] == ErrorCode.GROUP_AUTHORIZATION_FAILED
+    response = await client.ask(ApiKey.DESCRIBE_GROUPS, groups=[GROUP], include_authorized_operations=False)
+    assert response["groups"][0]["error_code"] == ErrorCode.GROUP_AUTHORIZATION_FAILED
 
 
 async def test_every_version_of_every_request_is_answered(client, monkeypatch):
@@ -322,8 +322,8 @@ async def test_every_version_of_every_request_is_answered(client, monkeypatch):
         for version in range(MESSAGES[key].lowest, MESSAGES[key].highest + 1):
             if key == ApiKey.JOIN_GROUP:
                 request["group_id"] = f"old-{version}"
-            answer = await client.ask(key, version=version, **request)
-            assert key in may_fail or not answer.get("error_code"), (key, version, answer)
+            response = await client.ask(key, version=version, **request)
+            assert key in may_fail or not response.get("error_code"), (key, version, response)
 
 
 async def test_a_member_of_every_version_learns_that_its_coordinator_has_moved(client, broker, monkeypatch):
@@ -333,8 +333,8 @@ async def test_a_member_of_every_version_learns_that_its_coordinator_has_moved(c
     monkeypatch.setattr(broker._kafka._coordinator, "groups", moved)
     messages = MESSAGES[ApiKey.JOIN_GROUP]
     for version in range(messages.lowest, messages.highest + 1):
-        answer = await client.join(version=version)
-        assert answer["error_code"] == ErrorCode.NOT_COORDINATOR
+        response = await client.join(version=version)
+        assert response["error_code"] == ErrorCode.NOT_COORDINATOR
 
 
 async def test_administrators_list_describe_and_delete_groups(client):
@@ -353,8 +353,8 @@ async def test_administrators_list_describe_and_delete_groups(client):
         return (await client.ask(ApiKey.DELETE_GROUPS, groups_names=[GROUP]))["results"][0]["error_code"]
 
     offset = {"name": "orders", "partitions": [{"partition_index": 0}]}
-    answer = await client.ask(ApiKey.OFFSET_DELETE, group_id=GROUP, topics=[offset])
-    assert answer["topics"][0]["partitions"][0]["error_code"] == ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC
+    response = await client.ask(ApiKey.OFFSET_DELETE, group_id=GROUP, topics=[offset])
+    assert response["topics"][0]["partitions"][0]["error_code"] == ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC
     assert await deleted() == ErrorCode.NON_EMPTY_GROUP
     await client.ask(ApiKey.LEAVE_GROUP, group_id=GROUP, members=[{"member_id": client.member_id}])
     await client.ask(ApiKey.OFFSET_DELETE, group_id=GROUP, topics=[offset])
@@ -377,7 +377,7 @@ async def test_the_log_says_why_no_group_has_a_coordinator(client, broker, monke
     """After an upgrade the level may still be that of the older version. Consumers only wait."""
 
     async def refused(_topic, _shards):
-        raise order_refused("raise the level")
+        raise operation_refused("raise the level")
 
     monkeypatch.setattr(broker.topics, "get_or_create_internal", refused)
     with capture_logs() as logs:

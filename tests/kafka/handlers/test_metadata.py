@@ -44,18 +44,18 @@ async def test_another_library_describes_the_cluster(broker, bootstrap):
 async def test_who_looks_for_a_controller_learns_that_this_is_a_broker(broker, bootstrap):
     async with RawKafkaClient(bootstrap) as client:
         asked = {"include_cluster_authorized_operations": False, "endpoint_type": 2}
-        answer = await client.ask(ApiKey.DESCRIBE_CLUSTER, **asked)
-    assert answer["error_code"] == ErrorCode.MISMATCHED_ENDPOINT_TYPE
-    assert "bootstrap.servers" in answer["error_message"]
+        response = await client.ask(ApiKey.DESCRIBE_CLUSTER, **asked)
+    assert response["error_code"] == ErrorCode.MISMATCHED_ENDPOINT_TYPE
+    assert "bootstrap.servers" in response["error_message"]
 
 
 async def test_user_interfaces_learn_that_there_are_no_acls_and_no_reassignments(broker, bootstrap):
     anything = {"resource_type_filter": 1, "resource_name_filter": None, "pattern_type_filter": 1}
     anyone = {"principal_filter": None, "host_filter": None, "operation": 1, "permission_type": 1}
     async with RawKafkaClient(bootstrap) as client:
-        answer = await client.ask(ApiKey.DESCRIBE_ACLS, **anything, **anyone)
-        assert (answer["error_code"], answer["resources"]) == (ErrorCode.SECURITY_DISABLED, [])
-        assert "magnetar access" in answer["error_message"]
+        response = await client.ask(ApiKey.DESCRIBE_ACLS, **anything, **anyone)
+        assert (response["error_code"], response["resources"]) == (ErrorCode.SECURITY_DISABLED, [])
+        assert "magnetar access" in response["error_message"]
         moving = await client.ask(ApiKey.LIST_PARTITION_REASSIGNMENTS, timeout_ms=1_000, topics=None)
         assert (moving["error_code"], moving["topics"]) == (ErrorCode.NONE, [])
 
@@ -109,10 +109,10 @@ async def test_clients_keep_their_topics_while_the_metadata_store_does_not_answe
 async def test_every_broker_names_the_same_leaders(cluster, broker, bootstrap):
     other = await cluster.start_broker("broker1", kafka_listen="127.0.0.1:0", kafka_partitions=4)
     await eventually(lambda: len(broker.view.brokers()) == len(other.view.brokers()) == 2)
-    answers = [await described(address, "wide") for address in (f"127.0.0.1:{other._kafka.port}", bootstrap)]
-    assert answers[0] == answers[1]
-    assert sorted(node["node_id"] for node in answers[0]["brokers"]) == [1, 2]
-    leaders = [partition["leader_id"] for partition in answers[0]["topics"][0]["partitions"]]
+    responses = [await described(address, "wide") for address in (f"127.0.0.1:{other._kafka.port}", bootstrap)]
+    assert responses[0] == responses[1]
+    assert sorted(node["node_id"] for node in responses[0]["brokers"]) == [1, 2]
+    leaders = [partition["leader_id"] for partition in responses[0]["topics"][0]["partitions"]]
     assert sorted(leaders) == [1, 1, 2, 2]
 
 
@@ -120,17 +120,17 @@ async def test_a_partition_whose_broker_clients_cannot_reach_has_no_leader_for_n
     one = await cluster.start_broker(kafka_listen="127.0.0.1:0", kafka_partitions=2)
     await cluster.start_broker("broker1")
     await eventually(lambda: len(one.view.brokers()) == 2)
-    answer = await described(f"127.0.0.1:{one._kafka.port}", "t")
-    found = [(partition["error_code"], partition["leader_id"]) for partition in answer["topics"][0]["partitions"]]
+    response = await described(f"127.0.0.1:{one._kafka.port}", "t")
+    found = [(partition["error_code"], partition["leader_id"]) for partition in response["topics"][0]["partitions"]]
     assert sorted(found) == [(ErrorCode.NONE, 1), (ErrorCode.LEADER_NOT_AVAILABLE, -1)]
 
 
 async def test_a_broker_keeps_its_number_and_creates_nothing_if_that_is_off(cluster):
     for _ in range(2):
         broker = await cluster.start_broker(kafka_listen="127.0.0.1:0", kafka_auto_create=False)
-        answer = await described(f"127.0.0.1:{broker._kafka.port}", "absent", "a/b")
-        assert [node["node_id"] for node in answer["brokers"]] == [1]
-        assert [topic["error_code"] for topic in answer["topics"]] == [
+        response = await described(f"127.0.0.1:{broker._kafka.port}", "absent", "a/b")
+        assert [node["node_id"] for node in response["brokers"]] == [1]
+        assert [topic["error_code"] for topic in response["topics"]] == [
             ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
             ErrorCode.INVALID_TOPIC_EXCEPTION,
         ]

@@ -12,7 +12,7 @@ from aiokafka.errors import MessageSizeTooLargeError
 
 from magnetar.catalog.partitions import Partitions
 from magnetar.kafka.handlers import produce
-from magnetar.kafka.handlers.produce import ANSWER_S, ProduceRequests
+from magnetar.kafka.handlers.produce import RESPONSE_S, ProduceRequests
 from magnetar.kafka.partitions import sequences
 from magnetar.kafka.partitions.configs import RECORDS_OVERHEAD_BYTES
 from magnetar.kafka.partitions.connection_producers import IDLE_S, PRODUCERS_MAX
@@ -53,10 +53,10 @@ class Connection:
         return await result(await self.request((partition, records), **options))
 
 
-async def result(answer: Any) -> tuple[int, int]:
-    if isinstance(answer, asyncio.Future):
-        answer = await answer
-    (topic,) = answer["responses"]
+async def result(response: Any) -> tuple[int, int]:
+    if isinstance(response, asyncio.Future):
+        response = await response
+    (topic,) = response["responses"]
     (partition,) = topic["partition_responses"]
     return partition["error_code"], partition["base_offset"]
 
@@ -112,12 +112,12 @@ async def test_clients_that_connect_for_each_message_are_one_producer_to_the_sha
 
 async def test_nothing_is_answered_before_it_is_stored_whatever_acks_says(cluster, client, shard):
     cluster.disk.clear()
-    answers = [await client.request((0, numbered(number)), acks=1) for number in range(3)]
+    responses = [await client.request((0, numbered(number)), acks=1) for number in range(3)]
     again = await client.request((0, numbered(1)))
     await asyncio.sleep(0.01)
-    assert not any(answer.done() for answer in (*answers, again))
+    assert not any(response.done() for response in (*responses, again))
     cluster.disk.set()
-    assert [await result(answer) for answer in (*answers, again)] == [(0, 0), (0, 1), (0, 2), (0, 1)]
+    assert [await result(response) for response in (*responses, again)] == [(0, 0), (0, 1), (0, 2), (0, 1)]
 
 
 async def test_a_shard_that_stores_nothing_answers_and_loses_nothing(cluster, client, shard):
@@ -141,7 +141,7 @@ async def test_repetitions_for_a_shard_that_stores_nothing_take_no_memory(
     await result(await client.request((0, numbered(0)), timeout_ms=TOO_LATE_MS))
     monkeypatch.setattr(produce, "CROWDED_S", 3_600.0)
     shard.pending.take(1 << 30)
-    async with asyncio.timeout(ANSWER_S / 2):
+    async with asyncio.timeout(RESPONSE_S / 2):
         for _ in range(3):
             assert (await client.publish(numbered(0)))[0] == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
     shard.pending.release(1 << 30)
@@ -157,7 +157,7 @@ async def test_a_producer_that_cannot_be_opened_holds_up_its_connection_once(clu
     client.connection.end()
     again = Connection(requests)
     assert (await again.publish(numbered(0), timeout_ms=TOO_LATE_MS))[0] == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
-    async with asyncio.timeout(ANSWER_S / 2):
+    async with asyncio.timeout(RESPONSE_S / 2):
         assert (await again.publish(numbered(0)))[0] == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
     cluster.disk.set()
     await eventually(lambda: shard.log.end_offset == 1)
@@ -176,7 +176,7 @@ async def test_a_shard_that_fails_to_open_again_and_again_holds_up_a_client_once
 
     monkeypatch.setattr(broker, "shard", opening)
     assert (await client.publish(numbered(0), timeout_ms=TOO_LATE_MS))[0] == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
-    async with asyncio.timeout(ANSWER_S / 2):
+    async with asyncio.timeout(RESPONSE_S / 2):
         for _ in range(3):
             openings[-1].set_exception(unavailable("too few bookies answer"))
             await asyncio.sleep(0)
@@ -269,7 +269,7 @@ async def test_a_request_without_an_answer_ends_the_connection_if_it_fails(clien
 
 async def test_a_batch_without_an_answer_waits_until_its_shard_is_open(cluster, client, shard, requests, monkeypatch):
     """Its client sends it once."""
-    monkeypatch.setattr(produce, "ANSWER_S", 0.0)
+    monkeypatch.setattr(produce, "RESPONSE_S", 0.0)
     cluster.disk.clear()
     await client.request((0, numbered(0)))
     client.connection.end()
@@ -312,8 +312,8 @@ async def test_what_is_no_record_batch_is_refused(client, shard, records, error)
 
 
 async def test_other_partitions_are_stored_beside_one_that_does_not_exist(client, shard):
-    answer = await client.request((5, numbered(0)), (0, numbered(0)), (-1, numbered(0)))
-    partitions = (await answer)["responses"][0]["partition_responses"]
+    response = await client.request((5, numbered(0)), (0, numbered(0)), (-1, numbered(0)))
+    partitions = (await response)["responses"][0]["partition_responses"]
     assert [(found["index"], found["error_code"]) for found in partitions] == [(5, 3), (0, 0), (-1, 3)]
 
 
@@ -321,7 +321,7 @@ async def test_a_producer_ends_when_its_right_is_taken_away(client, shard, monke
     """It was opened once, and publishes for days."""
     assert await client.publish(numbered(0)) == (0, 0)
     monkeypatch.setattr(client.connection, "why_refused", lambda *_: "no right")
-    client.connection.on_rights_changed()
+    client.connection.on_permissions_changed()
     assert (await client.publish(numbered(1)))[0] == ErrorCode.TOPIC_AUTHORIZATION_FAILED
     assert not shard.in_use
 
@@ -339,13 +339,13 @@ async def test_a_request_with_more_partitions_than_a_client_can_use_ends_its_con
 async def test_records_get_the_time_of_publishing_if_the_topic_says_so(broker, client, shard):
     settings = (("message.timestamp.type", "LogAppendTime"),)
     await broker.topics.create("public/default/timed", 1, Partitions(settings=settings))
-    answer = await (await client.request((0, numbered(0)), topic="timed"))
-    time_ms = answer["responses"][0]["partition_responses"][0]["log_append_time_ms"]
+    response = await (await client.request((0, numbered(0)), topic="timed"))
+    time_ms = response["responses"][0]["partition_responses"][0]["log_append_time_ms"]
     (found,) = await records_in(await partition_at(broker, topic="public/default/timed"))
     assert found.timestamp == time_ms > KafkaRecord(b"").timestamp
     broker.topics._cache.missed_changes()  # It does not know the topic's settings for a while.
-    answer = await (await client.request((0, numbered(1)), topic="timed"))
-    assert answer["responses"][0]["partition_responses"][0]["log_append_time_ms"] >= time_ms
+    response = await (await client.request((0, numbered(1)), topic="timed"))
+    assert response["responses"][0]["partition_responses"][0]["log_append_time_ms"] >= time_ms
 
 
 async def test_a_producer_without_batches_does_not_keep_its_shard_in_use(requests, client, shard):
@@ -360,9 +360,9 @@ async def test_a_producer_without_batches_does_not_keep_its_shard_in_use(request
 
 
 async def test_each_producer_gets_an_id_of_its_own(client):
-    answers = [await client.call(ApiKey.INIT_PRODUCER_ID, transactional_id=None) for _ in range(3)]
-    assert len({answer["producer_id"] for answer in answers}) == 3
-    assert {answer["producer_epoch"] for answer in answers} == {0}
+    responses = [await client.call(ApiKey.INIT_PRODUCER_ID, transactional_id=None) for _ in range(3)]
+    assert len({response["producer_id"] for response in responses}) == 3
+    assert {response["producer_epoch"] for response in responses} == {0}
     refused = await client.call(ApiKey.INIT_PRODUCER_ID, transactional_id="t")
     assert refused["error_code"] == ErrorCode.INVALID_REQUEST
 

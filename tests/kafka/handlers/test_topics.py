@@ -21,7 +21,7 @@ from structlog.testing import capture_logs
 from magnetar.catalog.policy import rules_of
 from magnetar.client import connect
 from magnetar.kafka.protocol.apis import ApiKey
-from magnetar.managed_log.segments.retention import KeepingRules
+from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata.store import Delete
 from testing.broker_world import KEYSPACE, PATIENCE_S, eventually
 from testing.kafka_client import RawKafkaClient
@@ -53,7 +53,7 @@ async def test_a_topic_is_created_described_and_deleted(broker, admin):
     assert await outcome(admin.create_topics([NewTopic("orders", 4, 3, config=settings)])) is None
     record = await broker.topics.get("public/default/orders")
     assert (record.partitions, len(record.shards)) == (4, 4)
-    assert rules_of(record, {}) == KeepingRules(retention_us=HOUR_US, exact_retention=True)
+    assert rules_of(record, {}) == RetentionRules(retention_us=HOUR_US, exact_retention=True)
     found = await configs(admin, ResourceType.TOPIC, "orders")
     assert {name: one.value for name, one in found.items() if not one.is_default} == settings
     assert await outcome(admin.create_topics([NewTopic("orders", 4)])) == "TOPIC_ALREADY_EXISTS"
@@ -165,8 +165,8 @@ async def test_older_clients_name_all_settings_that_a_topic_is_to_have(broker, b
     await outcome(admin.create_topics([NewTopic("a", 1, config={"min.insync.replicas": "2", "retention.ms": "1"})]))
     asked = {"resource_type": 2, "resource_name": "a", "configs": [{"name": "retention.ms", "value": "3600000"}]}
     async with RawKafkaClient(bootstrap) as client:
-        answer = await client.ask(ApiKey.ALTER_CONFIGS, resources=[asked], validate_only=False)
-    assert [one["error_code"] for one in answer["responses"]] == [0]
+        response = await client.ask(ApiKey.ALTER_CONFIGS, resources=[asked], validate_only=False)
+    assert [one["error_code"] for one in response["responses"]] == [0]
     record = (await broker.topics.read("public/default/a")).record
     assert record.kafka_settings == (("retention.ms", "3600000"),)
     assert rules_of(record, {}).retention_us == HOUR_US

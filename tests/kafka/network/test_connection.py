@@ -16,12 +16,12 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.kafka.network import connection as link_module
-from magnetar.kafka.network.connection import KafkaLink
+from magnetar.kafka.network.connection import ConnectionProtocol
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.kafka.network.request_memory import LONG_REQUESTS_MAX, RequestMemory
 from magnetar.kafka.network.request_queue import SMALL_BYTES, WAITING_MAX
 from magnetar.kafka.protocol.apis import OPEN, ApiKey
-from magnetar.node.authorization import Gate, PortKind
+from magnetar.node.authorization import Authorizer, PortKind
 from magnetar.node.certificates import new_authority
 from magnetar.node.tls import ServerCertificate
 from magnetar.wire.kafka.codec import decode_response, encode_request
@@ -41,7 +41,7 @@ def described(number: int, topic: str = "orders") -> bytes:
     return request(ApiKey.METADATA, 1, number, b"".join(encode_request(3, 1, {"topics": [{"name": topic}]})))
 
 
-async def answer(reader: asyncio.StreamReader) -> tuple[int, bytes]:
+async def response(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     """Its number, and the rest."""
     async with asyncio.timeout(PATIENCE_S):
         frame = await reader.readexactly(int.from_bytes(await reader.readexactly(4), "big"))
@@ -50,7 +50,10 @@ async def answer(reader: asyncio.StreamReader) -> tuple[int, bytes]:
 
 @asynccontextmanager
 async def served(
-    handlers: dict[int, Any], links: set[KafkaLink] | None = None, gate: Gate = OPEN, tls: Path | None = None
+    handlers: dict[int, Any],
+    links: set[ConnectionProtocol] | None = None,
+    gate: Authorizer = OPEN,
+    tls: Path | None = None,
 ):
     """A port with these handlers, as `(reader, writer)` of one client. `tls`: the directory of its certificate."""
     links = set() if links is None else links
@@ -59,7 +62,7 @@ async def served(
     memory = RequestMemory(1 << 20)
     kind = PortKind.CLIENTS if tls else PortKind.PLAIN
     server = await loop.create_server(
-        lambda: KafkaLink(handlers, links, memory, metrics, gate, kind),
+        lambda: ConnectionProtocol(handlers, links, memory, metrics, gate, kind),
         "127.0.0.1",
         0,
         ssl=tls and ServerCertificate(tls, CollectorRegistry()).context(),
@@ -102,7 +105,7 @@ async def test_requests_are_answered_in_their_order_however_they_are_cut() -> No
             if start % 70 == 0:
                 await writer.drain()
                 await asyncio.sleep(0)
-        found = [await answer(reader) for _ in range(100)]
+        found = [await response(reader) for _ in range(100)]
     assert [(number, name_in(body)) for number, body in found] == [(n, f"t{n}") for n in range(100)]
 
 
@@ -118,7 +121,7 @@ async def test_an_answer_that_comes_later_holds_up_only_answers() -> None:
 
     async with served({3: begin}) as (reader, writer):
         writer.write(described(1) + described(2))
-        assert [(await answer(reader))[0] for _ in range(2)] == [1, 2]
+        assert [(await response(reader))[0] for _ in range(2)] == [1, 2]
 
 
 async def test_an_unknown_version_of_api_versions_is_answered_in_version_0() -> None:
@@ -127,7 +130,7 @@ async def test_an_unknown_version_of_api_versions_is_answered_in_version_0() -> 
 
     async with served({18: never}) as (reader, writer):
         writer.write(request(18, 9, 5, b"\xff\xff\xff"))
-        number, body = await answer(reader)
+        number, body = await response(reader)
     assert number == 5
     assert decode_response(18, 0, body, 0, len(body)) == {
         "error_code": 35,
@@ -174,7 +177,7 @@ async def test_a_client_that_sends_something_else_is_cut_off_alone(data: bytes) 
                 await bad_reader.readexactly(1)
         bad_writer.close()
         writer.write(described(1))
-        assert (await answer(reader))[0] == 1
+        assert (await response(reader))[0] == 1
 
 
 async def test_what_a_client_publishes_before_it_leaves_is_handled() -> None:
@@ -230,12 +233,12 @@ async def test_a_client_that_floods_waits() -> None:
         assert sent > WAITING_MAX
         go_on.set()
         for _ in range(sent):
-            await answer(reader)
+            await response(reader)
 
 
 async def test_a_link_that_stops_sends_the_answers_that_are_due_soon() -> None:
     """Else clients would publish again what is stored."""
-    links: set[KafkaLink] = set()
+    links: set[ConnectionProtocol] = set()
     later: list[asyncio.Future[Any]] = []
 
     async def begin(request: Any) -> asyncio.Future[Any]:
@@ -249,7 +252,7 @@ async def test_a_link_that_stops_sends_the_answers_that_are_due_soon() -> None:
         await asyncio.sleep(0)
         for future in later:
             future.set_result({"brokers": [], "topics": []})
-        assert [(await answer(reader))[0] for _ in range(2)] == [1, 2]
+        assert [(await response(reader))[0] for _ in range(2)] == [1, 2]
         assert await reader.read() == b""
         await stopping
 
@@ -261,16 +264,18 @@ async def test_after_it_has_authenticated_a_client_may_send_a_large_request() ->
         request.connection.caller = replace(request.connection.caller, principal="token:app")
         return {"error_message": None, "auth_bytes": b""}
 
-    gate = Gate("", OPEN.authenticate, lambda caller, *_: None if caller.principal == "token:app" else "a stranger")
-    links: set[KafkaLink] = set()
+    gate = Authorizer(
+        "", OPEN.authenticate, lambda caller, *_: None if caller.principal == "token:app" else "a stranger"
+    )
+    links: set[ConnectionProtocol] = set()
     async with served({3: named, 36: authenticate}, links, gate) as (reader, writer):
         writer.write(request(36, 0, 1, b"".join(encode_request(36, 0, {"auth_bytes": b""}))))
-        assert (await answer(reader))[0] == 1
+        assert (await response(reader))[0] == 1
         (link,) = links
         assert link._stranger is None, "it is not cut off for its silence"
         topics = [{"name": "t" * 200}] * (SMALL_BYTES // 200 + 1)
         writer.write(request(3, 1, 2, b"".join(encode_request(3, 1, {"topics": topics}))))
-        assert (await answer(reader))[0] == 2
+        assert (await response(reader))[0] == 2
 
 
 async def test_long_requests_that_take_too_long_end_and_others_get_their_turns(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -291,10 +296,10 @@ async def test_long_requests_that_take_too_long_end_and_others_get_their_turns(m
         for other_reader, other in others:
             other.write(request(3, 1, 1, body))
             with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
-                await answer(other_reader)
+                await response(other_reader)
             other.close()
         writer.write(request(3, 1, 2, body))
-        assert (await answer(reader))[0] == 2
+        assert (await response(reader))[0] == 2
 
 
 @pytest.mark.slow
@@ -302,7 +307,7 @@ async def test_long_requests_that_take_too_long_end_and_others_get_their_turns(m
 async def test_answers_that_clients_do_not_read_are_counted(encrypted: bool, tmp_path: Path) -> None:
     """They are in the broker's memory as long as the client stands still."""
     tls = write_certificate(tmp_path / "tls", new_authority("test", days=1), "127.0.0.1") if encrypted else None
-    links: set[KafkaLink] = set()
+    links: set[ConnectionProtocol] = set()
     size_bytes = 16 << 20
 
     async def large(_request: Any) -> dict[str, Any]:
@@ -314,9 +319,9 @@ async def test_answers_that_clients_do_not_read_are_counted(encrypted: bool, tmp
         writer.write(request(36, 0, 1, b"".join(encode_request(36, 0, {"auth_bytes": b""}))))
         await eventually(lambda: bool(links))
         (link,) = links
-        unread = link._memory.unread_answers
+        unread = link._memory.unread_responses
         await eventually(lambda: unread.size_bytes > size_bytes // 2)
-        await answer(reader)
+        await response(reader)
         await eventually(lambda: unread.size_bytes == 0)
         writer.write(request(36, 0, 2, b"".join(encode_request(36, 0, {"auth_bytes": b""}))))
         await eventually(lambda: unread.size_bytes > size_bytes // 2)
@@ -326,10 +331,10 @@ async def test_answers_that_clients_do_not_read_are_counted(encrypted: bool, tmp
 
 async def test_an_encrypted_connection_that_was_just_cut_can_be_stopped(tmp_path: Path) -> None:
     tls = write_certificate(tmp_path / "tls", new_authority("test", days=1), "127.0.0.1")
-    links: set[KafkaLink] = set()
+    links: set[ConnectionProtocol] = set()
     async with served({3: named}, links, tls=tls) as (reader, writer):
         writer.write(described(1))
-        await answer(reader)
+        await response(reader)
         (link,) = links
         link.cut("the client stands still")
         await link.stop()
@@ -338,15 +343,15 @@ async def test_an_encrypted_connection_that_was_just_cut_can_be_stopped(tmp_path
 
 async def test_a_request_is_freed_when_it_is_answered() -> None:
     """Not with the next one: silent clients would keep the memory of their last requests."""
-    links: set[KafkaLink] = set()
+    links: set[ConnectionProtocol] = set()
     async with served({3: named}, links) as (reader, writer):
         writer.write(described(1))
-        await answer(reader)
+        await response(reader)
         (link,) = links
         data = described(2, "t" * 300)
         unused = sys.getrefcount(data)
         link.data_received(data)
-        await answer(reader)
+        await response(reader)
         assert sys.getrefcount(data) == unused
 
 
@@ -357,7 +362,7 @@ async def test_a_connection_ends_with_the_task_that_answers_it() -> None:
     async with served({3: cancelled}) as (reader, writer):
         writer.write(described(1))
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
-            await answer(reader)
+            await response(reader)
 
 
 async def test_what_a_client_publishes_behind_a_request_that_waits_is_handled_when_it_leaves() -> None:

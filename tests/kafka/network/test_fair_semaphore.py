@@ -6,14 +6,14 @@ import asyncio
 
 import pytest
 
-from magnetar.kafka.network.fair_semaphore import FairTurns
+from magnetar.kafka.network.fair_semaphore import FairSemaphore
 
 
 class World:
     """Clients that want turns. `has`: those that have one, in the order in which they got it."""
 
     def __init__(self, turns_max):
-        self.turns = FairTurns(turns_max)
+        self.turns = FairSemaphore(turns_max)
         self.has = []
         self._tasks = []
 
@@ -84,7 +84,7 @@ async def test_a_client_that_leaves_does_not_keep_its_place_or_its_turn(world):
 
 
 async def test_a_turn_that_a_client_got_as_it_left_goes_to_the_next():
-    turns = FairTurns(1)
+    turns = FairSemaphore(1)
 
     async def work():
         async with turns.turn("b"):
@@ -100,7 +100,7 @@ async def test_a_turn_that_a_client_got_as_it_left_goes_to_the_next():
 
 
 async def test_a_client_that_leaves_as_a_turn_ends_is_passed_over():
-    turns = FairTurns(1)
+    turns = FairSemaphore(1)
 
     async def work(client):
         async with turns.turn(client):

@@ -16,12 +16,12 @@ ELEMENTS = 2_000
 NAMES = [f"/{number}" for number in range(ELEMENTS)]
 """No topic can have such a name, so none is created."""
 NEW_TOPIC = {"num_partitions": 1, "replication_factor": 1, "assignments": [], "configs": []}
-NO_RIGHTS = {"include_cluster_authorized_operations": False, "include_topic_authorized_operations": False}
+NO_PERMISSIONS = {"include_cluster_authorized_operations": False, "include_topic_authorized_operations": False}
 COMMITTED = {"partition_index": 0, "committed_offset": 1, "committed_metadata": ""}
 READING = {"replica_id": -1, "isolation_level": 0}
 
 REQUESTS = {
-    ApiKey.METADATA: {"topics": [{"name": name} for name in NAMES], "allow_auto_topic_creation": False} | NO_RIGHTS,
+    ApiKey.METADATA: {"topics": [{"name": one} for one in NAMES], "allow_auto_topic_creation": False} | NO_PERMISSIONS,
     ApiKey.CREATE_TOPICS: {
         "topics": [{"name": name} | NEW_TOPIC for name in NAMES], "timeout_ms": 30_000, "validate_only": False,
     },
@@ -83,26 +83,26 @@ async def test_a_partition_that_a_request_names_often_is_opened_once(client, bro
     monkeypatch.setattr(broker, "shard", open_shard)
     partition = {"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1}
     topics = [{"topic": "orders", "partitions": [partition] * 3_000}]
-    answer = await client.ask(
+    response = await client.ask(
         ApiKey.FETCH, version=4, max_wait_ms=0, min_bytes=0, max_bytes=1, topics=topics, **READING
     )  # fmt: skip
-    assert (len(answer["responses"][0]["partitions"]), len(opened)) == (3_000, 1)
+    assert (len(response["responses"][0]["partitions"]), len(opened)) == (3_000, 1)
 
 
 async def test_a_large_fetch_waits_shortly_because_others_need_its_memory(client, monkeypatch):
     monkeypatch.setattr(fetch, "LARGE_WAIT_S", 0.0)
     partition = {"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1}
     topics = [{"topic": "orders", "partitions": [partition] * 5_000}]
-    answer = await client.ask(
+    response = await client.ask(
         ApiKey.FETCH, version=4, replica_id=-1, max_wait_ms=60_000, min_bytes=1, max_bytes=1, isolation_level=0,
         topics=topics,
     )  # fmt: skip
-    assert len(answer["responses"][0]["partitions"]) == 5_000
+    assert len(response["responses"][0]["partitions"]) == 5_000
 
 
 async def test_a_request_that_is_long_in_bytes_is_answered_as_any_other(bootstrap):
     names = [f"/{number:0100}" for number in range(1_000)]
     async with RawKafkaClient(bootstrap) as client:
-        answer = await client.ask(ApiKey.DESCRIBE_GROUPS, groups=names, include_authorized_operations=False)
-        assert [one["group_id"] for one in answer["groups"]] == names
-        assert {one["error_code"] for one in answer["groups"]} == {ErrorCode.NOT_COORDINATOR}
+        response = await client.ask(ApiKey.DESCRIBE_GROUPS, groups=names, include_authorized_operations=False)
+        assert [one["group_id"] for one in response["groups"]] == names
+        assert {one["error_code"] for one in response["groups"]} == {ErrorCode.NOT_COORDINATOR}

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from magnetar.kafka.network import request_queue as inbox_module
+from magnetar.kafka.network import request_queue as request_queue_module
 from magnetar.kafka.network.request_memory import RequestMemory
-from magnetar.kafka.network.request_queue import SMALL_BYTES, WAITING_MAX, RequestInbox
+from magnetar.kafka.network.request_queue import SMALL_BYTES, WAITING_MAX, RequestQueue
 from testing.broker_world import eventually
 
 LARGE = 4 * SMALL_BYTES
@@ -39,20 +39,20 @@ def frame(size_bytes: int) -> bytes:
     return size_bytes.to_bytes(4, "big") + bytes(size_bytes)
 
 
-def new_inbox(memory: RequestMemory, host: str = "", *, is_slow: bool = True) -> tuple[RequestInbox, Transport]:
+def new_request_queue(memory: RequestMemory, host: str = "", *, is_slow: bool = True) -> tuple[RequestQueue, Transport]:
     transport = Transport()
 
     def cut(_why: str) -> None:
         transport.is_cut = True
-        inbox.close()
+        request_queue.close()
 
-    inbox = RequestInbox(transport, memory, cut, host, lambda: is_slow)  # type: ignore[arg-type]
-    return inbox, transport
+    request_queue = RequestQueue(transport, memory, cut, host, lambda: is_slow)  # type: ignore[arg-type]
+    return request_queue, transport
 
 
 async def test_a_large_request_waits_until_another_one_is_handled() -> None:
     memory = RequestMemory(LARGE)
-    (first, _), (second, sender) = new_inbox(memory), new_inbox(memory)
+    (first, _), (second, sender) = new_request_queue(memory), new_request_queue(memory)
     first.received(frame(LARGE))
     second.received(frame(LARGE)[:100])
     assert (memory.prompt.used_bytes, sender.reading) == (LARGE, False)
@@ -67,38 +67,38 @@ async def test_a_large_request_waits_until_another_one_is_handled() -> None:
 async def test_small_requests_go_on_without_memory() -> None:
     memory = RequestMemory(1)
     memory.prompt.take(1)
-    inbox, sender = new_inbox(memory)
-    inbox.received(frame(1_000) * 3)
-    assert (len(inbox.waiting), sender.reading) == (3, True)
+    request_queue, sender = new_request_queue(memory)
+    request_queue.received(frame(1_000) * 3)
+    assert (len(request_queue.waiting), sender.reading) == (3, True)
 
 
 async def test_a_client_that_leaves_returns_what_it_took() -> None:
     memory = RequestMemory(10 * LARGE)
-    inbox, _ = new_inbox(memory)
-    inbox.received(frame(LARGE) + frame(LARGE)[:LARGE])
+    request_queue, _ = new_request_queue(memory)
+    request_queue.received(frame(LARGE) + frame(LARGE)[:LARGE])
     assert memory.prompt.used_bytes == LARGE
-    inbox.received(frame(2 * LARGE)[:1])
-    inbox.close()
+    request_queue.received(frame(2 * LARGE)[:1])
+    request_queue.close()
     assert memory.prompt.used_bytes == 0
 
 
 async def test_a_connection_is_not_read_while_many_requests_wait() -> None:
-    inbox, sender = new_inbox(RequestMemory(1 << 20))
-    inbox.received(frame(10) * (WAITING_MAX + 1))
+    request_queue, sender = new_request_queue(RequestMemory(1 << 20))
+    request_queue.received(frame(10) * (WAITING_MAX + 1))
     assert not sender.reading
-    inbox.handled(inbox.next())
+    request_queue.handled(request_queue.next())
     assert sender.reading
 
 
 @pytest.fixture
 def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every request is slow that does not arrive at once."""
-    monkeypatch.setattr(inbox_module, "PROMPT_S", 0.0)
+    monkeypatch.setattr(request_queue_module, "PROMPT_S", 0.0)
 
 
 async def test_a_client_that_sends_slowly_leaves_the_room_to_others(hasty: None) -> None:
     memory = RequestMemory(LARGE // 2)
-    (slow, slow_sender), (other, sender) = new_inbox(memory), new_inbox(memory)
+    (slow, slow_sender), (other, sender) = new_request_queue(memory), new_request_queue(memory)
     slow.received(frame(LARGE)[:100])
     other.received(frame(LARGE)[:100])
     assert not sender.reading
@@ -114,7 +114,7 @@ async def test_a_client_that_sends_slowly_leaves_the_room_to_others(hasty: None)
 
 async def test_slow_requests_have_bounded_memory_and_the_largest_one_ends_first(hasty: None) -> None:
     memory = RequestMemory(10 * LARGE, slow_bytes_max=LARGE)
-    clients = [new_inbox(memory) for _ in range(3)]
+    clients = [new_request_queue(memory) for _ in range(3)]
     for client, _ in clients:
         client.received(frame(LARGE)[:100])
     await eventually(lambda: memory.slow_bytes == 300)
@@ -130,24 +130,24 @@ async def test_slow_requests_have_bounded_memory_and_the_largest_one_ends_first(
 async def test_requests_that_wait_for_a_slow_client_leave_the_room_to_others(hasty: None) -> None:
     """It does not read its answers, or waits for a rebalance."""
     memory = RequestMemory(2 * LARGE)
-    (slow, _), (publishing, _) = new_inbox(memory), new_inbox(memory, is_slow=False)
+    (slow, _), (publishing, _) = new_request_queue(memory), new_request_queue(memory, is_slow=False)
     slow.received(frame(LARGE) * 2)
     publishing.received(frame(LARGE))
     await eventually(lambda: memory.slow_bytes == 2 * LARGE)
     assert memory.prompt.used_bytes == LARGE
     slow.received(frame(LARGE))
     assert (memory.slow_bytes, memory.prompt.used_bytes) == (3 * LARGE, LARGE)
-    for inbox in (slow, slow, slow, publishing):
-        inbox.handled(inbox.next())
+    for request_queue in (slow, slow, slow, publishing):
+        request_queue.handled(request_queue.next())
     assert memory.prompt.used_bytes == memory.slow_bytes == 0
 
 
 async def test_the_host_that_keeps_the_most_is_cut_off_and_not_one_with_a_larger_request(hasty: None) -> None:
     memory = RequestMemory(100 * LARGE, slow_bytes_max=5 * LARGE)
-    greedy = [new_inbox(memory, "greedy") for _ in range(4)]
-    other, sender = new_inbox(memory, "other")
-    for inbox, _ in greedy:
-        inbox.received(frame(LARGE))
+    greedy = [new_request_queue(memory, "greedy") for _ in range(4)]
+    other, sender = new_request_queue(memory, "other")
+    for request_queue, _ in greedy:
+        request_queue.received(frame(LARGE))
     await eventually(lambda: memory.slow_bytes == 4 * LARGE)
     other.received(frame(2 * LARGE))
     await eventually(lambda: any(one.is_cut for _, one in greedy))
@@ -157,9 +157,9 @@ async def test_the_host_that_keeps_the_most_is_cut_off_and_not_one_with_a_larger
 
 async def test_a_client_that_alone_keeps_too_much_is_cut_off(hasty: None) -> None:
     memory = RequestMemory(100 * LARGE, slow_bytes_max=LARGE)
-    inbox, sender = new_inbox(memory)
-    inbox.received(frame(LARGE) * 2 + frame(LARGE)[:LARGE])
-    begun = inbox.next()
+    request_queue, sender = new_request_queue(memory)
+    request_queue.received(frame(LARGE) * 2 + frame(LARGE)[:LARGE])
+    begun = request_queue.next()
     await eventually(lambda: sender.is_cut)
-    inbox.handled(begun)
-    assert (memory.prompt.used_bytes, memory.slow_bytes, len(inbox.waiting)) == (0, 0, 0)
+    request_queue.handled(begun)
+    assert (memory.prompt.used_bytes, memory.slow_bytes, len(request_queue.waiting)) == (0, 0, 0)

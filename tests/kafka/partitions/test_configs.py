@@ -13,11 +13,11 @@ from magnetar.kafka.partitions.configs import (
     check_batch_size,
     checked,
     is_compacted,
-    keeping_after,
-    keeping_of,
+    retention_after,
+    retention_of,
     shown_topic,
 )
-from magnetar.metadata.model.records import KeepingPolicy
+from magnetar.metadata.model.records import RetentionPolicy
 
 SET, DELETE, APPEND, SUBTRACT = SettingChange
 
@@ -35,7 +35,7 @@ segment.ms unclean.leader.election.enable
 
 def values(settings, applied=None):
     """What clients see of settings that differ from their defaults."""
-    shown = shown_topic(settings, applied or keeping_of(settings), 5_000_000)
+    shown = shown_topic(settings, applied or retention_of(settings), 5_000_000)
     assert {one.name for one in shown} == set(OF_KAFKA.split())
     return {one.name: one.value for one in shown if one.source is not SettingSource.DEFAULT}
 
@@ -85,26 +85,26 @@ def test_what_means_nothing_is_refused(name, value, why):
     ],
 )
 def test_retention_becomes_the_topic_s_policy(settings, kept_us, kept_bytes):
-    assert keeping_of(settings) == KeepingPolicy(kept_us, kept_bytes)
+    assert retention_of(settings) == RetentionPolicy(kept_us, kept_bytes)
     assert is_compacted(settings) is (settings.get("cleanup.policy") == "compact")
 
 
 def test_a_policy_that_was_changed_without_kafka_is_shown():
     settings = {"retention.ms": "5000", "retention.bytes": "5"}
-    assert values(settings, KeepingPolicy(3_600_000_000, 0)) == {"retention.ms": "3600000", "retention.bytes": "-1"}
-    assert values({}, KeepingPolicy(TIME_MAX_US, 7)) == {"retention.ms": "-1", "retention.bytes": "7"}
-    assert values({}, KeepingPolicy(0, 0)) == {}
+    assert values(settings, RetentionPolicy(3_600_000_000, 0)) == {"retention.ms": "3600000", "retention.bytes": "-1"}
+    assert values({}, RetentionPolicy(TIME_MAX_US, 7)) == {"retention.ms": "-1", "retention.bytes": "7"}
+    assert values({}, RetentionPolicy(0, 0)) == {}
 
 
 def test_a_client_changes_only_what_it_names_of_the_policy():
     """An operator keeps 30 days, and a client says again that old messages are deleted."""
-    by_operator = KeepingPolicy(retention_us=30, retention_bytes=5, ttl_us=7)
+    by_operator = RetentionPolicy(retention_us=30, retention_bytes=5, ttl_us=7)
     delete, compact = {"cleanup.policy": "delete"}, {"cleanup.policy": "compact"}
-    assert keeping_after(by_operator, {}, delete, delete) == by_operator
-    assert keeping_after(by_operator, delete, compact, compact) == KeepingPolicy(TIME_MAX_US, 0, 7)
+    assert retention_after(by_operator, {}, delete, delete) == by_operator
+    assert retention_after(by_operator, delete, compact, compact) == RetentionPolicy(TIME_MAX_US, 0, 7)
     altered_ms = {"retention.ms": "1"}
-    assert keeping_after(by_operator, altered_ms, altered_ms, altered_ms) == KeepingPolicy(1000, 5, 7)
-    assert keeping_after(by_operator, altered_ms, {}, altered_ms) == KeepingPolicy(None, 5, 7)
+    assert retention_after(by_operator, altered_ms, altered_ms, altered_ms) == RetentionPolicy(1000, 5, 7)
+    assert retention_after(by_operator, altered_ms, {}, altered_ms) == RetentionPolicy(None, 5, 7)
 
 
 def test_one_of_several_settings_is_altered():
@@ -126,7 +126,7 @@ def test_one_of_several_settings_is_altered():
 def test_the_size_of_a_batch_is_limited_by_the_topic_and_the_broker():
     """The last one was set before an operator has lowered the limit of the brokers."""
     limits = [
-        {one.name: one.value for one in shown_topic(settings, KeepingPolicy(), 5_000_000)}["max.message.bytes"]
+        {one.name: one.value for one in shown_topic(settings, RetentionPolicy(), 5_000_000)}["max.message.bytes"]
         for settings in ({}, {"max.message.bytes": "7"}, {"max.message.bytes": "6000000"})
     ]
     assert limits == ["5000000", "7", "5000000"]

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from magnetar.kafka.partitions.sequences import GAP_S, SEQUENCES, JudgedBatch, KafkaSequences, ProducerOrder, table_id
+from magnetar.kafka.partitions.sequences import GAP_S, SEQUENCES, CheckedBatch, KafkaSequences, ProducerOrder, table_id
 from magnetar.shard.producers.dedup import UNNAMED_IDLE_US, PersistedBatch, ProducerTable, Verdict
 
 PRODUCER = table_id(7)
@@ -39,15 +39,15 @@ class Shard:
 
     def send(
         self, order: ProducerOrder, opening: int, sequences: KafkaSequences, content: object = None
-    ) -> JudgedBatch:
-        judged = order.judge(self.table, opening, sequences, self.now_s, self.taken_s)
-        if judged.verdict is Verdict.APPEND:
-            batch = judged.batch
+    ) -> CheckedBatch:
+        checked = order.check(self.table, opening, sequences, self.now_s, self.taken_s)
+        if checked.verdict is Verdict.APPEND:
+            batch = checked.batch
             self.table.push(batch)
             stored = PersistedBatch(PRODUCER, sequences.epoch, batch.first_sequence, batch.last, self.queued_end)
             self.queue.append((stored, content))
             self.queued_end += sequences.records
-        return judged
+        return checked
 
     def persist(self, batches: int = 1_000) -> None:
         group = [self.queue.popleft() for _ in range(min(batches, len(self.queue)))]
@@ -143,8 +143,8 @@ def test_batches_after_a_refused_one_wait_for_it(shard: Shard, order: ProducerOr
     order.refuse(first)
     opening = shard.open()
     for later in (second, third):
-        judged = shard.send(order, opening, later)
-        assert (judged.verdict, judged.too_early) == (Verdict.OUT_OF_ORDER, True)
+        checked = shard.send(order, opening, later)
+        assert (checked.verdict, checked.too_early) == (Verdict.OUT_OF_ORDER, True)
         order.refuse(later)
     for batch in (first, second, third):
         assert shard.send(order, opening, batch).verdict is Verdict.APPEND
@@ -180,8 +180,8 @@ def test_a_gap_may_be_filled_for_a_while_and_is_then_an_error(shard: Shard, orde
     ahead = KafkaSequences(0, 10, 5)
     assert shard.send(order, opening, ahead).too_early
     shard.now_s += GAP_S
-    judged = shard.send(order, opening, ahead)
-    assert (judged.verdict, judged.too_early) == (Verdict.OUT_OF_ORDER, False)
+    checked = shard.send(order, opening, ahead)
+    assert (checked.verdict, checked.too_early) == (Verdict.OUT_OF_ORDER, False)
     assert shard.send(order, opening, KafkaSequences(0, 5, 5)).verdict is Verdict.APPEND
     assert shard.send(order, opening, ahead).verdict is Verdict.APPEND
 
@@ -234,7 +234,7 @@ class FaultyRun:
         if self.late and self.rng.random() < 0.1:
             self.late.pop(0).on_its_way = False
         act = self.rng.choices(
-            [self.produce, self.repeat, self.handle, self.store, self.answer, self.cut, self.move, self.idle],
+            [self.produce, self.repeat, self.handle, self.store, self.response, self.cut, self.move, self.idle],
             [30, 30, 40, 25, 40, 2, 2, 1],
         )[0]
         act()
@@ -273,18 +273,18 @@ class FaultyRun:
             self.shard.persist()
             self.opening = self.shard.open(batch.sequences.epoch)
             self.opened_epoch = batch.sequences.epoch
-        judged = self.shard.send(self.order, self.opening, batch.sequences, batch.number)
-        assert judged.verdict is not Verdict.OUT_OF_ORDER or judged.too_early, (batch, judged)
-        assert judged.verdict in (Verdict.APPEND, Verdict.PENDING, Verdict.DUPLICATE, Verdict.OUT_OF_ORDER)
-        end = None if judged.verdict is Verdict.OUT_OF_ORDER else batch.number + batch.sequences.records
-        if judged.verdict is Verdict.DUPLICATE:
-            assert judged.offset == batch.number
+        checked = self.shard.send(self.order, self.opening, batch.sequences, batch.number)
+        assert checked.verdict is not Verdict.OUT_OF_ORDER or checked.too_early, (batch, checked)
+        assert checked.verdict in (Verdict.APPEND, Verdict.PENDING, Verdict.DUPLICATE, Verdict.OUT_OF_ORDER)
+        end = None if checked.verdict is Verdict.OUT_OF_ORDER else batch.number + batch.sequences.records
+        if checked.verdict is Verdict.DUPLICATE:
+            assert checked.offset == batch.number
         self.waiting.append((batch, end))
 
     def store(self) -> None:
         self.shard.persist(self.rng.randint(1, 3))
 
-    def answer(self) -> None:
+    def response(self) -> None:
         if self.waiting:
             batch, end = self.waiting[0]
             if end is None:

@@ -24,7 +24,7 @@ from magnetar.managed_log.cursors.cursor import (
     CursorTable,
     SnapshotPart,
 )
-from magnetar.managed_log.cursors.redeliveries import CursorReturned
+from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
 from magnetar.managed_log.cursors.schedule_outbox import OutgoingList
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.v1 import cursor_pb2
@@ -80,7 +80,7 @@ def test_how_often_a_cursor_was_sought_is_stored_with_the_seek_and_the_cursor() 
 
 
 def test_returned_messages_have_these_bytes() -> None:
-    change = CursorReturned(BitMap64([1011]), count=1, due_us=5, lost=True, slots=b"\x07\x00")
+    change = CursorRedelivery(BitMap64([1011]), count=1, due_us=5, lost=True, slots=b"\x07\x00")
     (payload,) = encode_changes([CursorAcked("s", returned=(change,))])
     assert payload.hex() == (
         "0a340a320a0173222d92032a"  # a change of "s": returned
@@ -104,12 +104,12 @@ def test_counts_in_the_form_of_older_versions_are_read() -> None:
             "audit",
             1010,
             ((1012, 1015), (1300, 1301)),
-            (CursorReturned(BitMap64([1011]), 1), CursorReturned(BitMap64([1011]), 2)),
+            (CursorRedelivery(BitMap64([1011]), 1), CursorRedelivery(BitMap64([1011]), 2)),
         )
     ]
     (part,) = decoded(bytes.fromhex("1220080318022211" + "0a05617564697410071802200932020b02" + "2a056368756e6b300c"))
     assert isinstance(part, SnapshotPart)
-    assert part.cursors[0].returned == (CursorReturned(BitMap64([11]), 2),)
+    assert part.cursors[0].returned == (CursorRedelivery(BitMap64([11]), 2),)
 
 
 class Seen(CursorReplay):
@@ -138,7 +138,7 @@ numbers = st.integers(0, (1 << 62) - 1)
 types = st.sampled_from(SubscriptionType)
 returned = st.lists(
     st.builds(
-        lambda offsets, count, due_us, lost, keyed: CursorReturned(
+        lambda offsets, count, due_us, lost, keyed: CursorRedelivery(
             BitMap64(offsets), count, due_us, lost, bytes(2 * len(offsets)) if keyed else b""
         ),
         st.sets(numbers, max_size=4),

@@ -14,7 +14,7 @@ from magnetar.managed_log.cursors import cursor as cursors
 from magnetar.managed_log.cursors import redeliveries as returned_messages
 from magnetar.managed_log.cursors.codec import encode_changes, encode_part, replay_entry
 from magnetar.managed_log.cursors.cursor import Cursor, CursorNotFound, CursorReplay, CursorTable, SnapshotPart, joined
-from magnetar.managed_log.cursors.redeliveries import CursorReturned
+from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.wire import selection
 
@@ -101,14 +101,14 @@ class Cursors(RuleBasedStateMachine):
         lost=st.booleans(),
         keyed=st.booleans(),
     )
-    def give_back(self, name: str, offsets: set[int], count: int, due_us: int, lost: bool, keyed: bool) -> None:
+    def redeliver(self, name: str, offsets: set[int], count: int, due_us: int, lost: bool, keyed: bool) -> None:
         if name not in self.acked:
             return
         cursor = self.table.cursor(name)
         before = {offset: cursor.returned.count(offset) for offset in offsets}
         slots = b"".join(bytes([offset, 0]) for offset in sorted(offsets)) if keyed else b""
-        change = CursorReturned(BitMap64(offsets), count, due_us, lost and bool(count), slots)
-        assert self.table.give_back(name, change) == bool(offsets - self.acked[name])
+        change = CursorRedelivery(BitMap64(offsets), count, due_us, lost and bool(count), slots)
+        assert self.table.redeliver(name, change) == bool(offsets - self.acked[name])
         for offset in offsets:
             is_acked = offset in self.acked[name]
             assert cursor.returned.count(offset) == (0 if is_acked else before[offset] + count)
@@ -246,7 +246,7 @@ def test_large_states_come_in_parts_of_bounded_size_and_are_united(monkeypatch: 
     for name in ("s", "t"):
         table.create(name, 1, QUEUE, 0)
         table.ack(name, 0, [(offset, offset + 1) for offset in range(2, 200_000, 2)])  # no runs to compress
-        table.give_back(name, CursorReturned(BitMap64(range(1, 3_001, 2)), count=1, due_us=7))
+        table.redeliver(name, CursorRedelivery(BitMap64(range(1, 3_001, 2)), count=1, due_us=7))
     table.take()
     parts = table.snapshot(1, [bytes(9_000)] * 3, 77)
     payloads = [encode_part(part) for part in parts]
@@ -274,7 +274,7 @@ def test_a_snapshot_counts_from_its_last_part_only() -> None:
 def test_counts_and_delays_end_with_the_message_and_at_a_seek() -> None:
     table = CursorTable()
     table.create("s", 1, QUEUE, 0)
-    table.give_back("s", CursorReturned(BitMap64([3, 4, 9]), count=1, due_us=5))
+    table.redeliver("s", CursorRedelivery(BitMap64([3, 4, 9]), count=1, due_us=5))
     table.ack("s", 0, [(4, 5)])
     assert returned(table.cursor("s")) == ({3: 1, 9: 1}, [], {5: [3, 9]}, {})
     table.ack("s", 9, [])
@@ -286,7 +286,7 @@ def test_counts_and_delays_end_with_the_message_and_at_a_seek() -> None:
 def test_a_new_owner_has_no_delay_of_messages_that_were_acknowledged_before_it_was_stored() -> None:
     table = CursorTable()
     table.create("s", 1, QUEUE, 0)
-    table.give_back("s", CursorReturned(BitMap64([3]), count=1, due_us=5))
+    table.redeliver("s", CursorRedelivery(BitMap64([3]), count=1, due_us=5))
     table.ack("s", 0, [(3, 4)])
     cursor = replayed(encode_changes(table.take().changes)).finish().cursors["s"]
     cursor.check()
@@ -298,7 +298,7 @@ def test_a_new_owner_of_a_schedule_has_no_delays_that_were_over_for_the_former_o
     table.create("s", 1, QUEUE, 0)
     ledger: list[bytes] = []
     for offset, due_us, now_us in ((1, 50, 10), (2, 60, 20), (3, 90, 55)):
-        table.give_back("s", CursorReturned(BitMap64([offset]), due_us=due_us, time_us=now_us))
+        table.redeliver("s", CursorRedelivery(BitMap64([offset]), due_us=due_us, time_us=now_us))
         ledger += encode_changes(table.take().changes)
     assert returned(replayed(ledger).finish().cursors["s"])[2] == {60: [2], 90: [3]}
     table.set_outgoing("s", [], table.cursor("s").outgoing.followed_by([1], now_us=60))
@@ -312,7 +312,7 @@ def test_nothing_new_is_stored_while_older_brokers_may_read_it() -> None:
     table.create("s", 1, QUEUE, 0)
     before = table.snapshot(1, [], 0)
     table.take()
-    assert not table.give_back("s", CursorReturned(BitMap64([3]), count=1))
+    assert not table.redeliver("s", CursorRedelivery(BitMap64([3]), count=1))
     assert table.take().changes == ()
     assert table.snapshot(1, [], 0) == before
     returned = table.cursor("s").returned

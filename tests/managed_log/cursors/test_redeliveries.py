@@ -13,8 +13,8 @@ from magnetar.managed_log.cursors.redeliveries import (
     DELAY_MAX_US,
     DELIVERIES_MAX,
     DUE_STEP_US,
-    CursorReturned,
-    Returned,
+    CursorRedelivery,
+    Redeliveries,
     due_at,
 )
 
@@ -24,10 +24,10 @@ OFFSETS = st.sets(st.integers(0, 40), max_size=8)
 @pytest.mark.slow
 @given(st.lists(st.tuples(st.booleans(), OFFSETS, st.integers(0, 40)), max_size=30))
 def test_deliveries_are_counted_for_each_message(steps: list[tuple[bool, set[int], int]]) -> None:
-    returned, model = Returned(), dict[int, int]()
+    returned, model = Redeliveries(), dict[int, int]()
     for up, offsets, start in steps:
         if up:
-            returned.apply(CursorReturned(BitMap64(offsets), count=1))
+            returned.apply(CursorRedelivery(BitMap64(offsets), count=1))
             for offset in offsets:
                 model[offset] = model.get(offset, 0) + 1
         else:
@@ -37,17 +37,17 @@ def test_deliveries_are_counted_for_each_message(steps: list[tuple[bool, set[int
         assert bool(returned) == bool(model)
         bits = sum(1 << offset for offset in offsets)
         assert returned.counts(0, bits) == tuple(n for o in sorted(offsets) if o in model for n in (o, model[o]))
-    copy = Returned()
+    copy = Redeliveries()
     for change in returned.changes():
         copy.apply(change)
     assert {offset: copy.count(offset) for offset in range(60) if copy.count(offset)} == model
 
 
 def test_a_count_stops_at_its_limit() -> None:
-    returned = Returned()
-    returned.apply(CursorReturned(BitMap64([7]), count=1 << 15))
-    returned.apply(CursorReturned(BitMap64([7]), count=1 << 15))
-    returned.apply(CursorReturned(BitMap64([7, 8]), count=1))
+    returned = Redeliveries()
+    returned.apply(CursorRedelivery(BitMap64([7]), count=1 << 15))
+    returned.apply(CursorRedelivery(BitMap64([7]), count=1 << 15))
+    returned.apply(CursorRedelivery(BitMap64([7, 8]), count=1))
     assert (returned.count(7), returned.count(8)) == (DELIVERIES_MAX, 1)
 
 
@@ -63,10 +63,10 @@ def test_a_cursor_has_few_due_times_however_many_delays_there_are() -> None:
 
 
 def test_messages_are_due_oldest_time_first_and_at_most_so_many() -> None:
-    returned = Returned()
-    returned.apply(CursorReturned(BitMap64([5, 6]), due_us=20, slots=b"\x01\x00\x02\x00"))
-    returned.apply(CursorReturned(BitMap64([1, 2, 3]), due_us=30))
-    returned.apply(CursorReturned(BitMap64([9]), due_us=40))
+    returned = Redeliveries()
+    returned.apply(CursorRedelivery(BitMap64([5, 6]), due_us=20, slots=b"\x01\x00\x02\x00"))
+    returned.apply(CursorRedelivery(BitMap64([1, 2, 3]), due_us=30))
+    returned.apply(CursorRedelivery(BitMap64([9]), due_us=40))
     assert returned.next_due_us == 20
     assert returned.take_due(19, 100) == (BitMap64(), {})
     assert returned.take_due(30, 3) == (BitMap64([1, 5, 6]), {5: 1, 6: 2})
@@ -76,25 +76,25 @@ def test_messages_are_due_oldest_time_first_and_at_most_so_many() -> None:
 
 
 def test_a_newer_delay_replaces_the_older_one() -> None:
-    returned = Returned()
-    returned.apply(CursorReturned(BitMap64([5, 6]), due_us=20))
-    returned.apply(CursorReturned(BitMap64([5]), due_us=90))
+    returned = Redeliveries()
+    returned.apply(CursorRedelivery(BitMap64([5, 6]), due_us=20))
+    returned.apply(CursorRedelivery(BitMap64([5]), due_us=90))
     assert returned.take_due(50, 9)[0] == BitMap64([6])
     assert returned.delays == {90: BitMap64([5])}
 
 
 def test_no_delay_is_longer_than_a_day_after_a_clock_was_years_ahead() -> None:
-    returned, now_us = Returned(), 1_000 * DELAY_MAX_US
-    returned.apply(CursorReturned(BitMap64([5, 6]), due_us=9_000 * DELAY_MAX_US, slots=b"\x01\x00\x02\x00"))
+    returned, now_us = Redeliveries(), 1_000 * DELAY_MAX_US
+    returned.apply(CursorRedelivery(BitMap64([5, 6]), due_us=9_000 * DELAY_MAX_US, slots=b"\x01\x00\x02\x00"))
     assert returned.take_due(now_us, 9)[0] == BitMap64()
     returned.check()
     assert returned.take_due(now_us + DELAY_MAX_US + DELAY_MAX_US // 16, 9) == (BitMap64([5, 6]), {5: 1, 6: 2})
 
 
 def test_delays_of_a_schedule_end_at_their_times_however_messages_were_delayed_before() -> None:
-    returned = Returned()
+    returned = Redeliveries()
     for due_us, offsets in ((9, [1, 2, 3]), (5, [3, 4]), (7, [4, 5]), (5, [2])):
-        returned.apply(CursorReturned(BitMap64(offsets), due_us=due_us))
+        returned.apply(CursorRedelivery(BitMap64(offsets), due_us=due_us))
         returned.check()
     assert returned.first_us == 5
     returned.forget([(3, 4)])
@@ -124,9 +124,9 @@ class Counted(dict[int, BitMap64]):
 
 def test_a_message_that_is_due_is_found_at_once_among_thousands_of_delays() -> None:
     """Else a new owner of a schedule would be busy for minutes, and lose its session."""
-    count, returned = 1_000, Returned()
+    count, returned = 1_000, Redeliveries()
     for offset in range(count):
-        returned.apply(CursorReturned(BitMap64([offset]), due_us=1 + offset))
+        returned.apply(CursorRedelivery(BitMap64([offset]), due_us=1 + offset))
     delays = returned.delays = Counted(returned.delays)
     for offset in range(0, count, 2):
         returned.forget([(offset, offset + 1)])

@@ -122,8 +122,8 @@ def test_the_index_brackets_every_offset_and_time(counts: list[int], seen: list[
     assert bracket.high > holding[-1] or firsts[bracket.low] == offset
     time_us = 90 + look
     since = index.since(time_us, end)
-    answer = next((i for i in range(end) if times[i] >= time_us), end)
-    assert since.low <= answer < since.high
+    response = next((i for i in range(end) if times[i] >= time_us), end)
+    assert since.low <= response < since.high
 
 
 def test_the_index_stays_bounded_and_still_narrows() -> None:

@@ -10,8 +10,8 @@ from magnetar.managed_log.segments.retention import (
     LOOK_AGAIN_LEAST_US,
     LOOK_AGAIN_US,
     ClosedLog,
-    KeepingRules,
     OldestSegments,
+    RetentionRules,
     droppable_below,
     is_full,
     look_again_us,
@@ -29,29 +29,29 @@ OLDEST = OldestSegments(SEGMENTS, next_time_us=5 * HOUR, spare_bytes=400)
 @pytest.mark.parametrize(
     ("rules", "floor", "now", "below"),
     [
-        (KeepingRules(), 17, 5, 17),
-        (KeepingRules(retention_us=3 * HOUR), 40, 5, 0),
-        (KeepingRules(retention_us=3 * HOUR), 40, 7, 20),
-        (KeepingRules(retention_us=3 * HOUR), 40, 99, 40),
-        (KeepingRules(retention_us=3 * HOUR), 15, 99, 15),
-        (KeepingRules(retention_bytes=150), 40, 999, 20),
-        (KeepingRules(retention_bytes=150), 15, 999, 15),
-        (KeepingRules(retention_us=3 * HOUR, retention_bytes=250), 40, 5, 10),
-        (KeepingRules(retention_us=3 * HOUR, retention_bytes=250), 40, 99, 40),
+        (RetentionRules(), 17, 5, 17),
+        (RetentionRules(retention_us=3 * HOUR), 40, 5, 0),
+        (RetentionRules(retention_us=3 * HOUR), 40, 7, 20),
+        (RetentionRules(retention_us=3 * HOUR), 40, 99, 40),
+        (RetentionRules(retention_us=3 * HOUR), 15, 99, 15),
+        (RetentionRules(retention_bytes=150), 40, 999, 20),
+        (RetentionRules(retention_bytes=150), 15, 999, 15),
+        (RetentionRules(retention_us=3 * HOUR, retention_bytes=250), 40, 5, 10),
+        (RetentionRules(retention_us=3 * HOUR, retention_bytes=250), 40, 99, 40),
         # without any subscription
-        (KeepingRules(), None, 100, 0),
-        (KeepingRules(), None, 175, 40),
-        (KeepingRules(retention_us=HOUR), None, 100, 0),
-        (KeepingRules(retention_us=2 * WEEK), None, 175, 0),
-        (KeepingRules(ttl_us=HOUR), None, 5, 20),
-        (KeepingRules(ttl_us=HOUR, retention_us=3 * HOUR), None, 5, 0),
-        (KeepingRules(retention_bytes=150), None, 5, 20),
-        (KeepingRules(retention_us=3 * HOUR, exact_retention=True), None, 7, 20),
-        (KeepingRules(exact_retention=True), None, 100, 0),
+        (RetentionRules(), None, 100, 0),
+        (RetentionRules(), None, 175, 40),
+        (RetentionRules(retention_us=HOUR), None, 100, 0),
+        (RetentionRules(retention_us=2 * WEEK), None, 175, 0),
+        (RetentionRules(ttl_us=HOUR), None, 5, 20),
+        (RetentionRules(ttl_us=HOUR, retention_us=3 * HOUR), None, 5, 0),
+        (RetentionRules(retention_bytes=150), None, 5, 20),
+        (RetentionRules(retention_us=3 * HOUR, exact_retention=True), None, 7, 20),
+        (RetentionRules(exact_retention=True), None, 100, 0),
     ],
 )
 def test_what_no_rule_and_no_subscription_keeps_may_be_dropped(
-    rules: KeepingRules, floor: int | None, now: int, below: int
+    rules: RetentionRules, floor: int | None, now: int, below: int
 ) -> None:
     assert droppable_below(OLDEST, floor, rules, WEEK, now * HOUR) == below
     deleted = replace(OLDEST, kept_from=25)
@@ -62,29 +62,29 @@ def test_what_no_rule_and_no_subscription_keeps_may_be_dropped(
 @pytest.mark.parametrize(
     ("rules", "closed", "due"),
     [
-        (KeepingRules(), ClosedLog(SEGMENTS, floor=40), 24 + 5),
-        (KeepingRules(retention_us=6 * HOUR), ClosedLog(SEGMENTS, floor=40), 8),
-        (KeepingRules(retention_us=6 * HOUR), ClosedLog(SEGMENTS[:1], floor=10, last_time_us=4 * HOUR), 10),
-        (KeepingRules(retention_us=6 * HOUR), ClosedLog(SEGMENTS, floor=0, unacked_time_us=HOUR), 24 + 5),
-        (KeepingRules(ttl_us=6 * HOUR), ClosedLog(SEGMENTS, floor=0, unacked_time_us=HOUR), 7),
-        (KeepingRules(ttl_us=6 * HOUR), ClosedLog(SEGMENTS, floor=40), 24 + 5),
-        (KeepingRules(retention_us=WEEK), ClosedLog(SEGMENTS, floor=40), 24 + 5),
+        (RetentionRules(), ClosedLog(SEGMENTS, floor=40), 24 + 5),
+        (RetentionRules(retention_us=6 * HOUR), ClosedLog(SEGMENTS, floor=40), 8),
+        (RetentionRules(retention_us=6 * HOUR), ClosedLog(SEGMENTS[:1], floor=10, last_time_us=4 * HOUR), 10),
+        (RetentionRules(retention_us=6 * HOUR), ClosedLog(SEGMENTS, floor=0, unacked_time_us=HOUR), 24 + 5),
+        (RetentionRules(ttl_us=6 * HOUR), ClosedLog(SEGMENTS, floor=0, unacked_time_us=HOUR), 7),
+        (RetentionRules(ttl_us=6 * HOUR), ClosedLog(SEGMENTS, floor=40), 24 + 5),
+        (RetentionRules(retention_us=WEEK), ClosedLog(SEGMENTS, floor=40), 24 + 5),
     ],
 )
 def test_an_idle_log_is_opened_when_something_may_be_due_and_once_a_day(
-    rules: KeepingRules, closed: ClosedLog, due: int
+    rules: RetentionRules, closed: ClosedLog, due: int
 ) -> None:
     assert look_again_us(closed, rules, WEEK, 5 * HOUR) == due * HOUR
 
 
 def test_an_idle_log_is_not_opened_again_and_again_for_a_message_that_is_younger_than_it_seems() -> None:
     closed = ClosedLog(SEGMENTS, floor=0, unacked_time_us=HOUR)
-    assert look_again_us(closed, KeepingRules(ttl_us=HOUR), WEEK, 5 * HOUR) == 5 * HOUR + LOOK_AGAIN_LEAST_US
+    assert look_again_us(closed, RetentionRules(ttl_us=HOUR), WEEK, 5 * HOUR) == 5 * HOUR + LOOK_AGAIN_LEAST_US
     assert LOOK_AGAIN_LEAST_US < LOOK_AGAIN_US
 
 
 def test_producers_go_on_when_a_tenth_of_the_quota_is_free() -> None:
-    rules = KeepingRules(quota_bytes=1000)
+    rules = RetentionRules(quota_bytes=1000)
     held = [999, 1000, 1001, 950, 901, 900, 1000]
     full = [False]
     for size_bytes in held:

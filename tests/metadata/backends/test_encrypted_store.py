@@ -118,17 +118,17 @@ async def test_etcd_with_users_knows_a_server_by_its_certificate(
 
 
 async def test_without_root_an_endpoint_proves_itself_by_a_read(fake_etcd: Any) -> None:
-    fake_etcd.answers["Maintenance/Status"] = lambda request: fake_etcd.DENIED
+    fake_etcd.responses["Maintenance/Status"] = lambda request: fake_etcd.DENIED
     async with await EtcdMetadata.open(fake_etcd.url) as store:
         assert await store.get("/magnetar/a") is None
 
 
 async def test_a_request_is_repeated_that_a_change_of_rights_has_overtaken(fake_etcd: Any) -> None:
-    answers = [fake_etcd.answers["KV/Range"](b""), fake_etcd.OLD_RIGHTS, fake_etcd.answers["KV/Range"](b"")]
-    fake_etcd.answers["KV/Range"] = lambda request: answers.pop(0)
+    responses = [fake_etcd.responses["KV/Range"](b""), fake_etcd.OLD_PERMISSIONS, fake_etcd.responses["KV/Range"](b"")]
+    fake_etcd.responses["KV/Range"] = lambda request: responses.pop(0)
     async with await EtcdMetadata.open(fake_etcd.url) as store:
         assert await store.get("/magnetar/a") is None
-    assert answers == []
+    assert responses == []
 
 
 async def test_without_a_certificate_the_remedy_is_named() -> None:

@@ -13,7 +13,7 @@ from magnetar.metadata.backends.etcd_codec import (
     ALL_KEYS,
     PAGE_BYTES,
     PAGE_KEYS_MAX,
-    BadAnswer,
+    BadResponse,
     StoreIdentity,
     change,
     get_result,
@@ -89,7 +89,7 @@ def test_pages_are_sized_by_what_the_page_before_weighed() -> None:
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         pb.RangeResponse(header=HEADER, kvs=[pair(b"other")]),
         pb.RangeResponse(header=HEADER, kvs=[pair(), pair()]),
@@ -100,13 +100,13 @@ def test_pages_are_sized_by_what_the_page_before_weighed() -> None:
         pb.RangeResponse(header=HEADER, more=True),
     ],
 )
-def test_an_impossible_answer_about_a_key_is_refused(answer: pb.RangeResponse) -> None:
-    with pytest.raises(BadAnswer):
-        get_result(answer, "k")
+def test_an_impossible_answer_about_a_key_is_refused(response: pb.RangeResponse) -> None:
+    with pytest.raises(BadResponse):
+        get_result(response, "k")
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         pb.RangeResponse(header=HEADER, kvs=[pair(b"a/2"), pair(b"a/1")]),
         pb.RangeResponse(header=HEADER, kvs=[pair(b"a/2"), pair(b"a/2")]),
@@ -116,22 +116,22 @@ def test_an_impossible_answer_about_a_key_is_refused(answer: pb.RangeResponse) -
         pb.RangeResponse(header=HEADER, more=True),
     ],
 )
-def test_an_impossible_page_is_refused(answer: pb.RangeResponse) -> None:
-    with pytest.raises(BadAnswer):
-        range_result(answer, "a/", "a/0", 4)
+def test_an_impossible_page_is_refused(response: pb.RangeResponse) -> None:
+    with pytest.raises(BadResponse):
+        range_result(response, "a/", "a/0", 4)
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         pb.TxnResponse(header=HEADER, succeeded=True),
         pb.TxnResponse(header=HEADER, responses=[pb.ResponseOp(put=pb.PutResponse())]),
         pb.TxnResponse(header=HEADER, succeeded=True, responses=[pb.ResponseOp(range=pb.RangeResponse())]),
     ],
 )
-def test_the_outcome_of_another_transaction_is_refused(answer: pb.TxnResponse) -> None:
-    with pytest.raises(BadAnswer):
-        txn_result(answer, txn_request([], [Put("a", b"")]))
+def test_the_outcome_of_another_transaction_is_refused(response: pb.TxnResponse) -> None:
+    with pytest.raises(BadResponse):
+        txn_result(response, txn_request([], [Put("a", b"")]))
 
 
 def test_a_key_of_another_program_is_refused_with_the_remedy() -> None:
@@ -143,9 +143,9 @@ def test_the_first_answer_determines_the_store() -> None:
     identity = StoreIdentity()
     identity.check(HEADER)
     identity.check(HEADER)
-    with pytest.raises(BadAnswer, match="another etcd cluster"):
+    with pytest.raises(BadResponse, match="another etcd cluster"):
         identity.check(pb.ResponseHeader(cluster_id=8, revision=9))
-    with pytest.raises(BadAnswer, match="not an etcd"):
+    with pytest.raises(BadResponse, match="not an etcd"):
         identity.check(pb.ResponseHeader())
 
 
@@ -156,9 +156,9 @@ def test_answers_of_a_store_that_was_set_back_are_refused() -> None:
     identity.check_revision(pb.ResponseHeader(revision=12), asked_at)
     identity.check_revision(pb.ResponseHeader(revision=10), asked_at)  # asked before 12 was known
     assert identity.revision == 12
-    with pytest.raises(BadAnswer, match="older than before"):
+    with pytest.raises(BadResponse, match="older than before"):
         identity.check_revision(pb.ResponseHeader(revision=11), asked_at=12)
-    with pytest.raises(BadAnswer, match="no revision"):
+    with pytest.raises(BadResponse, match="no revision"):
         identity.check_revision(pb.ResponseHeader(), asked_at=0)
 
 
@@ -170,7 +170,7 @@ PAIRS = st.builds(
     mod_revision=st.integers(-2, 12),
 )
 HEADERS = st.one_of(st.none(), st.builds(pb.ResponseHeader, cluster_id=st.integers(0, 8), revision=st.integers(-1, 12)))
-ANSWERS: dict[Any, st.SearchStrategy[Any]] = {
+RESPONSES: dict[Any, st.SearchStrategy[Any]] = {
     pb.RangeResponse: st.builds(pb.RangeResponse, header=HEADERS, kvs=st.lists(PAIRS, max_size=3), more=st.booleans()),
     pb.TxnResponse: st.builds(
         pb.TxnResponse,
@@ -195,22 +195,24 @@ def believe(kind: Any, data: bytes) -> Any:
     """The meaning of an answer with these bytes, or None."""
     request = txn_request([], [Put("k", b"")])
     try:
-        answer: Any = parse(data, kind.FromString)
-        StoreIdentity().check(answer.header)
+        response: Any = parse(data, kind.FromString)
+        StoreIdentity().check(response.header)
         if kind is pb.WatchResponse:
-            return WatchPosition("k", 4).on_answer(answer)
-        StoreIdentity().check_revision(answer.header, 5)
-        return txn_result(answer, request) if kind is pb.TxnResponse else range_result(answer, "k", "k", 2)
-    except (BadAnswer, MetadataError, WatchCanceled):
+            return WatchPosition("k", 4).on_response(response)
+        StoreIdentity().check_revision(response.header, 5)
+        return txn_result(response, request) if kind is pb.TxnResponse else range_result(response, "k", "k", 2)
+    except (BadResponse, MetadataError, WatchCanceled):
         return None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", list(ANSWERS), ids=lambda kind: kind.DESCRIPTOR.name)
+@pytest.mark.parametrize("kind", list(RESPONSES), ids=lambda kind: kind.DESCRIPTOR.name)
 @given(data=st.data())
 @settings(max_examples=150)
 def test_bytes_that_are_no_answer_never_become_one(kind: Any, data: st.DataObject) -> None:
-    sent = data.draw(st.one_of(st.binary(max_size=60), ANSWERS[kind].map(lambda answer: answer.SerializeToString())))
+    sent = data.draw(
+        st.one_of(st.binary(max_size=60), RESPONSES[kind].map(lambda response: response.SerializeToString()))
+    )
     believed = believe(kind, sent)
     if isinstance(believed, RangeResult):
         assert believed.revision >= 5

@@ -220,13 +220,13 @@ async def test_endpoints_of_two_clusters_are_never_mixed(etcd: Any, etcd_cluster
 
 
 async def test_answers_of_a_store_that_lost_its_data_are_refused(fake_etcd: Any) -> None:
-    def answer(revision: int) -> bytes:
+    def response(revision: int) -> bytes:
         return bytes(pb.RangeResponse(header=fake_etcd.header(revision)).SerializeToString())
 
-    fake_etcd.answers["KV/Range"] = lambda request: answer(100)
+    fake_etcd.responses["KV/Range"] = lambda request: response(100)
     async with await EtcdMetadata.open(fake_etcd.url) as store:
         assert await store.get("n") is None
-        fake_etcd.answers["KV/Range"] = lambda request: answer(99)
+        fake_etcd.responses["KV/Range"] = lambda request: response(99)
         with pytest.raises(
             MetadataUnavailable, match="is older than before: if etcd was restored from a backup, restart"
         ):
@@ -255,8 +255,8 @@ async def test_a_server_of_another_kind_is_refused(reply: bytes) -> None:
 
 
 async def test_a_grpc_server_that_is_no_etcd_is_refused_without_waiting(fake_etcd: Any) -> None:
-    for answers in ({}, {"Maintenance/Status": lambda request: b""}):
-        fake_etcd.answers = answers
+    for responses in ({}, {"Maintenance/Status": lambda request: b""}):
+        fake_etcd.responses = responses
         async with asyncio.timeout(WAIT_S / 2):
             with pytest.raises(MetadataError, match="it is not an etcd"):
                 await EtcdMetadata.open(fake_etcd.url, open_s=WAIT_S)
@@ -273,7 +273,7 @@ async def test_a_learner_is_refused_and_a_member_without_leader_waited_for(fake_
         (pb.StatusResponse(header=header), MetadataUnavailable, "no leader: a majority"),
     ]
     for status, error, message in states:
-        fake_etcd.answers["Maintenance/Status"] = lambda request, status=status: status.SerializeToString()
+        fake_etcd.responses["Maintenance/Status"] = lambda request, status=status: status.SerializeToString()
         with pytest.raises(error, match=message):
             await EtcdMetadata.open(fake_etcd.url, open_s=1.0)
 
@@ -292,7 +292,7 @@ async def test_an_etcd_that_asks_for_credentials_is_refused_with_its_answer(etcd
 
 
 async def test_an_etcd_that_asks_for_credentials_at_once_is_refused_without_waiting(fake_etcd: Any) -> None:
-    fake_etcd.answers["Maintenance/Status"] = lambda request: fake_etcd.NO_USER
+    fake_etcd.responses["Maintenance/Status"] = lambda request: fake_etcd.NO_USER
     async with asyncio.timeout(WAIT_S / 2):
         with pytest.raises(MetadataError, match=r"Magnetar sends no passwords.*user name is empty"):
             await EtcdMetadata.open(fake_etcd.url, open_s=WAIT_S)
@@ -301,13 +301,13 @@ async def test_an_etcd_that_asks_for_credentials_at_once_is_refused_without_wait
 async def test_rights_that_are_withdrawn_later_count_as_no_answer(fake_etcd: Any) -> None:
     async with await EtcdMetadata.open(fake_etcd.url) as store:
         for method, call in (("KV/Txn", store.txn([], [Put("n", b"")])), ("KV/Range", store.get("n"))):
-            fake_etcd.answers[method] = lambda request: fake_etcd.DENIED
+            fake_etcd.responses[method] = lambda request: fake_etcd.DENIED
             with pytest.raises(MetadataUnavailable, match=r"a role for the prefix.*permission denied"):
                 await call
 
 
 async def test_an_etcd_without_space_is_named_with_the_command_that_says_so(fake_etcd: Any) -> None:
-    fake_etcd.answers["KV/Txn"] = lambda request: fake_etcd.NO_SPACE
+    fake_etcd.responses["KV/Txn"] = lambda request: fake_etcd.NO_SPACE
     async with await EtcdMetadata.open(fake_etcd.url) as store:
         with pytest.raises(MetadataUnavailable, match=r"no space left.*etcdctl alarm list.*space exceeded"):
             await store.txn([], [Put("n", b"")])
@@ -333,10 +333,10 @@ class Raw:
 async def ask_everything(store: EtcdMetadata) -> list[Any]:
     """What the calls return, or the error that they raise."""
     calls = (store.get("k"), store.range("k"), store.txn([], [Put("k", b"")]), store.grant_lease(5))
-    answers: list[Any] = []
+    responses: list[Any] = []
     for call in calls:
-        answers += await asyncio.wait_for(asyncio.gather(call, return_exceptions=True), WAIT_S)
-    return answers
+        responses += await asyncio.wait_for(asyncio.gather(call, return_exceptions=True), WAIT_S)
+    return responses
 
 
 MESSAGES = st.one_of(
@@ -357,20 +357,22 @@ MESSAGES = st.one_of(
 @settings(max_examples=30, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_whatever_bytes_a_server_sends_there_is_no_wrong_answer(data: bytes, fake_runner: Any) -> None:
     async def lie(fake: Any) -> None:
-        honest = dict(fake.answers)
+        honest = dict(fake.responses)
         async with await EtcdMetadata.open(fake.url, times=IMPATIENT) as store:
             for method in ("KV/Range", "KV/Txn", "Lease/LeaseGrant", "Lease/LeaseKeepAlive", "Watch/Watch"):
-                fake.answers[method] = lambda request: data
+                fake.responses[method] = lambda request: data
             watch = store.watch("k", from_revision=1)
-            for answer in await ask_everything(store):
-                assert not isinstance(answer, Exception) or isinstance(answer, MetadataError), answer
+            for response in await ask_everything(store):
+                assert not isinstance(response, Exception) or isinstance(response, MetadataError), response
                 assert (
-                    not isinstance(answer, MetadataError) or "reason=`" in str(answer) or "endpoints=`" in str(answer)
+                    not isinstance(response, MetadataError)
+                    or "reason=`" in str(response)
+                    or "endpoints=`" in str(response)
                 )
-                assert not isinstance(answer, KeyValue) or answer.key == "k"
-                assert not isinstance(answer, RangeResult) or answer.revision >= 1
+                assert not isinstance(response, KeyValue) or response.key == "k"
+                assert not isinstance(response, RangeResult) or response.revision >= 1
             await watch.close()
-        fake.answers = honest
+        fake.responses = honest
 
     fake_runner(lie)
 
@@ -381,18 +383,18 @@ def test_whatever_bytes_a_server_sends_there_is_no_wrong_answer(data: bytes, fak
 async def test_a_range_that_is_compacted_while_it_is_read_is_read_again(fake_etcd: Any) -> None:
     def page(key: bytes, revision: int, more: bool) -> bytes:
         kv = pb.KeyValue(key=key, create_revision=1, mod_revision=1)
-        answer = pb.RangeResponse(header=fake_etcd.header(revision), kvs=[kv], more=more)
-        return bytes(answer.SerializeToString())
+        response = pb.RangeResponse(header=fake_etcd.header(revision), kvs=[kv], more=more)
+        return bytes(response.SerializeToString())
 
     pages: list[bytes | None] = [page(b"a", 5, True), fake_etcd.COMPACTED, page(b"b", 9, True), page(b"c", 9, False)]
     async with await EtcdMetadata.open(fake_etcd.url) as store:
         asked: list[int] = []
 
-        def answer(request: bytes) -> bytes | None:
+        def response(request: bytes) -> bytes | None:
             asked.append(pb.RangeRequest.FromString(request).revision)
             return pages.pop(0)
 
-        fake_etcd.answers["KV/Range"] = answer
+        fake_etcd.responses["KV/Range"] = response
         found = await store.range("")
     assert ([item.key for item in found.items], found.revision, found.more) == (["b", "c"], 9, False)
     assert asked == [0, 5, 0, 9]

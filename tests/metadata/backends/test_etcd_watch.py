@@ -12,7 +12,7 @@ from magnetar.etcd import etcd_pb2 as pb
 from magnetar.metadata.backends import etcd_watch
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.backends.etcd_channel import Times
-from magnetar.metadata.backends.etcd_codec import BadAnswer
+from magnetar.metadata.backends.etcd_codec import BadResponse
 from magnetar.metadata.backends.etcd_watch import EVENTS_WAITING_MAX, WatchCanceled, WatchPosition
 from magnetar.metadata.store import Change, Changes, DeletePrefix, KeyValue, Put, Reset, WatchEvent
 
@@ -26,7 +26,7 @@ def put_event(key: bytes, revision: int) -> pb.Event:
     return pb.Event(kv=pb.KeyValue(key=key, create_revision=revision, mod_revision=revision))
 
 
-def answer(*events: pb.Event, **fields: Any) -> pb.WatchResponse:
+def response(*events: pb.Event, **fields: Any) -> pb.WatchResponse:
     revision = fields.pop("revision", events[-1].kv.mod_revision if events else 1)
     return pb.WatchResponse(header=pb.ResponseHeader(cluster_id=7, revision=revision), events=events, **fields)
 
@@ -34,7 +34,7 @@ def answer(*events: pb.Event, **fields: Any) -> pb.WatchResponse:
 def begun(prefix: str, from_revision: int, watch_id: int = 0) -> WatchPosition:
     position = WatchPosition(prefix, from_revision)
     position.begin()
-    assert position.on_answer(answer(created=True, watch_id=watch_id)) is None
+    assert position.on_response(response(created=True, watch_id=watch_id)) is None
     return position
 
 
@@ -48,8 +48,8 @@ def test_a_stream_begins_at_the_position_of_the_watch() -> None:
     assert (request.key, request.range_end, request.start_revision) == (b"a/", b"a0", 5)
     assert request.fragment
     assert request.progress_notify
-    position.on_answer(answer(created=True))
-    position.on_answer(answer(put_event(b"a/1", 7), put_event(b"a/2", 9)))
+    position.on_response(response(created=True))
+    position.on_response(response(put_event(b"a/1", 7), put_event(b"a/2", 9)))
     assert position.begin().create.start_revision == 10
 
 
@@ -59,17 +59,17 @@ def test_a_watch_from_before_the_beginning_is_one_from_the_beginning() -> None:
 
 def test_events_are_delivered_as_one_group_up_to_the_last_revision() -> None:
     position = begun("a", 5)
-    assert position.on_answer(answer(put_event(b"a", 7), put_event(b"a", 9))) == Changes(
+    assert position.on_response(response(put_event(b"a", 7), put_event(b"a", 9))) == Changes(
         (changed("a", 7), changed("a", 9)), 9
     )
 
 
 def test_fragments_are_held_until_the_revision_is_whole() -> None:
     position = begun("a", 5)
-    assert position.on_answer(answer(put_event(b"a1", 5), fragment=True)) is None
-    assert position.on_answer(answer(put_event(b"a2", 5), fragment=True)) is None
+    assert position.on_response(response(put_event(b"a1", 5), fragment=True)) is None
+    assert position.on_response(response(put_event(b"a2", 5), fragment=True)) is None
     assert position.next_revision == 5
-    assert position.on_answer(answer(put_event(b"a3", 5))) == Changes(
+    assert position.on_response(response(put_event(b"a3", 5))) == Changes(
         (changed("a1", 5), changed("a2", 5), changed("a3", 5)), 5
     )
     assert position.next_revision == 6
@@ -77,68 +77,68 @@ def test_fragments_are_held_until_the_revision_is_whole() -> None:
 
 def test_fragments_of_a_broken_stream_are_dropped_and_asked_for_again() -> None:
     position = begun("a", 5)
-    assert position.on_answer(answer(put_event(b"a1", 5), fragment=True)) is None
+    assert position.on_response(response(put_event(b"a1", 5), fragment=True)) is None
     assert position.begin().create.start_revision == 5
-    position.on_answer(answer(created=True))
-    event = position.on_answer(answer(put_event(b"a1", 5), put_event(b"a2", 5)))
+    position.on_response(response(created=True))
+    event = position.on_response(response(put_event(b"a1", 5), put_event(b"a2", 5)))
     assert event == Changes((changed("a1", 5), changed("a2", 5)), 5)
 
 
 def test_fragments_beyond_all_bounds_reset_the_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(etcd_watch, "FRAGMENTS_BYTES_MAX", 1000)
     position = begun("a", 5)
-    events = [position.on_answer(answer(put_event(b"a", 5), fragment=True)) for _ in range(20)]
+    events = [position.on_response(response(put_event(b"a", 5), fragment=True)) for _ in range(20)]
     assert Reset() in events
 
 
 def test_what_was_delivered_is_not_delivered_again() -> None:
     position = begun("a", 5)
-    position.on_answer(answer(put_event(b"a", 7)))
-    assert position.on_answer(answer(put_event(b"a", 7))) is None
-    assert position.on_answer(answer(put_event(b"a", 7), put_event(b"a", 8))) == Changes((changed("a", 8),), 8)
+    position.on_response(response(put_event(b"a", 7)))
+    assert position.on_response(response(put_event(b"a", 7))) is None
+    assert position.on_response(response(put_event(b"a", 7), put_event(b"a", 8))) == Changes((changed("a", 8),), 8)
 
 
 def test_progress_of_this_watch_moves_it_and_progress_of_the_stream_does_not() -> None:
     position = begun("a", 5, watch_id=3)
-    position.on_answer(answer(watch_id=-1, revision=50))
+    position.on_response(response(watch_id=-1, revision=50))
     assert position.next_revision == 5
-    position.on_answer(answer(watch_id=3, revision=20))
+    position.on_response(response(watch_id=3, revision=20))
     assert position.next_revision == 21
-    position.on_answer(answer(watch_id=3, revision=10))
+    position.on_response(response(watch_id=3, revision=10))
     assert position.next_revision == 21
 
 
 def test_the_creation_of_a_watch_is_no_progress() -> None:
     position = WatchPosition("a", 5)
     position.begin()
-    position.on_answer(answer(created=True, revision=50))
+    position.on_response(response(created=True, revision=50))
     assert position.next_revision == 5
 
 
 def test_compaction_resets_even_when_the_creation_is_refused_with_it() -> None:
-    assert begun("a", 5).on_answer(answer(canceled=True, compact_revision=9)) == Reset()
-    assert WatchPosition("a", 5).on_answer(answer(created=True, canceled=True, compact_revision=9)) == Reset()
+    assert begun("a", 5).on_response(response(canceled=True, compact_revision=9)) == Reset()
+    assert WatchPosition("a", 5).on_response(response(created=True, canceled=True, compact_revision=9)) == Reset()
 
 
 def test_a_watch_that_the_server_cancels_is_no_event() -> None:
     with pytest.raises(WatchCanceled, match="no leader"):
-        begun("a", 5).on_answer(answer(canceled=True, cancel_reason="etcdserver: no leader"))
+        begun("a", 5).on_response(response(canceled=True, cancel_reason="etcdserver: no leader"))
     with pytest.raises(WatchCanceled):
-        WatchPosition("a", 5).on_answer(answer(created=True, canceled=True))
+        WatchPosition("a", 5).on_response(response(created=True, canceled=True))
 
 
 @pytest.mark.parametrize(
     "wrong",
     [
-        answer(put_event(b"b", 7)),
-        answer(put_event(b"a", 7), watch_id=9),
-        answer(put_event(b"a", 8), put_event(b"a", 7)),
-        answer(put_event(b"a", 0)),
+        response(put_event(b"b", 7)),
+        response(put_event(b"a", 7), watch_id=9),
+        response(put_event(b"a", 8), put_event(b"a", 7)),
+        response(put_event(b"a", 0)),
     ],
 )
 def test_impossible_events_are_refused(wrong: pb.WatchResponse) -> None:
-    with pytest.raises(BadAnswer):
-        begun("a", 5).on_answer(wrong)
+    with pytest.raises(BadResponse):
+        begun("a", 5).on_response(wrong)
 
 
 # The real thing.
@@ -244,10 +244,10 @@ async def test_a_revision_larger_than_a_message_arrives_whole(etcd: Any) -> None
 
 
 async def test_a_watch_whose_creation_is_refused_is_asked_for_again(fake_etcd: Any) -> None:
-    refused = answer(created=True, canceled=True, cancel_reason="not now").SerializeToString()
-    granted = [answer(created=True).SerializeToString(), answer(put_event(b"w", 5)).SerializeToString()]
+    refused = response(created=True, canceled=True, cancel_reason="not now").SerializeToString()
+    granted = [response(created=True).SerializeToString(), response(put_event(b"w", 5)).SerializeToString()]
     turns = [refused, refused, granted]
-    fake_etcd.answers["Watch/Watch"] = lambda request: turns.pop(0)
+    fake_etcd.responses["Watch/Watch"] = lambda request: turns.pop(0)
     async with await EtcdMetadata.open(fake_etcd.url) as store:
         event = await asyncio.wait_for(anext(aiter(store.watch("w", from_revision=5))), WAIT_S)
         assert event == Changes((changed("w", 5),), 5)
@@ -255,7 +255,7 @@ async def test_a_watch_whose_creation_is_refused_is_asked_for_again(fake_etcd: A
 
 
 async def test_a_watch_that_a_server_does_not_open_is_requested_again_on_a_new_connection(fake_etcd: Any) -> None:
-    fake_etcd.answers["Watch/Watch"] = lambda request: []
+    fake_etcd.responses["Watch/Watch"] = lambda request: []
     async with await EtcdMetadata.open(fake_etcd.url, times=Times(attempt_s=0.1, call_s=1, ping_s=5)) as store:
         watch = store.watch("w", from_revision=1)
         async with asyncio.timeout(WAIT_S):

@@ -289,10 +289,10 @@ async def test_concurrent_transactions_share_one_commit_and_see_each_other(path:
         read = asyncio.ensure_future(store.get("k"))
         await asyncio.sleep(0)
         go_on.set()
-        answers, found = await results, await read
+        responses, found = await results, await read
         await trace(store, None)
         assert await held
-        assert [answer.succeeded for answer in answers] == [True] + [False] * 99
+        assert [response.succeeded for response in responses] == [True] + [False] * 99
         assert found is not None
         assert found.value == b"0"
         assert sum(statement.startswith("COMMIT") for statement in statements) == 1

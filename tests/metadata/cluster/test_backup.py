@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 from prometheus_client import CollectorRegistry
 
-from magnetar.bookie.storage.cookies import BookieRefusal, establish_identity
+from magnetar.bookie.storage.cookies import BookieStartError, establish_identity
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.cluster.backup import SESSIONS_FROM, SKIP_AGAIN_US, SMALL_IDS_SKIPPED, BackupUnusable, restored
-from magnetar.metadata.cluster.backup_task import BackupRefused, back_up, check_backup, only_cluster, restore
+from magnetar.metadata.cluster.backup_task import BackupError, back_up, check_backup, only_cluster, restore
 from magnetar.metadata.cluster.feature_level import raise_level, read_level
 from magnetar.metadata.cluster.ids import BLOCK_SIZE, IdBlocks
 from magnetar.metadata.cluster.instance import cluster_instance
@@ -145,13 +145,13 @@ async def test_bookies_that_joined_after_the_backup_may_have_the_last_entries(
     ledger = LedgerRecord(9, 7, LedgerPurpose.DATA, LedgerState.OPEN, 1, b"token", 1, 1, (Fragment(0, ("bookie0",)),))
     await old.txn([], [Put(KEYS.shard_ledger(7, 9), encode_ledger(ledger))])
     file = await copied(old, tmp_path / "backup")
-    with pytest.raises(BackupRefused, match="not the id of a bookie"):
+    with pytest.raises(BackupError, match="not the id of a bookie"):
         await restore(new, file, now_us=5, joined=["bookie1", "a/b"])
     await restore(new, file, now_us=5, joined=["bookie0", "bookie7"])
     found = decode_ledger((await new.get(KEYS.shard_ledger(7, 9))).value)
     assert set(found.possible_bookies) == {"bookie0", "bookie7"}
     assert (await new.get(KEYS.cookie("bookie0"))).value == b"cookie"
-    with pytest.raises(BookieRefusal, match="its disk was lost or swapped"):
+    with pytest.raises(BookieStartError, match="its disk was lost or swapped"):
         await establish_identity(MemoryEntryStore(), new, KEYS, "bookie7")
     assert decode_cookie((await new.get(KEYS.cookie("bookie7"))).value).instance_id == instance
 
@@ -219,7 +219,7 @@ async def test_the_backup_of_a_lost_cluster_is_not_replaced_by_that_of_a_new_one
     file = await copied(old, tmp_path / "backup")
     before = file.read_bytes()
     await cluster_instance(new, KEYS)
-    with pytest.raises(BackupRefused, match="backup of another cluster, and was kept"):
+    with pytest.raises(BackupError, match="backup of another cluster, and was kept"):
         await copied(new, file)
     assert file.read_bytes() == before
     await copied(old, file)
@@ -254,11 +254,11 @@ async def test_a_store_that_is_in_use_is_refused(stores: list[EtcdMetadata], tmp
     await fill(old)
     file = await copied(old, tmp_path / "backup")
     before = (await old.range("/")).items
-    with pytest.raises(BackupRefused, match=r"stop all brokers and bookies, .*brokers/b0"):
+    with pytest.raises(BackupError, match=r"stop all brokers and bookies, .*brokers/b0"):
         await restore(old, file, now_us=9)
     assert (await old.range("/")).items == before
     await cluster_instance(new, KEYS)
-    with pytest.raises(BackupRefused, match="has this cluster already"):
+    with pytest.raises(BackupError, match="has this cluster already"):
         await restore(new, file, now_us=9)
 
 
@@ -289,13 +289,13 @@ async def test_a_restore_is_done_although_its_last_answer_was_lost(stores: list[
 
 async def test_the_only_cluster_of_a_store_needs_no_name(stores: list[EtcdMetadata], tmp_path: Path) -> None:
     old, new = stores
-    with pytest.raises(BackupRefused, match="the metadata store is empty"):
+    with pytest.raises(BackupError, match="the metadata store is empty"):
         await only_cluster(new)
     await fill(old)
     assert await only_cluster(old) == "c1"
     await cluster_instance(old, Keyspace("c2"))
-    with pytest.raises(BackupRefused, match="several clusters"):
+    with pytest.raises(BackupError, match="several clusters"):
         await only_cluster(old)
-    with pytest.raises(BackupRefused, match="no such cluster"):
+    with pytest.raises(BackupError, match="no such cluster"):
         await back_up(old, "c3", tmp_path / "none", version="1", now_us=5)
     assert not [name for name in os.listdir(tmp_path) if name.startswith("none")], "no part of a file is left"

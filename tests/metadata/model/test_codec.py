@@ -27,14 +27,10 @@ from magnetar.metadata.model.records import (
     CopyOperation,
     CopyReason,
     CopyTask,
-    Cut,
-    CutKind,
-    CutShard,
     Drain,
     Drained,
     Fragment,
     Goal,
-    KeepingPolicy,
     LayoutShard,
     LedgerPurpose,
     LedgerRecord,
@@ -49,7 +45,11 @@ from magnetar.metadata.model.records import (
     ProducerRecord,
     QuotaAction,
     RepairSettings,
+    Reshard,
+    ReshardedShard,
+    ReshardKind,
     Restored,
+    RetentionPolicy,
     Scaling,
     ScalingPolicy,
     Segment,
@@ -139,12 +139,12 @@ def layout_shards(draw: st.DrawFn) -> LayoutShard:
     return LayoutShard(draw(ID), first, last, draw(st.sampled_from(ShardState)), draw(tuples(U64)), draw(U64))
 
 
-CUT_SHARDS = st.lists(st.builds(CutShard, ID, U32, U32), min_size=1, max_size=3).map(tuple)
-CUTS = st.builds(Cut, I64, st.sampled_from(CutKind), TEXT, st.binary(max_size=6), CUT_SHARDS, CUT_SHARDS)
+CUT_SHARDS = st.lists(st.builds(ReshardedShard, ID, U32, U32), min_size=1, max_size=3).map(tuple)
+CUTS = st.builds(Reshard, I64, st.sampled_from(ReshardKind), TEXT, st.binary(max_size=6), CUT_SHARDS, CUT_SHARDS)
 SCALINGS = st.builds(Scaling, I64, I64, U32, I64)
 SCALING_POLICIES = st.builds(ScalingPolicy, st.none() | st.sampled_from(AutoScaling), U32, U32, U64)
 KEEPING_POLICIES = st.builds(
-    KeepingPolicy,
+    RetentionPolicy,
     *(st.none() | I64, st.none() | U64, st.none() | I64, st.none() | U64),
     *(st.none() | st.sampled_from(QuotaAction), st.none() | I64),
 )
@@ -241,7 +241,7 @@ def test_every_codec_is_in_this_test() -> None:
     assert names == set(CODECS)
     parts = {"Owner", "Segment", "Fragment", "CopyClaim", "CopyMove", "ShardMove", "LayoutShard", "AtOffset", "AtTime"}
     parts |= {"AtOffsets"}
-    parts |= {"Cut", "CutShard", "Scaling", "ScalingPolicy", "KeepingPolicy"}
+    parts |= {"Reshard", "ReshardedShard", "Scaling", "ScalingPolicy", "RetentionPolicy"}
     parts |= {"CopyOperation", "ShardOperation"}  # of which each Operation is one
     kinds = {name for name, value in vars(records).items() if is_dataclass(value)} - parts
     assert len(kinds) == len(set(CODECS) - {"page", "moves", "counter", "text"})

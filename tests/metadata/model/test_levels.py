@@ -8,7 +8,7 @@ import pytest
 
 from magnetar.metadata.cluster.feature_level import (
     ClusterTooNew,
-    feature_obstacle,
+    feature_blocker,
     raise_level,
     read_level,
     read_versions,
@@ -70,4 +70,4 @@ async def test_the_broker_that_has_to_be_upgraded_is_named() -> None:
         registrations = [BrokerRegistration("new", "h:1", features=FEATURES), BrokerRegistration("old", "h:2")]
         await store.txn([], [Put(KEYSPACE.broker(r.broker_id), encode_broker(r)) for r in registrations])
         assert (await read_versions(store, KEYSPACE)).too_old(NEWEST_LEVEL) == ["old"]
-        assert "broker old runs an older version" in await feature_obstacle(store, KEYSPACE, ELASTIC)
+        assert "broker old runs an older version" in await feature_blocker(store, KEYSPACE, ELASTIC)

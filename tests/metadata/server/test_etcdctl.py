@@ -58,10 +58,10 @@ def test_a_key_is_returned_with_its_revisions_version_and_lease(etcdctl: Any) ->
     lease = granted(etcdctl, 60)
     etcdctl("put", "a", "1")
     etcdctl("put", "a", "2", f"--lease={lease}")
-    answer = json.loads(etcdctl("get", "a", "-w", "json"))
-    (found,) = answer["kvs"]
+    response = json.loads(etcdctl("get", "a", "-w", "json"))
+    (found,) = response["kvs"]
     assert (found["create_revision"], found["mod_revision"], found["version"]) == (2, 3, 2)
-    assert (answer["header"]["revision"], answer["count"]) == (3, 1)
+    assert (response["header"]["revision"], response["count"]) == (3, 1)
     assert found["lease"] == int(lease, 16)
 
 

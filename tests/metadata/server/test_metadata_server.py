@@ -33,16 +33,16 @@ Ask = Callable[[str, Any, Any], Awaitable[Any]]
 
 @pytest.fixture
 def ask(channel: grpc.aio.Channel) -> Ask:
-    async def ask(method: str, request: Any, answer: Any) -> Any:
+    async def ask(method: str, request: Any, response: Any) -> Any:
         data = await channel.unary_unary(f"/etcdserverpb.{method}")(request.SerializeToString(), timeout=WAIT_S)
-        return answer.FromString(data)
+        return response.FromString(data)
 
     return ask
 
 
 async def put(ask: Ask, key: bytes, value: bytes = b"") -> int:
-    answer = await ask("KV/Put", pb.PutRequest(key=key, value=value), pb.PutResponse)
-    return int(answer.header.revision)
+    response = await ask("KV/Put", pb.PutRequest(key=key, value=value), pb.PutResponse)
+    return int(response.header.revision)
 
 
 async def keys(ask: Ask) -> list[bytes]:
@@ -114,8 +114,8 @@ def test_a_terminated_server_ends_well_and_keeps_everything(process: MetadataPro
     revision = process.call("KV/Put", request, pb.PutResponse).header.revision
     assert process.terminate() == 0
     process.start()
-    answer = process.call("KV/Range", pb.RangeRequest(key=b"a"), pb.RangeResponse)
-    assert (answer.header.revision, answer.kvs[0].value) == (revision, b"1")
+    response = process.call("KV/Range", pb.RangeRequest(key=b"a"), pb.RangeResponse)
+    assert (response.header.revision, response.kvs[0].value) == (revision, b"1")
 
 
 # Status and metrics.
@@ -179,7 +179,7 @@ async def test_a_put_under_a_deletion_without_an_end_is_a_duplicate_key(ask: Ask
 async def test_an_answer_that_is_too_large_is_refused_and_its_transaction_changes_nothing(
     ask: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(evaluation, "ANSWER_BYTES_MAX", 10_000)
+    monkeypatch.setattr(evaluation, "RESPONSE_BYTES_MAX", 10_000)
     for i in range(9):
         revision = await put(ask, b"%d" % i, bytes(1000))
     operations = [
@@ -194,8 +194,8 @@ async def test_an_answer_that_is_too_large_is_refused_and_its_transaction_change
     assert await put(ask, b"a", bytes(2000)) == revision + 1
     with pytest.raises(grpc.aio.AioRpcError, match="set a limit"):
         await keys(ask)
-    answer = await ask("KV/Range", pb.RangeRequest(**ALL, limit=3), pb.RangeResponse)
-    assert (len(answer.kvs), answer.more, answer.count) == (3, True, 10)
+    response = await ask("KV/Range", pb.RangeRequest(**ALL, limit=3), pb.RangeResponse)
+    assert (len(response.kvs), response.more, response.count) == (3, True, 10)
 
 
 # Durability, grouping, a full and a failing disk.

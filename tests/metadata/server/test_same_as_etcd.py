@@ -28,7 +28,7 @@ values = st.sampled_from([b"", b"1", b"2", b"3"])
 flags = st.sampled_from([False, False, True])
 lease_ids = st.sampled_from([0, 0, 0, *LEASES])
 
-ANSWERS: dict[str, Callable[[], Any]] = {
+RESPONSES: dict[str, Callable[[], Any]] = {
     "KV/Range": pb.RangeResponse,
     "KV/Put": pb.PutResponse,
     "KV/DeleteRange": pb.DeleteRangeResponse,
@@ -65,19 +65,19 @@ class Twins:
             data = channel.unary_unary(f"/etcdserverpb.{method}")(request.SerializeToString(), timeout=WAIT_S)
         except grpc.RpcError as error:
             return error.code(), error.details()
-        answer = ANSWERS[method]()
-        answer.ParseFromString(data)
-        return self._comparable(answer)
+        response = RESPONSES[method]()
+        response.ParseFromString(data)
+        return self._comparable(response)
 
-    def _comparable(self, answer: Any) -> Any:
+    def _comparable(self, response: Any) -> Any:
         for field in ("cluster_id", "member_id", "raft_term"):
-            answer.header.ClearField(field)
-        if isinstance(answer, pb.LeaseTimeToLiveResponse):
-            found = sorted(answer.keys)
-            del answer.keys[:]
-            answer.keys.extend(found)
-            answer.ttl = min(answer.ttl, 1)  # It runs.
-        return answer
+            response.header.ClearField(field)
+        if isinstance(response, pb.LeaseTimeToLiveResponse):
+            found = sorted(response.keys)
+            del response.keys[:]
+            response.keys.extend(found)
+            response.ttl = min(response.ttl, 1)  # It runs.
+        return response
 
     def watch(self, request: pb.WatchCreateRequest, until: int) -> list[pb.Event]:
         """All events up to this revision, or of a watch that is refused nothing but why."""
@@ -87,18 +87,18 @@ class Twins:
 
     def _watch(self, channel: grpc.Channel, create: pb.WatchCreateRequest, until: int) -> list[Any]:
         call = channel.stream_stream("/etcdserverpb.Watch/Watch")
-        answers = call(iter([pb.WatchRequest(create=create).SerializeToString()]), timeout=WAIT_S)
+        responses = call(iter([pb.WatchRequest(create=create).SerializeToString()]), timeout=WAIT_S)
         found: list[Any] = []
         try:
-            for data in answers:
-                answer = pb.WatchResponse.FromString(data)
-                found.extend(answer.events)
-                if answer.canceled:
-                    return [answer.compact_revision, answer.cancel_reason]
-                if answer.events and answer.events[-1].kv.mod_revision >= until:
+            for data in responses:
+                response = pb.WatchResponse.FromString(data)
+                found.extend(response.events)
+                if response.canceled:
+                    return [response.compact_revision, response.cancel_reason]
+                if response.events and response.events[-1].kv.mod_revision >= until:
                     return found
         finally:
-            answers.cancel()
+            responses.cancel()
         return found
 
 
@@ -240,9 +240,9 @@ def test_the_same_requests_have_the_same_answers(twins: Twins, data: st.DataObje
         twins.ask("KV/Txn", pb.TxnRequest(success=puts))
     for _ in range(data.draw(st.integers(1, 15))):
         method, request = data.draw(requests(twins))
-        answer = twins.ask(method, request)
-        event(f"{method} {'refused' if isinstance(answer, tuple) else 'answered'}")
-        if method == "KV/Compact" and not isinstance(answer, tuple):
+        response = twins.ask(method, request)
+        event(f"{method} {'refused' if isinstance(response, tuple) else 'answered'}")
+        if method == "KV/Compact" and not isinstance(response, tuple):
             twins.compacted = request.revision
     first = max(first, twins.compacted + 1)
     if first <= twins.revision:

@@ -24,9 +24,9 @@ class Client:
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.channel = channel
 
-    async def ask(self, method: str, request: Any, answer: Any) -> Any:
+    async def ask(self, method: str, request: Any, response: Any) -> Any:
         data = await self.channel.unary_unary(f"/etcdserverpb.{method}")(request.SerializeToString(), timeout=WAIT_S)
-        return answer.FromString(data)
+        return response.FromString(data)
 
     async def grant(self, ttl: int, lease_id: int = 0) -> pb.LeaseGrantResponse:
         request = pb.LeaseGrantRequest(ttl=ttl, id=lease_id)
@@ -34,19 +34,19 @@ class Client:
         return granted
 
     async def put(self, key: bytes, lease_id: int) -> int:
-        answer = await self.ask("KV/Put", pb.PutRequest(key=key, lease=lease_id), pb.PutResponse)
-        return int(answer.header.revision)
+        response = await self.ask("KV/Put", pb.PutRequest(key=key, lease=lease_id), pb.PutResponse)
+        return int(response.header.revision)
 
     async def keys(self) -> list[bytes]:
-        answer = await self.ask("KV/Range", pb.RangeRequest(key=b"\0", range_end=b"\0"), pb.RangeResponse)
-        return [item.key for item in answer.kvs]
+        response = await self.ask("KV/Range", pb.RangeRequest(key=b"\0", range_end=b"\0"), pb.RangeResponse)
+        return [item.key for item in response.kvs]
 
     async def time_to_live(self, lease_id: int) -> pb.LeaseTimeToLiveResponse:
         request = pb.LeaseTimeToLiveRequest(id=lease_id, keys=True)
-        answer: pb.LeaseTimeToLiveResponse = await self.ask(
+        response: pb.LeaseTimeToLiveResponse = await self.ask(
             "Lease/LeaseTimeToLive", request, pb.LeaseTimeToLiveResponse
         )
-        return answer
+        return response
 
     async def keep_alive(self, *lease_ids: int) -> list[int]:
         requests = (pb.LeaseKeepAliveRequest(id=lease_id).SerializeToString() for lease_id in lease_ids)
@@ -81,8 +81,8 @@ async def test_a_lease_that_is_not_renewed_ends_with_its_keys_in_one_revision(
     assert await client.keys() == [b"a", b"b", b"other"]
     await pass_time(server, clock, 1)
     assert await client.keys() == [b"other"]
-    answer = pb.WatchResponse.FromString(await watch.read())
-    assert [(event.type, event.kv.key, event.kv.mod_revision) for event in answer.events] == [
+    response = pb.WatchResponse.FromString(await watch.read())
+    assert [(event.type, event.kv.key, event.kv.mod_revision) for event in response.events] == [
         (pb.Event.EVENT_TYPE_DELETE, key, revision + 2) for key in (b"a", b"b")
     ]
     assert (await client.time_to_live(lease.id)).ttl == -1
@@ -115,8 +115,8 @@ async def test_leases_are_listed_in_the_order_of_their_deadlines(
     assert (second.id, second.ttl) == (99, 30)
     assert first.id > 0
     await pass_time(server, clock, 10)
-    answer = await client.time_to_live(99)
-    assert (answer.ttl, answer.granted_ttl) == (20, 30)
+    response = await client.time_to_live(99)
+    assert (response.ttl, response.granted_ttl) == (20, 30)
     leases = await client.ask("Lease/LeaseLeases", pb.LeaseLeasesRequest(), pb.LeaseLeasesResponse)
     assert [lease.id for lease in leases.leases] == [99, first.id]
 
@@ -154,8 +154,8 @@ async def test_leases_have_their_full_time_again_after_a_restart(client: Client,
     lease = await client.grant(5)
     await client.put(b"a", lease.id)
     client = await restarted()
-    answer = await client.time_to_live(lease.id)
-    assert (answer.ttl, list(answer.keys)) == (5, [b"a"])
+    response = await client.time_to_live(lease.id)
+    assert (response.ttl, list(response.keys)) == (5, [b"a"])
     await client.channel.close()
 
 

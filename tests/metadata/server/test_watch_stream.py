@@ -11,7 +11,7 @@ import pytest
 from magnetar.etcd import etcd_pb2 as pb
 from magnetar.metadata.backends.sqlite_tables import KeyChange, Revision
 from magnetar.metadata.server import watches
-from magnetar.metadata.server.errors import Refusal
+from magnetar.metadata.server.errors import RequestRejected
 from magnetar.metadata.server.watch_stream import WatchStream
 
 REVISIONS = 5
@@ -50,11 +50,11 @@ class BusyClient:
 
 
 @pytest.fixture
-def answers_to(monkeypatch):
+def responses_to(monkeypatch):
     """What a busy client receives. The key `k` has changed in each revision, and each revision is a page."""
     monkeypatch.setattr(watches, "PAGE_CHANGES_MAX", 1)
 
-    async def answers_to(requests, per_write=1):
+    async def responses_to(requests, per_write=1):
         served = watches.Watches()
         served.start(1, 0)
         for number in range(1, REVISIONS + 1):
@@ -65,36 +65,36 @@ def answers_to(monkeypatch):
         for _ in range(20 * len(requests)):  # Nothing here waits for anything but a turn of the event loop.
             await asyncio.sleep(0)
         stream.end()
-        with pytest.raises(Refusal):
+        with pytest.raises(RequestRejected):
             await running
         return client.received
 
-    return answers_to
+    return responses_to
 
 
 @pytest.mark.parametrize("per_write", [2, 50])
-async def test_requests_without_a_pause_hold_back_neither_events_nor_progress(answers_to, per_write):
+async def test_requests_without_a_pause_hold_back_neither_events_nor_progress(responses_to, per_write):
     others = [request for i in range(2, 202) for request in (create(i, start_revision=REVISIONS + 1), cancel(i))]
-    answers = await answers_to([create(1), PROGRESS, *others], per_write)
-    early = [answer for answer in answers[:200] if answer.watch_id in (1, -1)]
-    assert [event.kv.mod_revision for answer in early for event in answer.events] == [1, 2, 3, 4, 5]
+    responses = await responses_to([create(1), PROGRESS, *others], per_write)
+    early = [response for response in responses[:200] if response.watch_id in (1, -1)]
+    assert [event.kv.mod_revision for response in early for event in response.events] == [1, 2, 3, 4, 5]
     assert (early[-1].watch_id, early[-1].header.revision) == (-1, REVISIONS)
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_events_come_between_the_creation_and_the_end_of_their_watch(answers_to, seed):
+async def test_events_come_between_the_creation_and_the_end_of_their_watch(responses_to, seed):
     choose = random.Random(seed)
     requests = [create(1)]
     requests += [choose.choice([create, create, cancel])(choose.randint(1, 3)) for _ in range(100)]
     requests += [cancel(1), create(1)]
     seen = {}
-    for answer in await answers_to(requests, choose.choice([2, 3, len(requests)])):
-        if answer.created:
-            seen[answer.watch_id] = []
-        elif answer.canceled:
-            del seen[answer.watch_id]
+    for response in await responses_to(requests, choose.choice([2, 3, len(requests)])):
+        if response.created:
+            seen[response.watch_id] = []
+        elif response.canceled:
+            del seen[response.watch_id]
         else:
-            revisions = seen[answer.watch_id]
-            revisions += [event.kv.mod_revision for event in answer.events]
+            revisions = seen[response.watch_id]
+            revisions += [event.kv.mod_revision for event in response.events]
             assert revisions == list(range(1, len(revisions) + 1))
     assert len(seen[1]) == REVISIONS

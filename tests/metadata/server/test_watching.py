@@ -34,17 +34,17 @@ class Watcher:
 
     async def create(self, **fields: Any) -> pb.WatchResponse:
         await self.send(create=pb.WatchCreateRequest(**fields))
-        answer = await self.read()
-        assert answer.created
-        return answer
+        response = await self.read()
+        assert response.created
+        return response
 
     async def events(self, count: int) -> list[tuple[int, bytes, bytes | None]]:
         """Revision, key and value (None = deleted) of the next events."""
         found: list[tuple[int, bytes, bytes | None]] = []
         while len(found) < count:
-            answer = await self.read()
-            assert not answer.canceled, answer
-            found += [summary_of(event) for event in answer.events]
+            response = await self.read()
+            assert not response.canceled, response
+            found += [summary_of(event) for event in response.events]
         assert len(found) == count
         return found
 
@@ -59,9 +59,9 @@ Ask = Callable[[str, Any, Any], Awaitable[Any]]
 
 @pytest.fixture
 def ask(channel: grpc.aio.Channel) -> Ask:
-    async def ask(method: str, request: Any, answer: Any) -> Any:
+    async def ask(method: str, request: Any, response: Any) -> Any:
         data = await channel.unary_unary(f"/etcdserverpb.{method}")(request.SerializeToString(), timeout=WAIT_S)
-        return answer.FromString(data)
+        return response.FromString(data)
 
     return ask
 
@@ -69,8 +69,8 @@ def ask(channel: grpc.aio.Channel) -> Ask:
 @pytest.fixture
 def put(ask: Ask) -> Callable[..., Awaitable[int]]:
     async def put(key: bytes, value: bytes = b"", **fields: Any) -> int:
-        answer = await ask("KV/Put", pb.PutRequest(key=key, value=value, **fields), pb.PutResponse)
-        return int(answer.header.revision)
+        response = await ask("KV/Put", pb.PutRequest(key=key, value=value, **fields), pb.PutResponse)
+        return int(response.header.revision)
 
     return put
 
@@ -99,9 +99,9 @@ async def test_a_watch_delivers_changes_after_its_creation(watcher: Watcher, put
     assert (created.header.revision, created.canceled, list(created.events)) == (before, False, [])
     await put(b"b")
     revision = await put(b"a", b"1")
-    answer = await watcher.read()
-    assert [summary_of(event) for event in answer.events] == [(revision, b"a", b"1")]
-    assert (answer.header.revision, answer.watch_id) == (revision, created.watch_id)
+    response = await watcher.read()
+    assert [summary_of(event) for event in response.events] == [(revision, b"a", b"1")]
+    assert (response.header.revision, response.watch_id) == (revision, created.watch_id)
 
 
 async def test_several_watches_of_one_stream_have_ids_of_their_own(watcher: Watcher, put: Any) -> None:
@@ -147,8 +147,8 @@ async def test_a_cancelled_watch_sends_nothing_more(watcher: Watcher, put: Any) 
     await watcher.create(key=b"b", watch_id=2)
     await watcher.send(cancel=pb.WatchCancelRequest(watch_id=1))
     await watcher.send(cancel=pb.WatchCancelRequest(watch_id=9))
-    answer = await watcher.read()
-    assert (answer.watch_id, answer.canceled, answer.compact_revision) == (1, True, 0)
+    response = await watcher.read()
+    assert (response.watch_id, response.canceled, response.compact_revision) == (1, True, 0)
     await put(b"a")
     revision = await put(b"b")
     assert await watcher.events(1) == [(revision, b"b", b"")]
@@ -163,8 +163,8 @@ async def test_a_transaction_is_delivered_whole_and_in_its_order(watcher: Watche
         pb.RequestOp(delete_range=pb.DeleteRangeRequest(key=b"a", range_end=b"c")),
         pb.RequestOp(put=pb.PutRequest(key=b"c", value=b"2")),
     ]
-    answer = await ask("KV/Txn", pb.TxnRequest(success=operations), pb.TxnResponse)
-    revision = answer.header.revision
+    response = await ask("KV/Txn", pb.TxnRequest(success=operations), pb.TxnResponse)
+    revision = response.header.revision
     sent = await watcher.read()
     assert [summary_of(event) for event in sent.events] == [
         (revision, b"z", b"1"),
@@ -179,8 +179,8 @@ async def test_filters_omit_events(watcher: Watcher, ask: Ask, put: Any) -> None
     await watcher.create(key=b"a", watch_id=2, filters=[pb.WatchCreateRequest.FILTER_TYPE_NO_DELETE])
     revision = await put(b"a", b"1")
     await ask("KV/DeleteRange", pb.DeleteRangeRequest(key=b"a"), pb.DeleteRangeResponse)
-    answers = [await watcher.read() for _ in range(2)]
-    assert {answer.watch_id: [summary_of(event) for event in answer.events] for answer in answers} == {
+    responses = [await watcher.read() for _ in range(2)]
+    assert {response.watch_id: [summary_of(event) for event in response.events] for response in responses} == {
         2: [(revision, b"a", b"1")],
         1: [(revision + 1, b"a", None)],
     }
@@ -260,9 +260,9 @@ async def test_a_watch_of_compacted_revisions_is_cancelled_with_the_oldest_one_l
     revisions = [await put(b"a", b"%d" % i) for i in range(5)]
     await compact(ask, revisions[3])
     await watcher.create(key=b"a", start_revision=revisions[2], watch_id=1)
-    answer = await watcher.read()
-    assert (answer.watch_id, answer.canceled, answer.compact_revision) == (1, True, revisions[3])
-    await watcher.create(key=b"a", start_revision=answer.compact_revision, watch_id=1)
+    response = await watcher.read()
+    assert (response.watch_id, response.canceled, response.compact_revision) == (1, True, revisions[3])
+    await watcher.create(key=b"a", start_revision=response.compact_revision, watch_id=1)
     assert [event[0] for event in await watcher.events(2)] == revisions[3:]
 
 
@@ -275,9 +275,9 @@ async def test_a_slow_watch_that_is_overtaken_by_a_compaction_is_cancelled_not_s
     written = [(await put(b"k", bytes(100_000)), b"k", bytes(100_000)) for _ in range(200)]
     await compact(ask, written[-2][0])
     seen: list[Any] = []
-    while not (answer := await slow.read()).canceled:
-        seen += [summary_of(event) for event in answer.events]
-    assert answer.compact_revision == written[-2][0]
+    while not (response := await slow.read()).canceled:
+        seen += [summary_of(event) for event in response.events]
+    assert response.compact_revision == written[-2][0]
     assert seen == written[: len(seen)]
     assert len(seen) < len(written)
     slow.call.cancel()
@@ -303,9 +303,9 @@ async def test_progress_that_is_asked_for_comes_after_all_events(
     await watcher.create(**ALL, start_revision=first)
     await watcher.send(progress=pb.WatchProgressRequest())
     seen = 0
-    while (answer := await watcher.read()).watch_id != -1:
-        seen += len(answer.events)
-    assert (seen, answer.header.revision, len(answer.events)) == (21, revision, 0)
+    while (response := await watcher.read()).watch_id != -1:
+        seen += len(response.events)
+    assert (seen, response.header.revision, len(response.events)) == (21, revision, 0)
 
 
 async def test_quiet_watches_get_progress_answers_on_request(
@@ -319,8 +319,8 @@ async def test_quiet_watches_get_progress_answers_on_request(
     assert (await watcher.read()).watch_id == 2
     (stream,) = server._streams
     stream.send_progress()
-    answer = await watcher.read()
-    assert (answer.watch_id, answer.header.revision, len(answer.events)) == (1, revision, 0)
+    response = await watcher.read()
+    assert (response.watch_id, response.header.revision, len(response.events)) == (1, revision, 0)
     stream.send_progress()
     assert {(await watcher.read()).watch_id for _ in range(2)} == {1, 2}
 
@@ -332,11 +332,11 @@ async def test_a_large_revision_is_sent_in_fragments_to_clients_that_accept_them
     await watcher.create(**ALL, watch_id=1, fragment=True)
     operations = [pb.RequestOp(put=pb.PutRequest(key=b"%d" % i, value=bytes(300))) for i in range(9)]
     await ask("KV/Txn", pb.TxnRequest(success=operations), pb.TxnResponse)
-    answers = [await watcher.read()]
-    while answers[-1].fragment:
-        answers.append(await watcher.read())
-    assert len(answers) == 3
-    assert [event.kv.key for answer in answers for event in answer.events] == [b"%d" % i for i in range(9)]
+    responses = [await watcher.read()]
+    while responses[-1].fragment:
+        responses.append(await watcher.read())
+    assert len(responses) == 3
+    assert [event.kv.key for response in responses for event in response.events] == [b"%d" % i for i in range(9)]
 
 
 async def test_a_client_that_has_stopped_sending_still_receives(watcher: Watcher, put: Any) -> None:
@@ -392,10 +392,10 @@ async def test_requests_of_a_client_that_reads_no_answers_are_not_read(
     flooding = asyncio.create_task(flood())
     await wait_until(lambda: bool(server._streams))
     (stream,) = server._streams
-    await wait_until(lambda: len(stream._answers) == watch_stream.WAITING_ANSWERS_MAX)
+    await wait_until(lambda: len(stream._responses) == watch_stream.WAITING_RESPONSES_MAX)
     for _ in range(20):
         await put(b"others are served")
-        assert len(stream._answers) <= watch_stream.WAITING_ANSWERS_MAX
+        assert len(stream._responses) <= watch_stream.WAITING_RESPONSES_MAX
     flooding.cancel()
     await asyncio.gather(flooding, return_exceptions=True)  # Else it may write to the closed channel.
 

@@ -22,7 +22,7 @@ from magnetar.metadata.model.records import (
     TopicRecord,
 )
 from magnetar.metadata.store import OPERATIONS_MAX, Delete, Put, TxnResult
-from magnetar.metadata.txns.layouts import LayoutTxn, NewShard, cut_txn, retire_txn
+from magnetar.metadata.txns.layouts import LayoutTxn, NewShard, reshard_txn, retire_txn
 from magnetar.metadata.txns.shards import ShardChange, ShardSnapshot, ShardTxn, commit_txn, parse_snapshot
 from testing.memory_store import MemoryStore
 
@@ -96,7 +96,7 @@ class Topic:
     async def cut(self, *children: int) -> LayoutTxn:
         after = TopicRecord(TOPIC, 2, tuple(LayoutShard(one, 0, 9, ShardState.OPEN) for one in children))
         parents = [await self.seal(one) for one in self.parents]
-        return cut_txn(KEYS, self.revision, after, parents, [self.child(one).creation(KEYS) for one in children])
+        return reshard_txn(KEYS, self.revision, after, parents, [self.child(one).creation(KEYS) for one in children])
 
     async def send(self, txn: LayoutTxn) -> TxnResult:
         return await self.store.txn(txn.compares, txn.operations)

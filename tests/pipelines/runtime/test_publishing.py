@@ -10,7 +10,7 @@ import pytest
 from magnetar.client.errors import RetriableError
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._model.functions import StepResult
-from magnetar.pipelines._runtime.outage_monitor import AnswerWatch
+from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.publishing import Publishing
 from magnetar.pipelines._state.outbox import add_results, unconfirmed
 from magnetar.pipelines._state.store import PipelineState
@@ -38,7 +38,7 @@ async def test_after_a_topic_has_failed_no_producer_opens_for_another_one():
         add_results(state, target, [StepResult(b"{}", None, None)])
     async with AsyncExitStack() as stack:
         publishing = Publishing(
-            Topics(), Pipeline("p"), "p.life", state, stack, print, lambda: False, AnswerWatch(print)
+            Topics(), Pipeline("p"), "p.life", state, stack, print, lambda: False, OutageMonitor(print)
         )
         await publishing.publish()
         with pytest.raises(RetriableError, match="it is away"):
@@ -71,7 +71,7 @@ async def test_results_leave_before_the_next_rows_are_handled():
     state, streaming = PipelineState(), asyncio.create_task(stream())
     async with AsyncExitStack() as stack:
         publishing = Publishing(
-            Topics(), Pipeline("p"), "p.life", state, stack, print, lambda: False, AnswerWatch(print)
+            Topics(), Pipeline("p"), "p.life", state, stack, print, lambda: False, OutageMonitor(print)
         )
         for number in range(2):
             add_results(state, "out", [StepResult(b"{}", None, None)])

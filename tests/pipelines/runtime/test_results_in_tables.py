@@ -21,7 +21,7 @@ from magnetar.pipelines._runtime import runner, sink_writer, sources
 from magnetar.pipelines._runtime.publishing import Publishing
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._tools.admin import describe_pipeline
-from magnetar.pipelines.sinks import SinkAway, SinkRefused
+from magnetar.pipelines.sinks import SinkRejected, SinkUnavailable
 from testing.forked_standalone import standalone
 
 PATIENCE_S = 60.0
@@ -136,7 +136,7 @@ async def test_a_target_that_goes_away_while_the_pipeline_runs_is_listed_until_i
     class Away(Faulty):
         def write(self, *arguments):
             if not is_back.is_set():
-                raise SinkAway("it is away")
+                raise SinkUnavailable("it is away")
             self.sink.write(*arguments)
 
     async def listed(condition):
@@ -180,7 +180,7 @@ async def test_a_table_that_refuses_rows_ends_the_run_until_it_is_changed_or_the
     pipeline = copying("refused", DuckDB(file, "x"))
     await feed(client, "refused-in", [{"n": 100}])
     for _ in range(2):
-        with pytest.raises(SinkRefused, match=r"duckdb:.*/x: Constraint Error.*--drop 'duckdb:.*/x'"):
+        with pytest.raises(SinkRejected, match=r"duckdb:.*/x: Constraint Error.*--drop 'duckdb:.*/x'"):
             await finish(client, pipeline)
     moved = copying("refused", DuckDB(file, "y"))
     with pytest.raises(InvalidArgument, match=r"1 results wait for duckdb:.*/x, and no step writes there"):
@@ -280,7 +280,7 @@ class Away:
 
     def write(self, *arguments):
         if not self.is_back:
-            raise SinkAway("it is away")
+            raise SinkUnavailable("it is away")
         self.sink.write(*arguments)
 
 

@@ -79,7 +79,7 @@ def short_pauses(monkeypatch):
     monkeypatch.setattr(instances, "IDLE_S", 0.1)
     monkeypatch.setattr(runner, "STANDBY_S", 0.05)
     monkeypatch.setattr(runner, "CLOSE_S", PATIENCE_S)
-    monkeypatch.setattr(outage_monitor, "ANSWER_S", PATIENCE_S)  # A busy machine is no outage.
+    monkeypatch.setattr(outage_monitor, "RESPONSE_S", PATIENCE_S)  # A busy machine is no outage.
 
 
 def counting(name):
@@ -789,7 +789,7 @@ async def test_rows_of_an_open_window_that_are_gone_at_the_next_start_are_counte
 
 async def test_a_run_says_that_the_cluster_does_not_answer_and_ends_without_it(monkeypatch):
     """Here a process listens that is not a broker. Calls alone would wait for the client's timeout."""
-    monkeypatch.setattr(outage_monitor, "ANSWER_S", 0.05)
+    monkeypatch.setattr(outage_monitor, "RESPONSE_S", 0.05)
     lines = asyncio.Queue()
     with socket.create_server(("127.0.0.1", 0)) as listener:
         async with connect(f"127.0.0.1:{listener.getsockname()[1]}", timeout=2 * PATIENCE_S) as away:

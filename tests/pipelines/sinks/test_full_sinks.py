@@ -62,12 +62,12 @@ def table(request, disk, monkeypatch):
         yield found
 
 
-def fill(disk, room_bytes):
+def fill(disk, capacity_bytes):
     with (disk / "ballast").open("ab", buffering=0) as file:
         with suppress(OSError):
             while True:
                 file.write(bytes(4096))
-        file.truncate(file.tell() - room_bytes)
+        file.truncate(file.tell() - capacity_bytes)
 
 
 async def test_a_full_disk_is_waited_for_with_one_line_and_each_row_is_there_once(server, disk, table, monkeypatch):
@@ -84,11 +84,11 @@ async def test_a_full_disk_is_waited_for_with_one_line_and_each_row_is_there_onc
     pipeline = Pipeline(name)
     pipeline.each(f"{name}-in", to=table.sink, name="copy")(lambda row: row)
     async with connect(server, timeout=PATIENCE_S) as client:
-        for first, room_bytes in ((0, 0), (1000, 100 << 10)):
+        for first, capacity_bytes in ((0, 0), (1000, 100 << 10)):
             async with client.producer(f"{name}-in") as producer:
                 rows = [{"id": n, "text": draws.randbytes(300).hex()} for n in range(first, first + 1000)]
                 await producer.send_many([json.dumps(row).encode() for row in rows])
-            fill(disk, room_bytes)
+            fill(disk, capacity_bytes)
             lines = []
             run = PipelineRun(client, pipeline, wait=False, report=lines.append)
             running = asyncio.create_task(run.run())

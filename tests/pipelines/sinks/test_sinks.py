@@ -15,7 +15,7 @@ from deltalake import write_deltalake
 from magnetar.client import InvalidArgument
 from magnetar.pipelines import Delta, DuckDB, Iceberg, Parquet, Postgres
 from magnetar.pipelines._state.result_columns import to_table
-from magnetar.pipelines.sinks import Conflict, SinkAway, SinkRefused
+from magnetar.pipelines.sinks import Conflict, SinkRejected, SinkUnavailable
 from testing.postgres_server import PROGRAMS, postgres_server
 from testing.tables import FILES, delta_table, iceberg_table, postgres_table, use_catalogue
 
@@ -103,7 +103,7 @@ def test_of_writers_at_the_same_time_one_wins(target):
                     outcome = "written"
                 except Conflict:
                     outcome = "conflict"
-                except SinkAway:
+                except SinkUnavailable:
                     pass
             outcomes.append(outcome)
 
@@ -151,7 +151,7 @@ def test_a_row_replaces_those_with_its_key(keyed):
 
 def test_a_value_that_does_not_fit_the_table_is_named_and_nothing_is_written(keyed):
     keyed.sink.write("shop.1", 0, 1, rows(1, 1, name="a"))
-    with pytest.raises(SinkRefused, match=r"\bid\b.*two") as refused:
+    with pytest.raises(SinkRejected, match=r"\bid\b.*two") as refused:
         keyed.sink.write("shop.1", 1, 3, pa.table({"id": ["2", "two"]}))
     assert keyed.sink.name in str(refused.value)
     assert (keyed.sink.last("shop.1"), keyed.ids()) == (1, [1])
@@ -172,7 +172,7 @@ def test_a_delta_table_that_others_have_made_says_why_it_takes_no_rows(tmp_path,
     actions = [json.loads(line) for line in log.read_text().splitlines()]
     changed = [{"protocol": {"minReaderVersion": 1, **protocol}} if "protocol" in one else one for one in actions]
     log.write_text("\n".join(map(json.dumps, changed)))
-    with pytest.raises(SinkRefused, match=reason):
+    with pytest.raises(SinkRejected, match=reason):
         table.sink.write("shop.1", 0, 1, rows(1, 1))
 
 
@@ -204,7 +204,7 @@ def test_postgresql_is_away_while_it_is_stopped(postgres):
     sink = Postgres(postgres.dsn, "public.away")
     sink.write("shop.1", 0, 1, rows(1, 1))
     postgres.stop()
-    with pytest.raises(SinkAway, match=r"postgres:postgres/public\.away: "):
+    with pytest.raises(SinkUnavailable, match=r"postgres:postgres/public\.away: "):
         sink.write("shop.1", 1, 2, rows(2, 2))
     postgres.start()
     sink.write("shop.1", 1, 2, rows(2, 2))
@@ -228,10 +228,10 @@ def test_what_waiting_does_not_change_is_refused_without_the_password(postgres):
         (f"{postgres.dsn} dbname=none password=secret", "database .* does not exist"),
         ("host=/tmp password=very secret", "the dsn is not as libpq takes it"),
     ):
-        with pytest.raises(SinkRefused, match=reason) as refused:
+        with pytest.raises(SinkRejected, match=reason) as refused:
             Postgres(dsn, "orders").last("shop.1")
         assert "secret" not in str(refused.value) + repr(Postgres(dsn, "orders"))
-    with pytest.raises(SinkRefused, match="permission denied"):
+    with pytest.raises(SinkRejected, match="permission denied"):
         Postgres(f"{postgres.dsn} options='-c role=pg_monitor'", "public.orders").write("shop.1", 0, 1, rows(1, 1))
 
 
@@ -252,7 +252,7 @@ def test_a_table_has_a_name(table):
 )
 def test_a_library_that_is_not_installed_is_named(monkeypatch, library, sink, extra):
     monkeypatch.setitem(sys.modules, library, None)
-    with pytest.raises(SinkRefused, match=rf"needs {library.partition('.')[0]}: pip install 'magnetar\[{extra}\]'"):
+    with pytest.raises(SinkRejected, match=rf"needs {library.partition('.')[0]}: pip install 'magnetar\[{extra}\]'"):
         sink.last("shop.1")
 
 
@@ -261,7 +261,7 @@ def test_a_catalogue_without_an_address_is_refused_with_the_remedy(monkeypatch):
 
     monkeypatch.delenv("PYICEBERG_CATALOG__DEFAULT__URI")
     monkeypatch.setattr("pyiceberg.catalog._ENV_CONFIG", Config())
-    with pytest.raises(SinkRefused, match="set PYICEBERG_CATALOG__DEFAULT__URI"):
+    with pytest.raises(SinkRejected, match="set PYICEBERG_CATALOG__DEFAULT__URI"):
         Iceberg("shop.orders").last("shop.1")
 
 

@@ -9,16 +9,16 @@ import pytest
 
 from magnetar.catalog import layout
 from magnetar.catalog.policy import DEFAULT as DEFAULT_POLICY
-from magnetar.metadata.model.records import CutKind, Scaling, ShardState, TopicRecord
+from magnetar.metadata.model.records import ReshardKind, Scaling, ShardState, TopicRecord
 from magnetar.placement.balancing.loads import ShardLoad
 from magnetar.placement.resharding.autoscale import (
+    FailedReshards,
     MergeDecision,
     Overload,
     QuietShards,
-    RefusedCuts,
     SplitDecision,
     decide,
-    has_room,
+    has_capacity,
     load_of,
 )
 
@@ -82,15 +82,15 @@ def test_quiet_shards_are_merged_beside_a_busy_one_that_cannot_be_split() -> Non
     three = topic(1, 2, 3)
     one_slot = replace(three, shards=(replace(three.shards[0], last_slot=0), *three.shards[1:]))
     at_most_three = replace(DEFAULT, max_shards=3)
-    for record, policy, room in ((one_slot, DEFAULT, True), (three, at_most_three, True), (three, DEFAULT, False)):
-        merge = decide(record, {1: 9.0}, quiet(2, 3), policy, room, NOW)
+    for record, policy, capacity in ((one_slot, DEFAULT, True), (three, at_most_three, True), (three, DEFAULT, False)):
+        merge = decide(record, {1: 9.0}, quiet(2, 3), policy, capacity, NOW)
         assert isinstance(merge, MergeDecision)
         assert merge.shard_ids == (2, 3)
     assert isinstance(decide(three, {1: 9.0}, quiet(2, 3), DEFAULT, True, NOW), SplitDecision)
 
 
 def test_a_busy_shard_whose_split_was_refused_is_named_with_the_reason() -> None:
-    refused = RefusedCuts()
+    refused = FailedReshards()
     refused.refused((1,), NOW, "a producer is too old: upgrade it")
     overload = decide(topic(1), {1: 2.0}, {}, DEFAULT, True, NOW, refused.left_out(NOW))
     assert isinstance(overload, Overload)
@@ -100,8 +100,8 @@ def test_a_busy_shard_whose_split_was_refused_is_named_with_the_reason() -> None
 
 
 def test_a_broker_has_room_below_seven_tenths_of_what_it_takes() -> None:
-    assert has_room([ShardLoad(1, 16e6, 0.0), ShardLoad(2, 16e6, 0.0)])
-    assert not has_room([ShardLoad(1, 16e6, 0.0), ShardLoad(2, 16e6, 0.0), ShardLoad(3, 2e6, 0.0)])
+    assert has_capacity([ShardLoad(1, 16e6, 0.0), ShardLoad(2, 16e6, 0.0)])
+    assert not has_capacity([ShardLoad(1, 16e6, 0.0), ShardLoad(2, 16e6, 0.0), ShardLoad(3, 2e6, 0.0)])
 
 
 def test_the_quietest_neighbours_are_merged_when_both_were_quiet_for_long_enough() -> None:
@@ -115,7 +115,7 @@ def test_the_quietest_neighbours_are_merged_when_both_were_quiet_for_long_enough
 
 
 def test_what_was_refused_leaves_others_their_turn_and_is_tried_again_with_growing_pauses() -> None:
-    refused = RefusedCuts()
+    refused = FailedReshards()
 
     def choose(now_us: int, loads: dict[int, float]) -> tuple[int, ...] | None:
         known = dict.fromkeys((1, 2, 3), 0)
@@ -166,7 +166,7 @@ class Simulated:
         self.record = topic(1)
         self.next_id = 2
         self.quiet = QuietShards()
-        self.cuts: list[tuple[int, CutKind]] = []
+        self.cuts: list[tuple[int, ReshardKind]] = []
 
     def step(self, now_us: int) -> None:
         total = self.peak if (now_us - NOW) // SECOND % self.period_s < self.busy_s else 0.0
@@ -206,4 +206,4 @@ def test_shards_follow_a_slow_rhythm_with_one_split_a_period(hours: int) -> None
     simulated = Simulated(1.6, hours * 1800, hours * 3600)
     simulated.run(3)
     kinds = Counter(kind for _, kind in simulated.cuts)
-    assert kinds == {CutKind.SPLIT: 72 // hours, CutKind.MERGE: 2 * 72 // hours}
+    assert kinds == {ReshardKind.SPLIT: 72 // hours, ReshardKind.MERGE: 2 * 72 // hours}

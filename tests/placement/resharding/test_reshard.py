@@ -12,13 +12,13 @@ import grpc.aio
 import pytest
 
 from magnetar.catalog import layout
-from magnetar.catalog.layout import CannotCut
+from magnetar.catalog.layout import CannotReshard
 from magnetar.managed_log.cursors.codec import replay_entry
 from magnetar.managed_log.cursors.cursor import CursorReplay
 from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.records import (
     Anchor,
-    CutKind,
+    ReshardKind,
     ShardRecord,
     ShardState,
     SubscriptionRecord,
@@ -28,7 +28,7 @@ from magnetar.metadata.model.records import (
 from magnetar.metadata.store import Delete, MetadataError, MetadataUnavailable, Operation, Put
 from magnetar.metadata.txns import layouts
 from magnetar.placement.resharding import reshard, reshard_task
-from magnetar.placement.resharding.reshard import EndedParent, NextStep, heritage, next_step
+from magnetar.placement.resharding.reshard import EndedParent, NextStep, inherited_state, next_step
 from magnetar.shard.producers.dedup import ProducerState
 from magnetar.shard.producers.inherited import ParentProducers
 from magnetar.shard.producers.snapshot import decode_states
@@ -91,7 +91,7 @@ def ended(producers: int, end_offset: int = 5, first_slot: int = 0, idle_us: int
 
 def test_children_begin_behind_all_parents_and_with_every_subscription() -> None:
     record, _ = layout.new_topic(TOPIC, [1, 2], 5)
-    inherited = heritage(
+    inherited = inherited_state(
         layout.merge(record, [1, 2]), [ended(0, 9), ended(1, 5, first_slot=32768)], [SEEN], now_us=NOW_US
     )
     assert (inherited.start_offset, inherited.last_time_us) == (9, 109)
@@ -106,9 +106,9 @@ def test_children_begin_behind_all_parents_and_with_every_subscription() -> None
 
 def test_a_cut_forgets_producers_that_were_idle_before_it_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reshard, "STATE_BYTES_MAX", 10_000)
-    with pytest.raises(CannotCut, match=r"500 producers use shard 1, and new shards can inherit about \d+"):
-        heritage(PLAN, [ended(500)], [], now_us=NOW_US)
-    inherited = heritage(PLAN, [ended(500, idle_us=3_600_000_000)], [], now_us=NOW_US)
+    with pytest.raises(CannotReshard, match=r"500 producers use shard 1, and new shards can inherit about \d+"):
+        inherited_state(PLAN, [ended(500)], [], now_us=NOW_US)
+    inherited = inherited_state(PLAN, [ended(500, idle_us=3_600_000_000)], [], now_us=NOW_US)
     assert 5_000 < max(map(len, inherited.states)) <= 10_000
 
 
@@ -159,7 +159,7 @@ async def test_a_split_seals_its_parent_and_its_children_go_on_at_its_end(topic:
         await consumer.open(topic.shard, kind=STREAM)
         await producer.open(topic.shard)
         await producer.publish(*(batch(i, i - 1, slot=i % 2 * 40000) for i in range(5)))
-        await producer.answers(5)
+        await producer.responses(5)
         done = await topic.split()
         assert (await producer.error()).error.reason == WRONG_SHARD
         low, high = (part.shard_id for part in done.children)
@@ -174,10 +174,10 @@ async def test_a_split_seals_its_parent_and_its_children_go_on_at_its_end(topic:
         opened = await producer.open(low, handle=2)
         assert [(p.first_slot, p.last_slot, p.last_sequence) for p in opened.parents] == [(0, 32767, 4)]
         await producer.publish(batch(5), handle=2)
-        assert await producer.answers(1) == [(2, 5, 5, 5)]
+        assert await producer.responses(1) == [(2, 5, 5, 5)]
         await producer.open(high, handle=3)
         await producer.publish(batch(6, slot=40000), handle=3)
-        assert await producer.answers(1) == [(3, 6, 6, 5)]
+        assert await producer.responses(1) == [(3, 6, 6, 5)]
         with pytest.raises(AssertionError, match="others have its slots"):
             await producer.open(topic.shard, handle=4)
         assert (await consumer.open(low, handle=2, kind=STREAM)).next_offset == 5
@@ -187,7 +187,7 @@ async def test_a_split_seals_its_parent_and_its_children_go_on_at_its_end(topic:
     assert sampled(metrics._outcomes, "magnetar_broker_cuts_total", kind="split", outcome="done") == 1
     record = await topic.layout()
     assert [shard.state for shard in record.shards] == [ShardState.SEALED, ShardState.OPEN, ShardState.OPEN]
-    assert (record.layout_epoch, record.cuts[-1].kind) == (2, CutKind.SPLIT)
+    assert (record.layout_epoch, record.cuts[-1].kind) == (2, ReshardKind.SPLIT)
 
 
 async def test_a_named_producer_goes_on_in_a_child_without_a_read_of_its_name_and_an_older_one_is_refused(
@@ -206,7 +206,7 @@ async def test_a_named_producer_goes_on_in_a_child_without_a_read_of_its_name_an
         named = {"producer_id": first.producer_id, "name": "p"}
         await old.open(topic.shard, epoch=first.epoch, **named)
         await old.publish(batch(0, producer_id=first.producer_id, epoch=first.epoch))
-        await old.answers(1)
+        await old.responses(1)
         second = await topic.calls.register("p")
         await new.open(topic.shard, epoch=second.epoch, **named)
         low, high = (child.shard_id for child in (await topic.split()).children)
@@ -224,17 +224,17 @@ async def test_what_many_producers_leave_to_the_children_is_computed_while_other
 ) -> None:
     threads: list[threading.Thread] = []
 
-    def observed(*arguments: Any) -> reshard.Heritage:
+    def observed(*arguments: Any) -> reshard.InheritedState:
         threads.append(threading.current_thread())
-        return heritage(*arguments)
+        return inherited_state(*arguments)
 
-    monkeypatch.setattr(reshard_task, "heritage", observed)
+    monkeypatch.setattr(reshard_task, "inherited_state", observed)
     monkeypatch.setattr(reshard_task, "PRODUCERS_IN_THREAD_MIN", 2)
     async with ProduceClient(topic.calls) as producer:
         for handle in (1, 2):
             await producer.open(topic.shard, handle, producer_id=bytes([handle]) * 16)
             await producer.publish(batch(0, producer_id=bytes([handle]) * 16), handle=handle)
-        await producer.answers(2)
+        await producer.responses(2)
         await topic.split()
     assert len(threads) == 2
     assert threading.main_thread() not in threads
@@ -251,8 +251,8 @@ async def test_a_request_that_is_sent_again_is_carried_out_once(topic: Topic) ->
 
 
 async def test_of_two_requests_for_one_shard_the_second_learns_what_became_of_it(topic: Topic) -> None:
-    answers = await asyncio.gather(topic.split(b"a"), topic.split(b"b"), return_exceptions=True)
-    [refused] = [answer for answer in answers if isinstance(answer, grpc.aio.AioRpcError)]
+    responses = await asyncio.gather(topic.split(b"a"), topic.split(b"b"), return_exceptions=True)
+    [refused] = [response for response in responses if isinstance(response, grpc.aio.AioRpcError)]
     assert "was split into" in str(refused.details())
     assert len((await topic.layout()).shards) == 3
     assert topic.broker.served.get(topic.shard) is not None
@@ -270,7 +270,7 @@ async def test_a_cut_without_an_answer_is_applied_once(topic: Topic, fault: Faul
     async with ProduceClient(topic.calls) as producer:
         await producer.open(done.children[0].shard_id)
         await producer.publish(batch(0))
-        await producer.answers(1)
+        await producer.responses(1)
 
 
 async def test_a_cut_that_is_refused_leaves_the_shard_as_it_was(topic: Topic) -> None:
@@ -284,7 +284,7 @@ async def test_a_cut_that_is_refused_leaves_the_shard_as_it_was(topic: Topic) ->
     async with ProduceClient(topic.calls) as producer:
         await producer.open(topic.shard)
         await producer.publish(batch(0))
-        await producer.answers(1)
+        await producer.responses(1)
         done = await topic.split()
         await producer.error()
         assert (await topic.record()).segments[-1].end_offset == 1
@@ -304,7 +304,7 @@ async def test_a_cut_whose_owner_gets_a_new_session_is_given_up_and_made_again(t
     async with ProduceClient(topic.calls) as producer:
         await producer.open(topic.shard)
         await producer.publish(batch(0))
-        await producer.answers(1)
+        await producer.responses(1)
         topic.cuts_meet(lose_session)
         done = await topic.split()
         assert topic.broker.metrics.cuts._outcomes.labels("split", "given up")._value.get() == 1
@@ -332,7 +332,7 @@ async def test_the_late_cut_of_a_replaced_owner_changes_nothing(cluster: Cluster
     async with ProduceClient(connect(a)) as producer:
         await producer.open(shard)
         await producer.publish(batch(0))
-        await producer.answers(1)
+        await producer.responses(1)
         topic.cuts_meet(hang)
         splitting = asyncio.create_task(topic.split())
         await cluster.store.hanging.wait()
@@ -352,12 +352,12 @@ async def test_a_subscription_that_is_created_during_a_cut_misses_nothing_of_the
     async with ProduceClient(topic.calls) as producer:
         await producer.open(topic.shard)
         await producer.publish(*(batch(i, i - 1) for i in range(5)))
-        await producer.answers(5)
+        await producer.responses(5)
         child = (await topic.split()).children[0].shard_id
         await producer.error()
         await producer.open(child, handle=2)
         await producer.publish(batch(5), handle=2)
-        await producer.answers(1)
+        await producer.responses(1)
     shard = await topic.broker.shard(TOPIC, child)
     await eventually(lambda: "late" in shard.log.cursors)
     assert shard.log.cursors["late"].floor == 5
@@ -396,7 +396,7 @@ async def test_clients_that_do_not_follow_cuts_keep_their_shard_and_get_no_new_o
             assert error.reason == REFUSED
             assert "upgrade that client first client=`ipv4:127.0.0.1:" in error.message
         await older.publish(batch(0))
-        await older.answers(1)
+        await older.responses(1)
         await older.send(close={"handle": 1})
         await eventually(lambda: not topic.broker.served.get(topic.shard).in_use)
         error = await refusal(topic.split(b"by a broker", parts=2, parts_max=64, reason="it was busy"))
@@ -420,7 +420,7 @@ async def test_a_client_that_does_not_follow_cuts_and_comes_while_one_is_prepare
         topic.cluster.store.after_get = come
         assert "upgrade that client first" in (await refusal(topic.split())).message
         await older.publish(batch(0))
-        await older.answers(1)
+        await older.responses(1)
 
 
 async def test_producers_go_on_when_the_store_refuses_to_show_a_shard_that_was_cut(topic: Topic) -> None:
@@ -433,7 +433,7 @@ async def test_producers_go_on_when_the_store_refuses_to_show_a_shard_that_was_c
     async with ProduceClient(topic.calls) as producer:
         await producer.open(topic.shard)
         await producer.publish(batch(0))
-        await producer.answers(1)
+        await producer.responses(1)
         topic.cluster.store.before_range = refuse_once
         topic.cuts_meet(lose_reply)
         done = await topic.split()
@@ -454,7 +454,7 @@ async def test_a_cut_that_is_too_large_for_a_transaction_is_refused_and_not_trie
     async with ProduceClient(topic.calls) as producer:
         await producer.open(topic.shard)
         await producer.publish(batch(0))
-        await producer.answers(1)
+        await producer.responses(1)
 
 
 async def test_a_new_shard_that_is_split_again_does_not_fill_the_transaction_with_its_state(
@@ -526,7 +526,7 @@ async def test_a_dry_run_finds_producers_that_are_too_many(topic: Topic, monkeyp
             producer_id = b"%016d" % number
             await producer.open(topic.shard, number, producer_id)
             await producer.publish(batch(0, producer_id=producer_id), handle=number)
-        await producer.answers(5)
+        await producer.responses(5)
         for mark, dry_run in ((b"", True), (b"mark", False)):
             assert "5 producers use shard 1" in (await refusal(topic.split(mark, dry_run=dry_run))).message
 
@@ -540,7 +540,7 @@ async def test_a_queue_in_a_child_does_not_wait_for_consumers_of_the_parent(
         child = (await topic.split()).children[0].shard_id
         await producer.open(child)
         await producer.publish(batch(0))
-        await producer.answers(1)
+        await producer.responses(1)
         await consumer.open(child, handle=2, kind=QUEUE)
         await consumer.until(lambda: bool(consumer.deliveries))
         assert [delivery.handle for delivery in consumer.deliveries] == [2]
@@ -593,7 +593,7 @@ async def test_new_shards_that_are_cut_again_do_not_move(topic: Topic, monkeypat
     for number, child in enumerate(children):
         await topic.split(b"%d" % number, shard_id=child)
     monkeypatch.setattr(reshard_task, "SPREAD_S", 0.0)
-    await topic.broker.cutter_task._spread(children)
+    await topic.broker.reshard_task._spread(children)
 
 
 async def test_new_shards_that_are_deleted_while_others_move_are_left_out(
@@ -618,7 +618,7 @@ async def test_new_shards_that_are_deleted_while_others_move_are_left_out(
 
     monkeypatch.setattr(a.hand_off_task, "hand_off", after_the_deletion)
     monkeypatch.setattr(reshard_task, "SPREAD_S", 0.0)
-    await a.cutter_task._spread(children)
+    await a.reshard_task._spread(children)
     assert asked
 
 
@@ -631,7 +631,7 @@ async def test_a_topic_that_gets_partitions_while_it_is_split_keeps_its_shards(t
     async with ProduceClient(topic.calls) as producer:
         await producer.open(topic.shard)
         await producer.publish(batch(0))
-        assert len(await producer.answers(1)) == 1
+        assert len(await producer.responses(1)) == 1
 
 
 # --- merges ---
@@ -655,14 +655,14 @@ async def test_shards_of_two_brokers_are_merged_by_the_owner_of_the_first(cluste
             await producer.open(shard_id)
             slot = number * 22000
             await producer.publish(*(batch(i, i - 1, slot=slot) for i in range(number + 1)))
-            await producer.answers(number + 1)
+            await producer.responses(number + 1)
     done = await merge(connect(b), shards[1], shards[0])
     [child] = [part.shard_id for part in done.children]
     async with ProduceClient(connect(a)) as producer:
         opened = await producer.open(child)
         assert [part.last_sequence for part in opened.parents] == [0, 1]
         await producer.publish(batch(5, slot=22000))
-        assert await producer.answers(1) == [(1, 5, 5, 2)]
+        assert await producer.responses(1) == [(1, 5, 5, 2)]
     error = await refusal(merge(connect(b), shards[0], shards[2], mark=b"another"))
     assert error.reason == REFUSED
     assert "was merged into" in error.message

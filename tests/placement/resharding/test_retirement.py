@@ -44,7 +44,7 @@ class Topic:
         async with ProduceClient(self.calls) as producer:
             await producer.open(shard_id)
             await producer.publish(*(batch(i, i - 1) for i in range(count)))
-            await producer.answers(count)
+            await producer.responses(count)
 
     async def consume(self, shard_id: int, count: int = 5) -> None:
         async with ConsumeClient(self.calls) as consumer:

@@ -16,7 +16,7 @@ from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.cluster.shards import ShardMetadata, ShardSnapshot
 from magnetar.metadata.model.records import Anchor, LedgerState, ShardRecord, SubscriptionType
 from magnetar.metadata.store import Put
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import preferred_broker
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2, broker_pb2, common_pb2
@@ -29,7 +29,7 @@ UNAVAILABLE = common_pb2.ERROR_REASON_UNAVAILABLE
 Connect = Callable[[Broker], Calls]
 
 
-class Gate:
+class Authorizer:
     """A call that waits before it is made until it is let through."""
 
     def __init__(self, call: Callable[..., Awaitable[Any]]) -> None:
@@ -106,14 +106,14 @@ async def test_shards_that_fail_to_open_do_not_keep_others_from_being_opened(
         return await open_log(metadata, *arguments)
 
     monkeypatch.setattr(ManagedLog, "open", open_unless_stuck)
-    with pytest.raises(Refused):
+    with pytest.raises(RpcError):
         await broker.shard(TOPIC, stuck)
     again = asyncio.create_task(broker.shard(TOPIC, stuck))
     await eventually(lambda: openings == 2)
     async with asyncio.timeout(PATIENCE_S):
         await broker.shard(TOPIC, healthy)
     away.set()
-    with pytest.raises(Refused):
+    with pytest.raises(RpcError):
         await again
 
 
@@ -149,13 +149,13 @@ async def test_shards_of_a_crashed_broker_are_served_by_another_one_with_produce
     async with ProduceClient(connect(a)) as producer, ConsumeClient(connect(a)) as consumer:
         await producer.open(shard)
         await producer.publish(*(batch(i, i - 1, slot=slot) for i in range(5)))
-        await producer.answers(5)
+        await producer.responses(5)
         await consumer.open(shard, name="audit")
         await consumer.offsets(5, batch_size=1)
         assert not (await consumer.ack((0, 2), request_id=7)).HasField("error")  # type: ignore[union-attr]
     await pair.cluster.kill(a)
     # Its session is alive: no other broker may serve its shards, and requests are redirected to it.
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(RpcError) as refused:
         await b.shard(TOPIC, shard)
     assert (refused.value.reason, refused.value.owner) == (NOT_OWNER, a.address)
     await pair.cluster.end_session(a)
@@ -163,7 +163,7 @@ async def test_shards_of_a_crashed_broker_are_served_by_another_one_with_produce
     async with ProduceClient(connect(b)) as producer, ConsumeClient(connect(b)) as consumer:
         assert (await producer.open(shard)).last_sequence == 4
         await producer.publish(batch(4, 3, slot=slot), batch(5, 4, slot=slot))
-        assert await producer.answers(2) == [(1, 4, 4, 4), (1, 5, 5, 5)]
+        assert await producer.responses(2) == [(1, 4, 4, 4), (1, 5, 5, 5)]
         await consumer.open(shard, name="audit")
         assert await consumer.offsets(4, batch_size=1) == [2, 3, 4, 5]
 
@@ -204,8 +204,8 @@ async def test_a_second_crash_during_a_takeover_does_not_wait_for_the_first(
     async with ProduceClient(connect(brokers["a"])) as client:
         await client.open(stuck)
         await client.publish(batch(0, slot=await slot_of(brokers["a"], stuck)))
-        await client.answers(1)
-    gate = Gate(ManagedLog.recover_and_close)
+        await client.responses(1)
+    gate = Authorizer(ManagedLog.recover_and_close)
     monkeypatch.setattr(ManagedLog, "recover_and_close", gate)
     for name in ("a", "b"):
         await cluster.kill(brokers[name])
@@ -222,7 +222,7 @@ async def test_a_shard_whose_takeover_fails_at_first_is_tried_again(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await pair.a.shard(TOPIC, pair.of_a)
-    failures = iter([Refused(UNAVAILABLE, "not now"), Refused(UNAVAILABLE, "not now")])
+    failures = iter([RpcError(UNAVAILABLE, "not now"), RpcError(UNAVAILABLE, "not now")])
     claim = pair.b.ownership.claim_together
 
     async def claim_or_fail(shards: Sequence[ShardSnapshot]) -> list[ShardMetadata]:
@@ -257,7 +257,7 @@ async def test_of_two_brokers_that_claim_a_shard_at_once_one_serves_it_and_the_o
     assert winner.served.get(pair.of_a) in results
     assert loser.served.get(pair.of_a) is None
     assert (await pair.record(pair.of_a)).owner == winner.ownership.session
-    [refused] = [result for result in results if isinstance(result, Refused)]
+    [refused] = [result for result in results if isinstance(result, RpcError)]
     assert (refused.reason, refused.owner) == (NOT_OWNER, winner.address)
 
 
@@ -270,13 +270,13 @@ async def test_an_old_owner_that_still_appends_confirms_nothing_after_the_takeov
     async with ProduceClient(connect(a)) as old, ProduceClient(connect(b)) as new:
         await old.open(shard)
         await old.publish(batch(0, slot=slot))
-        await old.answers(1)
+        await old.responses(1)
         served = await served_by(a, shard)
         pair.cluster.disk.clear()
         await old.publish(*(batch(i, i - 1, slot=slot) for i in range(1, 4)))
         await eventually(lambda: served.pending.used_bytes > 0)
         taking = asyncio.create_task(pair.b.ownership.claim(shard, preferred_or_not=True))
-        with pytest.raises(Refused):
+        with pytest.raises(RpcError):
             await taking
         await a.ownership.close()
         await eventually(lambda: len(b.takeovers) > 0)
@@ -289,7 +289,7 @@ async def test_an_old_owner_that_still_appends_confirms_nothing_after_the_takeov
         last = opened.last_sequence
         assert 0 <= last <= 3
         await new.publish(*(batch(i, i - 1, slot=slot) for i in range(last + 1, 6)))
-        assert [stored[3] for stored in await new.answers(5 - last)] == list(range(last + 1, 6))
+        assert [stored[3] for stored in await new.responses(5 - last)] == list(range(last + 1, 6))
     async with ConsumeClient(connect(b)) as reader:
         await reader.open_reader(shard)
         assert await reader.offsets(6, batch_size=1) == list(range(6))
@@ -306,7 +306,7 @@ async def test_a_stopping_broker_hands_off_its_shards_at_once_and_names_the_next
     async with ProduceClient(connect(a)) as client:
         await client.open(shard)
         await client.publish(batch(0, slot=slot))
-        await client.answers(1)
+        await client.responses(1)
         before = await pair.record(shard)
         stopping = asyncio.create_task(a.stop())
         pair.cluster.brokers.remove(a)
@@ -331,7 +331,7 @@ async def test_a_stopping_broker_claims_no_more_shards(
     a, b = pair.a, pair.b
     await a.shard(TOPIC, pair.of_a)
     served = await served_by(a, pair.of_a)
-    gate = Gate(served.log.hand_off)
+    gate = Authorizer(served.log.hand_off)
     monkeypatch.setattr(served.log, "hand_off", gate)
     stopping = asyncio.create_task(a.stop())
     pair.cluster.brokers.remove(a)
@@ -342,7 +342,7 @@ async def test_a_stopping_broker_claims_no_more_shards(
     free = [s.shard_id for s in layout.shards if preferred_broker(s.shard_id, ["a", "b"]) == "a" != pair.of_a]
     other = next(shard for shard in free if shard != pair.of_a)
     assert (await b.shard(TOPIC, other)).shard_id == other
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(RpcError) as refused:
         await a.ownership.claim(other)
     assert refused.value.reason == UNAVAILABLE
     # It still owns the shard that it has not handed off yet, and requests at the next owner wait.
@@ -366,7 +366,7 @@ async def test_a_shard_that_is_being_opened_when_its_broker_stops_can_be_claimed
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = pair.a, pair.b
-    gate = Gate(a.topics.subscriptions.all)
+    gate = Authorizer(a.topics.subscriptions.all)
     monkeypatch.setattr(a.topics.subscriptions, "all", gate)
     opening = asyncio.create_task(a.shard(TOPIC, pair.of_a))
     await gate.reached.wait()
@@ -374,7 +374,7 @@ async def test_a_shard_that_is_being_opened_when_its_broker_stops_can_be_claimed
     pair.cluster.brokers.remove(a)
     await eventually(lambda: a.served.is_stopping)
     gate.let_through.set()
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(RpcError) as refused:
         await opening
     assert refused.value.reason == UNAVAILABLE
     await stopping
@@ -390,7 +390,7 @@ async def test_a_renewed_session_keeps_its_shards_against_a_later_claim(
 ) -> None:
     pair, a, b = late_pair, late_pair.a, late_pair.b
     epoch = (await pair.record(pair.of_b)).epoch
-    gate = Gate(b.ownership.claim_together)
+    gate = Authorizer(b.ownership.claim_together)
     monkeypatch.setattr(b.ownership, "claim_together", gate)
     first = a.ownership.session
     await pair.cluster.end_session(a)
@@ -410,7 +410,7 @@ async def test_a_session_renewed_after_a_claim_releases_the_shard_and_names_its_
     late_pair: Pair, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pair, a, b = late_pair, late_pair.a, late_pair.b
-    gate = Gate(a.served.renew)
+    gate = Authorizer(a.served.renew)
     monkeypatch.setattr(a.served, "renew", gate)
     async with ProduceClient(connect(a)) as client:
         await client.open(pair.of_b)
@@ -427,7 +427,7 @@ async def test_a_shard_that_is_claimed_while_it_is_being_opened_is_not_served_tw
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = pair.a, pair.b
-    gate = Gate(a.topics.subscriptions.all)
+    gate = Authorizer(a.topics.subscriptions.all)
     monkeypatch.setattr(a.topics.subscriptions, "all", gate)
     opening = asyncio.create_task(a.shard(TOPIC, pair.of_a))
     await gate.reached.wait()
@@ -435,7 +435,7 @@ async def test_a_shard_that_is_claimed_while_it_is_being_opened_is_not_served_tw
     await eventually(lambda: a.ownership.session is not None)
     metadata = await b.ownership.claim(pair.of_a, preferred_or_not=True)
     gate.let_through.set()
-    with pytest.raises(Refused):
+    with pytest.raises(RpcError):
         await opening
     assert a.served.get(pair.of_a) is None
     assert (await pair.record(pair.of_a)).owner == metadata.session
@@ -455,7 +455,7 @@ async def test_without_a_session_the_end_of_a_log_is_reported_only_if_its_bookie
         assert (await reader.error()).error.reason == UNAVAILABLE
         await producer.open(shard)
         await producer.publish(batch(0, slot=slot))
-        await producer.answers(1)
+        await producer.responses(1)
         assert (await reader.open_reader(shard, handle=3, start=LATEST)).end_offset == 1
         served = await served_by(a, shard)
 
@@ -476,13 +476,13 @@ async def test_a_reader_at_a_replaced_broker_gets_no_old_end(
     async with ProduceClient(connect(a)) as old, ConsumeClient(connect(a)) as reader:
         await old.open(shard)
         await old.publish(batch(0, slot=slot))
-        await old.answers(1)
+        await old.responses(1)
         await a.ownership.close()
         await served_by(b, shard)
         async with ProduceClient(connect(b)) as new:
             await new.open(shard)
             await new.publish(batch(1, 0, slot=slot))
-            await new.answers(1)
+            await new.responses(1)
         await reader.send_reader(shard, start=EARLIEST)
         assert (await reader.error()).error.reason in (UNAVAILABLE, NOT_OWNER)
 
@@ -493,15 +493,15 @@ async def replace_unnoticed(pair: Pair, old: ProduceClient, connect: Connect, mo
     slot = await slot_of(a, shard)
     await old.open(shard)
     await old.publish(batch(0, slot=slot))
-    await old.answers(1)
+    await old.responses(1)
     # Broker a was paused: it has not yet handled what its watch shows.
-    monkeypatch.setattr(a.served, "release_claimed", Gate(a.served.release_claimed))
+    monkeypatch.setattr(a.served, "release_claimed", Authorizer(a.served.release_claimed))
     await b.ownership.seize(shard)
     await served_by(b, shard)
     async with ProduceClient(connect(b)) as new:
         await new.open(shard)
         await new.publish(batch(1, 0, slot=slot))
-        await new.answers(1)
+        await new.responses(1)
 
 
 async def test_a_reader_at_a_broker_that_was_replaced_during_its_session_gets_no_old_end(
@@ -542,7 +542,7 @@ async def test_a_consumer_that_has_seen_a_later_seek_opens_at_the_owner_and_not_
     a, b, shard = pair.a, pair.b, pair.of_a
     async with ConsumeClient(connect(a)) as old, ConsumeClient(connect(b)) as new:
         await old.open(shard)
-        monkeypatch.setattr(a.served, "release_claimed", Gate(a.served.release_claimed))
+        monkeypatch.setattr(a.served, "release_claimed", Authorizer(a.served.release_claimed))
         await b.ownership.seize(shard)
         await served_by(b, shard)
         opening = broker_pb2.OpenSubscription(
@@ -564,7 +564,7 @@ async def test_acknowledgements_at_a_replaced_broker_are_refused_also_if_it_has_
     async with ProduceClient(connect(a)) as producer:
         await producer.open(shard)
         await producer.publish(*(batch(i, i - 1, slot=slot) for i in range(3)))
-        await producer.answers(3)
+        await producer.responses(3)
     served = await served_by(a, shard)
     async with ConsumeClient(connect(a)) as consumer:
         await consumer.open(shard)
@@ -584,7 +584,7 @@ async def test_a_newer_connection_of_a_name_is_not_opened_at_a_broker_that_was_r
     pair: Pair, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b, shard = pair.a, pair.b, pair.of_a
-    monkeypatch.setattr(a.served, "release_fenced", Gate(a.served.release_fenced))
+    monkeypatch.setattr(a.served, "release_fenced", Authorizer(a.served.release_fenced))
     slot = await slot_of(a, shard)
     older = await connect(a).register("p")
     producer_id = older.producer_id
@@ -633,15 +633,15 @@ async def test_a_named_producer_is_not_opened_while_the_store_does_not_confirm_t
 
 async def test_every_broker_lists_the_other_brokers_for_its_clients(pair: Pair, connect: Connect) -> None:
     request = broker_pb2.ResolveRequest(topic=TOPIC).SerializeToString()
-    answer = await connect(pair.a).raw("BrokerService", "Resolve", request)
-    assert set(broker_pb2.ResolveResponse.FromString(answer).brokers) == {pair.a.address, pair.b.address}
+    response = await connect(pair.a).raw("BrokerService", "Resolve", request)
+    assert set(broker_pb2.ResolveResponse.FromString(response).brokers) == {pair.a.address, pair.b.address}
     async with ProduceClient(connect(pair.a)) as client:
         assert client.hello.address == pair.a.address
     await pair.b.stop()
     pair.cluster.brokers.remove(pair.b)
     await eventually(lambda: len(pair.a.view.brokers()) == 1)
-    answer = await connect(pair.a).raw("BrokerService", "Resolve", request)
-    assert list(broker_pb2.ResolveResponse.FromString(answer).brokers) == [pair.a.address]
+    response = await connect(pair.a).raw("BrokerService", "Resolve", request)
+    assert list(broker_pb2.ResolveResponse.FromString(response).brokers) == [pair.a.address]
 
 
 async def test_a_watch_at_a_stopping_broker_ends_before_its_shards_do(
@@ -652,7 +652,7 @@ async def test_a_watch_at_a_stopping_broker_ends_before_its_shards_do(
     served = await pair.a.shard(TOPIC, pair.of_a)
     watch = LayoutWatch(connect(pair.a))
     await watch.next()
-    gate = Gate(served.log.close)
+    gate = Authorizer(served.log.close)
     monkeypatch.setattr(served.log, "close", gate)
     stopping = asyncio.create_task(pair.a.stop())
     pair.cluster.brokers.remove(pair.a)

@@ -16,7 +16,7 @@ from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.codec import encode_drain
 from magnetar.metadata.model.records import Anchor, Drain, LedgerState, ShardRecord, SubscriptionType
 from magnetar.metadata.store import Operation, Put
-from magnetar.node.rpc import Refused, unavailable
+from magnetar.node.rpc import RpcError, unavailable
 from magnetar.placement import served_shards
 from magnetar.placement.balancing import balance_task
 from magnetar.placement.balancing.balance import BrokerLoad
@@ -26,7 +26,7 @@ from magnetar.placement.cluster_view import LiveBroker, preferred_broker
 from magnetar.placement.peers import ADMIN_SERVICE
 from magnetar.placement.shard_table import ServingState
 from magnetar.placement.transfer import hand_off_task, incoming
-from magnetar.placement.transfer.hand_off import Expectation, HandOffStep, SourceAnswer
+from magnetar.placement.transfer.hand_off import Expectation, HandOffStep, SourceResponse
 from magnetar.v1 import admin_pb2, common_pb2
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, Cluster, ProduceClient, batch, eventually, refusal
 from testing.consume_world import QUEUE, STREAM, ConsumeClient
@@ -80,20 +80,20 @@ async def pair(cluster: Cluster, connect: Connect) -> Pair:
     ("reported", "recorded", "source", "step"),
     [
         (None, False, None, HandOffStep.WAIT),
-        (None, False, SourceAnswer.HANDING_OFF, HandOffStep.WAIT),
-        (None, False, SourceAnswer.NOT_HANDING_OFF, HandOffStep.CLAIM),
-        (None, False, SourceAnswer.SILENT, HandOffStep.FENCE),
+        (None, False, SourceResponse.HANDING_OFF, HandOffStep.WAIT),
+        (None, False, SourceResponse.NOT_HANDING_OFF, HandOffStep.CLAIM),
+        (None, False, SourceResponse.SILENT, HandOffStep.FENCE),
         (False, False, None, HandOffStep.CLAIM),
-        (False, False, SourceAnswer.SILENT, HandOffStep.CLAIM),
+        (False, False, SourceResponse.SILENT, HandOffStep.CLAIM),
         (True, False, None, HandOffStep.ACCEPT),
-        (True, True, SourceAnswer.SILENT, HandOffStep.ACCEPT),
+        (True, True, SourceResponse.SILENT, HandOffStep.ACCEPT),
         (None, True, None, HandOffStep.ACCEPT),
-        (None, True, SourceAnswer.SILENT, HandOffStep.ACCEPT),
+        (None, True, SourceResponse.SILENT, HandOffStep.ACCEPT),
         (False, True, None, HandOffStep.ACCEPT),
     ],
 )
 def test_a_target_fences_only_after_silence_and_without_a_report(
-    reported: bool | None, recorded: bool, source: SourceAnswer | None, step: HandOffStep
+    reported: bool | None, recorded: bool, source: SourceResponse | None, step: HandOffStep
 ) -> None:
     assert Expectation(reported, recorded, source).next_step() is step
 
@@ -119,7 +119,7 @@ async def test_a_closed_shard_is_handed_off_by_one_transaction_and_stays_closed(
     async with ProduceClient(pair.connect(a)) as client:
         await client.open(pair.shard)
         await client.publish(*(pair.batch(i) for i in range(3)))
-        await client.answers(3)
+        await client.responses(3)
     for broker in (a, b):
         monkeypatch.setattr(broker.takeovers, "begin", lambda shards: None)
     shard = a.served.get(pair.shard)
@@ -153,7 +153,7 @@ async def test_a_request_during_the_hand_off_of_a_closed_shard_is_redirected_to_
     moving = asyncio.create_task(a.hand_off_task.hand_off(pair.shard, target, "a test"))
     await asyncio.sleep(0)
     assert a.served.is_busy(pair.shard)
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(RpcError) as refused:
         await a.served.open(pair.shard)
     assert (refused.value.reason, refused.value.owner) == (NOT_OWNER, b.address)
     await moving
@@ -176,7 +176,7 @@ async def test_a_producer_is_redirected_after_its_answers_and_continues_at_the_n
     async with ProduceClient(pair.connect(b)) as client:
         assert (await client.open(pair.shard)).last_sequence == stored - 1
         await client.publish(*(pair.batch(i) for i in range(stored, 25)))
-        assert [answer[3] for answer in await client.answers(25 - stored)] == list(range(stored, 25))
+        assert [response[3] for response in await client.responses(25 - stored)] == list(range(stored, 25))
     assert (await moving).from_broker_id == "a"
     assert a.served.get(pair.shard) is None
 
@@ -186,7 +186,7 @@ async def test_a_busy_shard_is_handed_off_with_a_ledger_and_nothing_to_recover(p
     async with ProduceClient(pair.connect(pair.a)) as client:
         await client.open(pair.shard)
         await client.publish(pair.batch(0))
-        await client.answers(1)
+        await client.responses(1)
     await pair.move(pair.b, through=pair.b)
     metadata = await pair.metadata()
     assert metadata.record.owner == pair.b.ownership.session
@@ -206,7 +206,7 @@ async def test_messages_that_were_acknowledged_or_are_held_are_not_delivered_to_
     async with ProduceClient(pair.connect(a)) as producer:
         await producer.open(pair.shard)
         await producer.publish(*(pair.batch(i) for i in range(10)))
-        await producer.answers(10)
+        await producer.responses(10)
     async with ConsumeClient(pair.connect(a)) as first, ConsumeClient(pair.connect(a)) as second:
         await first.open(pair.shard, name="jobs", kind=QUEUE, consumer="first", messages=6)
         assert len(await first.offsets(6, batch_size=1)) == 6
@@ -244,7 +244,7 @@ async def test_a_late_report_of_an_earlier_hand_off_takes_no_acknowledgement_bac
     async with ProduceClient(pair.connect(pair.a)) as client:
         await client.open(pair.shard)
         await client.publish(*(pair.batch(i) for i in range(3)))
-        await client.answers(3)
+        await client.responses(3)
     shard = pair.a.served.get(pair.shard)
     await eventually(lambda: "s" in shard.log.cursors)
     await pair.move(pair.b)
@@ -311,7 +311,7 @@ async def test_a_target_whose_session_ended_gets_no_shard_and_the_source_goes_on
     async with ProduceClient(pair.connect(pair.a)) as client:
         await client.open(pair.shard)
         await client.publish(pair.batch(0))
-        await client.answers(1)
+        await client.responses(1)
         assert (await refusal(pair.move(pair.b))).reason == UNAVAILABLE
         assert (await client.error()).error.reason == NOT_OWNER
         assert (await client.open(pair.shard)).last_sequence == 0
@@ -354,12 +354,12 @@ async def test_a_shard_that_cannot_be_opened_does_not_hold_up_a_broker_that_stop
 async def test_a_new_owner_that_does_not_answer_does_not_hold_up_a_broker_that_stops(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    report, reached, answers = pair.a.hand_off_task._report, asyncio.Event(), asyncio.Event()
+    report, reached, responses = pair.a.hand_off_task._report, asyncio.Event(), asyncio.Event()
 
     async def report_slowly(target: LiveBroker, request: admin_pb2.TakeShardRequest) -> None:
         if request.shard_id == pair.shard:
             reached.set()
-            await answers.wait()
+            await responses.wait()
         await report(target, request)
 
     monkeypatch.setattr(pair.a.hand_off_task, "_report", report_slowly)
@@ -369,7 +369,7 @@ async def test_a_new_owner_that_does_not_answer_does_not_hold_up_a_broker_that_s
     pair.cluster.brokers.remove(pair.a)
     stopping = asyncio.create_task(pair.a.stop())
     await eventually(lambda: {pair.b.view.recorded_owner(shard) for shard in pair.slots} == {pair.b.ownership.session})
-    answers.set()
+    responses.set()
     await asyncio.gather(moving, stopping)
 
 
@@ -385,7 +385,7 @@ async def test_a_source_that_crashes_before_the_transaction_is_fenced_before_its
         reached.set()
         await asyncio.Event().wait()
 
-    async def ask_when_dead(address: str, shard_id: int) -> SourceAnswer:
+    async def ask_when_dead(address: str, shard_id: int) -> SourceResponse:
         """Unlike a real kill, that of the test takes time, in which the source denies the hand-off."""
         await is_dead.wait()
         return await ask_source(address, shard_id)
@@ -393,7 +393,7 @@ async def test_a_source_that_crashes_before_the_transaction_is_fenced_before_its
     async with ProduceClient(pair.connect(a)) as client:
         await client.open(pair.shard)
         await client.publish(pair.batch(0))
-        await client.answers(1)
+        await client.responses(1)
     monkeypatch.setattr(shard.log, "hand_off", hang)
     monkeypatch.setattr(b.expected_shards, "ask_source", ask_when_dead)
     moving = asyncio.create_task(pair.move(b))
@@ -420,7 +420,7 @@ async def test_a_source_that_crashes_after_the_transaction_leaves_a_shard_that_t
     async with ProduceClient(pair.connect(a)) as client:
         await client.open(pair.shard)
         await client.publish(pair.batch(0))
-        await client.answers(1)
+        await client.responses(1)
     replace_call(monkeypatch, a, "TakeShard", hang)
     moving = asyncio.create_task(pair.move(b))
     await reached.wait()
@@ -429,7 +429,7 @@ async def test_a_source_that_crashes_after_the_transaction_leaves_a_shard_that_t
     async with ProduceClient(pair.connect(b)) as client:
         assert (await client.open(pair.shard)).last_sequence == 0
         await client.publish(pair.batch(1))
-        assert await client.answers(1) == [(1, 1, 1, 1)]
+        assert await client.responses(1) == [(1, 1, 1, 1)]
     assert (await pair.record()).epoch == epoch
     moving.cancel()
     await asyncio.gather(moving, return_exceptions=True)
@@ -471,7 +471,7 @@ async def test_a_hand_off_that_is_cancelled_at_any_point_loses_nothing(
         async with ProduceClient(pair.connect(a)) as client:
             await client.open(shard_id)
             await client.publish(pair.batch(0))
-            await client.answers(1)
+            await client.responses(1)
         await a.shard(TOPIC, shard_id)
         request = asyncio.create_task(a.hand_off_task.hand_off(shard_id, target, "a test"))
         for _ in range(4 * turns):
@@ -489,11 +489,11 @@ async def test_a_shard_moves_although_its_new_owner_answered_too_late_at_first(
     call, lost = pair.a.peers.call, list[str]()
 
     async def late(address: str, method: str, *arguments: Any, **named: Any) -> Any:
-        answer = await call(address, method, *arguments, **named)
+        response = await call(address, method, *arguments, **named)
         if method.endswith("ReceiveShard") and not lost:
             lost.append(method)
             raise unavailable("no answer")
-        return answer
+        return response
 
     monkeypatch.setattr(pair.a.peers, "call", late)
     assert (await pair.move(pair.b)).from_broker_id == "a"
@@ -563,7 +563,7 @@ async def test_a_drained_broker_hands_off_all_shards_and_accepts_none_until_it_i
     assert await states(calls) == {"a": ("DRAINING", 0), "b": ("SERVING", SHARDS)}
     await pair.connect(a).create_topic("public/default/later", shards=8)
     for shard in (await a.topics.get("public/default/later")).shards:
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(RpcError) as refused:
             await a.shard("public/default/later", shard.shard_id)
         assert (refused.value.reason, refused.value.owner) == (NOT_OWNER, b.address)
     assert "undrain" in (await refusal(pair.move(a, through=b))).message
@@ -594,8 +594,8 @@ async def test_of_two_drains_at_once_one_is_tried_again_and_refused(
 
     monkeypatch.setattr(BrokerAdmin, "_drained", read_together)
     asked = [drain(pair.connect(pair.a), "b"), drain(pair.connect(pair.b), "a")]
-    answers = await asyncio.gather(*asked, return_exceptions=True)
-    assert sum(isinstance(answer, grpc.aio.AioRpcError) for answer in answers) == 1
+    responses = await asyncio.gather(*asked, return_exceptions=True)
+    assert sum(isinstance(response, grpc.aio.AioRpcError) for response in responses) == 1
     await eventually(lambda: pair.a.view.drained("a") != pair.a.view.drained("b"))
 
 
@@ -667,13 +667,13 @@ async def test_a_broker_reports_what_is_published_to_its_shards(pair: Pair) -> N
         await client.open(pair.shard)
         pair.a.balance_task.loads.sample(loop.time(), [totals_of(shard)])
         await client.publish(*(pair.batch(i) for i in range(50)))
-        await client.answers(50)
+        await client.responses(50)
     totals = [totals_of(shard)]
     pair.a.balance_task.loads.sample(loop.time() + 60, totals)
-    answer = await pair.connect(pair.a).admin(
+    response = await pair.connect(pair.a).admin(
         "ReportLoads", admin_pb2.ReportLoadsRequest(), admin_pb2.ReportLoadsResponse
     )
-    [load] = answer.loads
+    [load] = response.loads
     assert load.shard_id == pair.shard
     assert load.bytes_per_s > load.messages_per_s > 0
 
@@ -702,10 +702,10 @@ async def test_an_owner_that_does_not_answer_is_fenced_by_a_move(pair: Pair, mon
     async with ProduceClient(pair.connect(a)) as client:
         await client.open(pair.shard)
         await client.publish(pair.batch(0))
-        await client.answers(1)
+        await client.responses(1)
 
     async def silent() -> None:
-        raise Refused(UNAVAILABLE, "no answer")
+        raise RpcError(UNAVAILABLE, "no answer")
 
     # The target expects the shard and claims it without a call to itself.
     monkeypatch.setattr(b.peers, "call", None)

@@ -15,7 +15,7 @@ from magnetar.metadata.model.records import CopyMove, CopyOperation, Goal, Ledge
 from magnetar.metadata.store import Compare, Delete, MetadataStore, exists
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.rebalance.operations_task import OperationsTask
-from magnetar.repair.rebalance.requests import InvalidOrder, Orders
+from magnetar.repair.rebalance.requests import InvalidOperation, RebalanceRequests
 from magnetar.repair.replicator import COPIES_AT_ONCE
 from testing.broker_world import eventually
 from testing.faulty_store import FaultyStore
@@ -29,7 +29,7 @@ class Rebalanced:
 
     def __init__(self, world: RepairWorld) -> None:
         self.world = world
-        self.orders = Orders(world.store, world.keyspace, now_us=self.now_us, rng=random.Random(7))
+        self.orders = RebalanceRequests(world.store, world.keyspace, now_us=self.now_us, rng=random.Random(7))
         self._runner: asyncio.Task[None] | None = None
 
     def now_us(self) -> int:
@@ -168,7 +168,7 @@ async def test_a_paused_operation_finishes_claimed_copies_and_can_be_resumed(clu
 async def test_what_was_done_before_a_cancellation_can_be_rolled_back(cluster: Rebalanced) -> None:
     async with throttled(cluster):
         await cluster.until_done(1)
-        with pytest.raises(InvalidOrder, match="is still running: cancel it"):
+        with pytest.raises(InvalidOperation, match="is still running: cancel it"):
             await cluster.orders.roll_back("rebalance-1", 0, b"2")
         await cluster.orders.change("rebalance-1", state=OperationState.CANCELLED)
         cancelled = await cluster.until_ended()
@@ -180,7 +180,7 @@ async def test_what_was_done_before_a_cancellation_can_be_rolled_back(cluster: R
         assert rolled.operation.moves == cancelled.moves_done
         await cluster.until_ended("rebalance-2")
         assert await cluster.check_all_complete() == {"a": 8, "b": 8, "c": 8, "d": 0}
-        with pytest.raises(InvalidOrder, match="nothing to roll back"):
+        with pytest.raises(InvalidOperation, match="nothing to roll back"):
             await cluster.orders.roll_back("rebalance-1", 0, b"3")
 
 
@@ -231,7 +231,9 @@ async def test_a_target_that_is_away_makes_it_wait_and_say_so(cluster: Rebalance
 async def test_two_operations_never_move_one_ledger(cluster: Rebalanced) -> None:
     plan = await cluster.orders.plan(Goal.BYTES)
     async with throttled(cluster):
-        with pytest.raises(InvalidOrder, match=r"the plan is out of date; create a new one: .*rebalance-1 moves it"):
+        with pytest.raises(
+            InvalidOperation, match=r"the plan is out of date; create a new one: .*rebalance-1 moves it"
+        ):
             await cluster.orders.apply(plan.goal, plan.revision, plan.moves, MIB, b"2")
         assert (await cluster.orders.plan(Goal.BYTES)).moves == ()
 
@@ -240,8 +242,8 @@ async def test_of_two_concurrent_requests_one_is_refused(cluster: Rebalanced) ->
     await cluster.kill_runner()
     plan = await cluster.orders.plan(Goal.BYTES)
     orders = [cluster.orders.apply(plan.goal, plan.revision, plan.moves, MIB, mark) for mark in (b"1", b"2")]
-    answers = await asyncio.gather(*orders, return_exceptions=True)
-    assert [isinstance(answer, InvalidOrder) for answer in answers].count(True) == 1
+    responses = await asyncio.gather(*orders, return_exceptions=True)
+    assert [isinstance(response, InvalidOperation) for response in responses].count(True) == 1
     assert len(await cluster.orders.operations()) == 1
 
 
@@ -273,16 +275,16 @@ async def test_a_plan_is_checked_in_a_thread_and_without_the_sizes_of_other_ledg
 
 async def test_invalid_requests_are_refused_with_the_reason_and_change_nothing(cluster: Rebalanced) -> None:
     plan = await cluster.orders.plan(Goal.BYTES)
-    with pytest.raises(InvalidOrder, match="a throttle must be above zero"):
+    with pytest.raises(InvalidOperation, match="a throttle must be above zero"):
         await cluster.orders.apply(plan.goal, plan.revision, plan.moves, 0, b"1")
-    with pytest.raises(InvalidOrder, match="the plan is empty"):
+    with pytest.raises(InvalidOperation, match="the plan is empty"):
         await cluster.orders.apply(plan.goal, plan.revision, (), MIB, b"1")
-    with pytest.raises(InvalidOrder, match="there is no such operation"):
+    with pytest.raises(InvalidOperation, match="there is no such operation"):
         await cluster.orders.change("rebalance-9", state=OperationState.PAUSED)
-    with pytest.raises(InvalidOrder, match="there is no such operation"):
+    with pytest.raises(InvalidOperation, match="there is no such operation"):
         await cluster.orders.roll_back("a/b", 0, b"1")
     await cluster.world.put_record(closed_ledger(plan.moves[0].ledger_id, 60, (0, tuple("abc"))))
-    with pytest.raises(InvalidOrder, match=f"ledger {plan.moves[0].ledger_id}: it was closed, moved or repaired"):
+    with pytest.raises(InvalidOperation, match=f"ledger {plan.moves[0].ledger_id}: it was closed, moved or repaired"):
         await cluster.orders.apply(plan.goal, plan.revision, plan.moves, MIB, b"1")
     assert await cluster.orders.operations() == []
 
@@ -295,7 +297,7 @@ async def test_a_dry_run_changes_nothing(cluster: Rebalanced) -> None:
     await cluster.until_ended()
     await cluster.orders.roll_back("rebalance-1", 0, b"2", dry_run=True)
     assert len(await cluster.orders.operations()) == 1
-    with pytest.raises(InvalidOrder, match="the operation is done"):
+    with pytest.raises(InvalidOperation, match="the operation is done"):
         await cluster.orders.change("rebalance-1", bytes_per_s=MIB)
 
 
@@ -317,7 +319,7 @@ async def test_the_newest_operation_is_the_last_one_created_whatever_clocks_say(
     await cluster.begin()
     await cluster.until_ended()
     store, keyspace = cluster.world.store, cluster.world.keyspace
-    slow = Orders(store, keyspace, now_us=lambda: cluster.now_us() - 3_600_000_000, rng=random.Random(8))
+    slow = RebalanceRequests(store, keyspace, now_us=lambda: cluster.now_us() - 3_600_000_000, rng=random.Random(8))
     await slow.roll_back("rebalance-1", 0, b"2")
     assert (await cluster.orders.current()).operation.operation_id == "rebalance-2"
 

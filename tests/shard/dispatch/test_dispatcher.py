@@ -11,7 +11,7 @@ from pyroaring import BitMap64
 
 from magnetar.managed_log.cursors import redeliveries as returned
 from magnetar.managed_log.cursors.cursor import CursorTable
-from magnetar.managed_log.cursors.redeliveries import CursorReturned
+from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.shard.dispatch import flow, key_ordered, queue
 from magnetar.shard.dispatch.dispatcher import (
@@ -90,7 +90,7 @@ class Log:
     def nack(self, core: QueueDispatch, consumer: int, start: int, end: int, *, is_lost: bool = False) -> None:
         """Counted, and stored."""
         returned = core.pending_among(consumer, [(start, end)])
-        self.table.give_back("s", CursorReturned(returned, 1, 0, is_lost, core.slots_of(returned)))
+        self.table.redeliver("s", CursorRedelivery(returned, 1, 0, is_lost, core.slots_of(returned)))
         core.nack(consumer, start, end)
         self.table.stored(self.table.take())
         core.end_delays(0)
@@ -551,7 +551,7 @@ def test_a_key_that_fails_for_long_does_not_stop_the_others(monkeypatch: pytest.
     core = attached(KeyOrderedDispatch(log.cursor), 1)
     log.run(core)
     failed = BitMap64([0])
-    log.table.give_back("s", CursorReturned(failed, 1, 50, False, core.slots_of(failed)))
+    log.table.redeliver("s", CursorRedelivery(failed, 1, 50, False, core.slots_of(failed)))
     core.nack(1, 0, 1)
     log.table.stored(log.table.take())
     for _ in range(8):
@@ -590,7 +590,7 @@ def test_a_new_dispatcher_delivers_older_messages_also_while_too_many_are_delaye
 ) -> None:
     monkeypatch.setattr(returned, "DELAYED_MAX", 3)
     log = Log([[0]] * 10)
-    log.table.give_back("s", CursorReturned(BitMap64([2, 3, 5]), 1, 50))
+    log.table.redeliver("s", CursorRedelivery(BitMap64([2, 3, 5]), 1, 50))
     core = attached(QueueDispatch(log.cursor), 1)
     assert offsets(log.run(core)) == [0, 1, 4]
     assert Waiting(WaitReason.DELAYED_MAX, None, 3) in core.explain(log.end)
@@ -598,7 +598,7 @@ def test_a_new_dispatcher_delivers_older_messages_also_while_too_many_are_delaye
 
 def test_a_new_dispatcher_delivers_what_comes_before_a_delayed_message_without_waiting_for_it() -> None:
     log = Log([[5, 5, 5], [7]])
-    log.table.give_back("s", CursorReturned(BitMap64([2]), 1, 1_000, slots=b"\5\0"))
+    log.table.redeliver("s", CursorRedelivery(BitMap64([2]), 1, 1_000, slots=b"\5\0"))
     assert offsets(log.run(attached(KeyOrderedDispatch(log.cursor), 1))) == [0, 1, 3]
 
 
@@ -607,7 +607,7 @@ def test_only_subscriptions_with_few_delayed_messages_go_on_while_the_broker_has
 ) -> None:
     monkeypatch.setattr(returned, "DELAYED_FEW", 2)
     log = Log([[0]] * 5)
-    log.table.give_back("s", CursorReturned(BitMap64([1, 2]), 1, 50))
+    log.table.redeliver("s", CursorRedelivery(BitMap64([1, 2]), 1, 50))
     core = attached(QueueDispatch(log.cursor), 1)
     log.cursor.returned.broker_is_full = True
     assert offsets(log.run(core)) == [0]
@@ -643,7 +643,7 @@ def test_an_acknowledged_message_no_longer_delays_others_of_its_key(monkeypatch:
     core = attached(KeyOrderedDispatch(log.cursor), 1, credit=2)
     log.run(core)
     failed = BitMap64([0, 1])
-    log.table.give_back("s", CursorReturned(failed, 1, 50, False, core.slots_of(failed)))
+    log.table.redeliver("s", CursorRedelivery(failed, 1, 50, False, core.slots_of(failed)))
     core.nack(1, 0, 2)
     core.credit(1, 9, 1000)
     assert offsets(log.run(core)) == []

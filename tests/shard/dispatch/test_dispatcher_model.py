@@ -18,7 +18,7 @@ from hypothesis.stateful import (
 )
 
 from magnetar.managed_log.cursors.cursor import CursorTable
-from magnetar.managed_log.cursors.redeliveries import CursorReturned
+from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.shard.dispatch.dispatcher import CaughtUp, Deliver, LoadedBatch, Read
 from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
@@ -222,7 +222,7 @@ class QueueMachine(RuleBasedStateMachine):
         if given and (counted or delay_us):
             slots = self.core.slots_of(offsets)
             due_us = self.now_us + delay_us if delay_us else 0
-            self.table.give_back("s", CursorReturned(offsets, counted, due_us, is_lost, slots))
+            self.table.redeliver("s", CursorRedelivery(offsets, counted, due_us, is_lost, slots))
             self.delayed.update(dict.fromkeys(given, due_us))
         assert self.core.nack(consumer, start, end) == len(given)
         for offset in given:

@@ -31,7 +31,7 @@ async def shard(calls: Calls, produce: Callable[[], ProduceClient]) -> int:
     async with produce() as client:
         await client.open(shard_id)
         await client.publish(batch(9, -1, 10, keys=[b"%d" % (number % 5) for number in range(10)]))
-        await client.answers(1)
+        await client.responses(1)
     return shard_id
 
 
@@ -159,14 +159,14 @@ async def test_impossible_delays_are_refused_with_a_remedy(consume: Consume, sha
     async with consume() as client:
         await client.open(shard)
         await client.offsets(10)
-        answer = await client.nack((1, 2), request_id=1, delay_ms=25 * HOUR_MS)
-        assert answer is not None
-        assert answer.error.reason == common_pb2.ERROR_REASON_INVALID_ARGUMENT
-        assert "at most 24 hours" in answer.error.message
+        response = await client.nack((1, 2), request_id=1, delay_ms=25 * HOUR_MS)
+        assert response is not None
+        assert response.error.reason == common_pb2.ERROR_REASON_INVALID_ARGUMENT
+        assert "at most 24 hours" in response.error.message
         broker.features._level = 2
-        answer = await client.nack((1, 2), request_id=2, delay_ms=5)
-        assert answer is not None
-        assert "magnetar cluster level --raise" in answer.error.message
+        response = await client.nack((1, 2), request_id=2, delay_ms=5)
+        assert response is not None
+        assert "magnetar cluster level --raise" in response.error.message
         assert not (await client.nack((1, 2), request_id=3)).HasField("error")  # type: ignore[union-attr]
         assert await counts(client.delivery()) == {1: 1}
     async with consume() as client:
@@ -218,7 +218,7 @@ async def test_a_consumer_keeps_a_message_that_came_back_to_it_before_a_takeover
 async def test_a_consumer_that_collects_messages_gets_them_also_after_others_died_with_them(
     consume: Consume, shard: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscription, "REUNION_S", 0.01)
+    monkeypatch.setattr(subscription, "RECONNECT_GRACE_S", 0.01)
     monkeypatch.setattr(redelivery, "TRUSTED_AFTER_S", 0.01)
     for name in ("first", "second"):
         async with consume() as client:

@@ -13,7 +13,7 @@ from pyroaring import BitMap64
 
 from magnetar.managed_log.cursors.codec import encode_part
 from magnetar.managed_log.cursors.cursor import Cursor, CursorTable
-from magnetar.managed_log.cursors.redeliveries import CursorReturned, Returned
+from magnetar.managed_log.cursors.redeliveries import CursorRedelivery, Redeliveries
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.shard.scheduling.scheduler import (
     EXACT_US,
@@ -77,7 +77,7 @@ class World:
         times = {offset: self.due[offset] for offset in wanted}
         for time_us, offsets in self.core.delays(times, self.now_us).items():
             assert time_us > self.now_us - SECOND_US
-            self.table.give_back("schedule", CursorReturned(offsets, due_us=time_us))
+            self.table.redeliver("schedule", CursorRedelivery(offsets, due_us=time_us))
         self.core.ready([message(offset, due_us) for offset, due_us in times.items() if due_us <= self.now_us])
 
     def publish(self, messages: list[ScheduledMessage]) -> None:
@@ -242,9 +242,9 @@ def test_a_million_waiting_messages_take_a_few_bytes_each(over_us: int, bytes_ma
     for offset in range(messages):
         by_time[look_at(NOW_US, NOW_US + int(rng.random() * over_us))].append(offset)
     gc.collect()
-    before, returned = allocated_bytes(), Returned()
+    before, returned = allocated_bytes(), Redeliveries()
     for at_us, offsets in by_time.items():
-        returned.apply(CursorReturned(BitMap64(offsets), due_us=at_us))
+        returned.apply(CursorRedelivery(BitMap64(offsets), due_us=at_us))
     used_bytes = allocated_bytes() - before
     assert len(returned.delayed) == messages
     assert 2 <= used_bytes / messages <= bytes_max

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from magnetar.catalog.layout import new_topic
 from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType
-from magnetar.shard.subscriptions.expiry import first_open, judged
+from magnetar.shard.subscriptions.expiry import evaluated, first_open
 from magnetar.shard.subscriptions.expiry_task import LOOK_S
 
 DAY = 24 * 3600 * 1_000_000
@@ -20,30 +20,30 @@ def used(days_ago: float) -> SubscriptionRecord:
 
 
 def test_time_counts_from_the_first_note_and_a_note_may_be_a_day_old() -> None:
-    assert judged(RECORD, 30 * DAY, NOW, is_used=False) == used(0)
+    assert evaluated(RECORD, 30 * DAY, NOW, is_used=False) == used(0)
     for days_ago, after in ((0.5, used(0.5)), (30.9, used(30.9)), (31, None), (400, None)):
-        assert judged(used(days_ago), 30 * DAY, NOW, is_used=False) == after
+        assert evaluated(used(days_ago), 30 * DAY, NOW, is_used=False) == after
 
 
 def test_a_used_subscription_is_noted_once_a_day_and_never_deleted() -> None:
     for days_ago, after in ((0.5, used(0.5)), (1, used(0)), (400, used(0))):
-        assert judged(used(days_ago), 30 * DAY, NOW, is_used=True) == after
+        assert evaluated(used(days_ago), 30 * DAY, NOW, is_used=True) == after
 
 
 def test_none_is_deleted_earlier_than_the_policy_says_if_its_consumer_leaves_just_before_a_look() -> None:
     for looks in range(1, 50):
         record = used(0)
         for look in range(1, looks):
-            noted = judged(record, 2 * DAY, NOW + look * LOOK - 1, is_used=True)
+            noted = evaluated(record, 2 * DAY, NOW + look * LOOK - 1, is_used=True)
             assert noted is not None
             record = noted
         left_us = NOW + looks * LOOK - 2
-        assert judged(record, 2 * DAY, left_us + 2 * DAY - 1, is_used=False) == record
+        assert evaluated(record, 2 * DAY, left_us + 2 * DAY - 1, is_used=False) == record
 
 
 def test_use_while_none_expire_leaves_no_old_note() -> None:
-    assert judged(used(400), 0, NOW, is_used=True) == RECORD
-    assert judged(used(400), 0, NOW, is_used=False) == used(400)
+    assert evaluated(used(400), 0, NOW, is_used=True) == RECORD
+    assert evaluated(used(400), 0, NOW, is_used=False) == used(400)
 
 
 def test_the_owner_of_the_first_open_shard_decides() -> None:

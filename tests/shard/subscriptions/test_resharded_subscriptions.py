@@ -14,7 +14,7 @@ from magnetar.catalog.drained_records import AncestorState, DrainedRecords
 from magnetar.metadata.model.codec import decode_drained, decode_subscription, encode_subscription, encode_topic
 from magnetar.metadata.model.records import Anchor, Drained, TopicRecord
 from magnetar.metadata.store import Put
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.shard.subscriptions import lineage_task, subscription
 from magnetar.shard.subscriptions.lineage import left_in, slots_of
 from magnetar.v1 import admin_pb2
@@ -42,7 +42,7 @@ class CutTopic:
         async with ProduceClient(self.calls) as client:
             last = (await client.open(shard)).last_sequence
             await client.publish(batch(last + 10, last, 10, slot=slot))
-            await client.answers(1)
+            await client.responses(1)
 
     async def cut(self, *parents: int, ranges: list[tuple[int, int]] = ALL) -> list[int]:
         return await cut(self.cluster, self.broker, parents, ranges)
@@ -53,8 +53,8 @@ class CutTopic:
 
     async def waiting_for(self) -> list[str]:
         request = admin_pb2.DescribeSubscriptionRequest(topic=TOPIC, subscription="audit")
-        answer = await self.calls.admin("DescribeSubscription", request, admin_pb2.DescribeSubscriptionResponse)
-        return list(answer.subscription.waiting_for)
+        response = await self.calls.admin("DescribeSubscription", request, admin_pb2.DescribeSubscriptionResponse)
+        return list(response.subscription.waiting_for)
 
     async def drained(self, shard: int) -> Drained | None:
         items = (await self.cluster.store.range(KEYSPACE.drained_prefix(shard))).items
@@ -264,12 +264,12 @@ async def test_a_child_does_not_guess_where_a_subscription_begins_from_an_old_la
     served = await topic.broker.shard(TOPIC, child)
     await served.log.delete_cursor("audit")
 
-    async def answer_with_old_state(*_: object) -> TopicRecord:
+    async def response_with_old_state(*_: object) -> TopicRecord:
         return old
 
     with monkeypatch.context() as store:
-        store.setattr(topic.broker.topics, "layout_with", answer_with_old_state)
-        with pytest.raises(Refused, match="old state"):
+        store.setattr(topic.broker.topics, "layout_with", response_with_old_state)
+        with pytest.raises(RpcError, match="old state"):
             await served.subscription_changed("audit")
     await served.subscription_changed("audit")
     assert served.log.cursors["audit"].floor == 10
@@ -321,11 +321,11 @@ async def test_a_seek_of_the_whole_subscription_begins_again_in_all_shards_and_k
     await client.ack(floor=20, handle=CHILD, request_id=2)
     client.deliveries.clear()
 
-    answer = await client.seek(EARLIEST, CHILD, 3, mark=b"m")
-    assert (answer.next_offset, answer.seeks, answer.layout_epoch) == (10, 1, 2)
-    answer = await client.seek(EARLIEST, PARENT, 4, mark=b"m")
-    assert (answer.next_offset, answer.seeks) == (0, 1), "the mark is known: the subscription is sought once"
-    client.deliveries = [d for d in client.deliveries if d.cursor_epoch >= answer.cursor_epoch]
+    response = await client.seek(EARLIEST, CHILD, 3, mark=b"m")
+    assert (response.next_offset, response.seeks, response.layout_epoch) == (10, 1, 2)
+    response = await client.seek(EARLIEST, PARENT, 4, mark=b"m")
+    assert (response.next_offset, response.seeks) == (0, 1), "the mark is known: the subscription is sought once"
+    client.deliveries = [d for d in client.deliveries if d.cursor_epoch >= response.cursor_epoch]
     await client.ack(floor=10, handle=PARENT, request_id=5, seeks=0)
     assert await client.offsets(10, handle=PARENT) == list(range(10))
     assert not client.deliveries, "an acknowledgement from before the seek drains nothing"
@@ -344,8 +344,8 @@ async def test_a_seek_that_is_sent_again_does_not_undo_a_newer_one(
     await client.open(child, CHILD, kind=STREAM)
     await client.seek(LATEST, CHILD, 1, mark=b"first")
     await client.seek(EARLIEST, CHILD, 2, mark=b"second")
-    answer = await client.seek(LATEST, CHILD, 3, mark=b"first")
-    assert (answer.next_offset, answer.seeks) == (10, 2)
+    response = await client.seek(LATEST, CHILD, 3, mark=b"first")
+    assert (response.next_offset, response.seeks) == (10, 2)
 
 
 async def test_all_consumers_hear_of_a_seek_that_another_one_requested(
@@ -376,8 +376,8 @@ async def test_a_seek_that_is_sent_again_takes_nothing_from_other_consumers(
         await client.notice("sought")
         await topic.publish(child)
         assert await client.offsets(10) == list(range(10, 20))
-        answer = await other.seek(EARLIEST, mark=b"m")
-        assert (answer.next_offset, answer.seeks) == (10, 1)
+        response = await other.seek(EARLIEST, mark=b"m")
+        assert (response.next_offset, response.seeks) == (10, 1)
         await topic.publish(child)
         assert await client.offsets(10) == list(range(20, 30))
 
@@ -523,7 +523,7 @@ async def test_a_seek_to_the_end_of_a_sealed_shard_drains_it(
     await topic.publish(child)
     await client.open(parent, PARENT, kind=STREAM)
     await client.ack(floor=10, handle=PARENT, request_id=1)
-    await (await topic.broker.shard(TOPIC, parent)).answer_descendant("audit", "")
+    await (await topic.broker.shard(TOPIC, parent)).respond_to_descendant("audit", "")
     assert await topic.drained(parent) == Drained(0)
     await client.open(child, CHILD, kind=STREAM)
     await client.offsets(10, handle=CHILD)
@@ -541,7 +541,7 @@ async def test_a_seek_that_was_never_made_after_its_record_holds_nothing_back(
     await topic.publish(child)
     sealed = await topic.broker.shard(TOPIC, parent)
     await sealed.skip("audit", 0, 10)
-    await sealed.answer_descendant("audit", "")
+    await sealed.respond_to_descendant("audit", "")
     await client.open(child, CHILD, kind=STREAM)
     await client.offsets(10, handle=CHILD)
     left, subscription_id = left_in(slots_of(sealed), 0), sealed.log.cursors["audit"].subscription_id
@@ -658,8 +658,8 @@ async def test_an_operator_seeks_all_shards_of_a_cut_topic_by_one_change(
     request = admin_pb2.SeekSubscriptionRequest(
         topic=TOPIC, subscription="audit", position=StartPosition(earliest=False)
     )
-    answer = await calls.admin("SeekSubscription", request, admin_pb2.SeekSubscriptionResponse)
-    assert [(shard.shard_id, shard.floor) for shard in answer.shards] == [(parent, 10), (child, 20)]
+    response = await calls.admin("SeekSubscription", request, admin_pb2.SeekSubscriptionResponse)
+    assert [(shard.shard_id, shard.floor) for shard in response.shards] == [(parent, 10), (child, 20)]
     record = await topic.broker.topics.subscriptions.get(TOPIC, "audit")
     assert record is not None
     assert (record.seeks, record.layout_epoch) == (1, 2)

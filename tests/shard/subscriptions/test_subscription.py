@@ -10,12 +10,12 @@ import pytest
 from pyroaring import BitMap64
 
 from magnetar.managed_log.cursors.cursor import CursorTable, InvalidAck
-from magnetar.managed_log.cursors.redeliveries import CursorReturned
+from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed, Released
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.metadata.model.records import Anchor, AtOffset, AtTime, ShardRecord, ShardState, SubscriptionType
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.shard.dispatch import dispatcher_task, redelivery
 from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.reader import ShardReader
@@ -31,7 +31,7 @@ DATA = encode_batch(Columns([b""] * BATCH), producer_id=bytes(16), epoch=0, prev
 
 
 class ScriptedLog:
-    """Batches of BATCH messages; each read waits for `answer`."""
+    """Batches of BATCH messages; each read waits for `response`."""
 
     shard_id = 5
 
@@ -48,10 +48,10 @@ class ScriptedLog:
         self.asked = asyncio.Event()
 
     async def read(self, offset: int, *, max_bytes: int, tail: bool) -> list[StoredEntry]:
-        answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.reads.append((offset, answer))
+        response: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.reads.append((offset, response))
         self.asked.set()
-        await answer
+        await response
         first = offset // BATCH * BATCH
         return [
             StoredEntry(at, at + BATCH, 1, [EntryBatch(at, BATCH, DATA)]) for at in range(first, self.end_offset, BATCH)
@@ -64,11 +64,11 @@ class ScriptedLog:
             await self.asked.wait()
         return self.reads[0][0]
 
-    async def answer(self, error: Exception | None = None) -> int:
+    async def response(self, error: Exception | None = None) -> int:
         offset = await self.read_is_asked()
-        answer = self.reads.pop(0)[1]
-        if not answer.done():
-            _ = answer.set_result(None) if error is None else answer.set_exception(error)
+        response = self.reads.pop(0)[1]
+        if not response.done():
+            _ = response.set_result(None) if error is None else response.set_exception(error)
         return offset
 
     def ack(self, name: str, *, floor: int = 0, ranges: Sequence[tuple[int, int]] = ()) -> asyncio.Future[None]:
@@ -77,8 +77,8 @@ class ScriptedLog:
         self.table.ack(name, floor, ranges)
         return self.stored
 
-    def give_back(self, name: str, change: CursorReturned) -> asyncio.Future[None]:
-        self.table.give_back(name, change)
+    def redeliver(self, name: str, change: CursorRedelivery) -> asyncio.Future[None]:
+        self.table.redeliver(name, change)
         if self.stored.done():
             self.table.stored(self.table.take())
         return self.stored
@@ -105,7 +105,7 @@ class FakeConsumer:
         self.opening = opening
         self.full = False
         self.deliveries: list[Deliver] = []
-        self.ended: list[Refused] = []
+        self.ended: list[RpcError] = []
         self.caught_up_at: list[int] = []
         self.active_at: list[int] = []
         self.positions: list[int] = []
@@ -130,7 +130,7 @@ class FakeConsumer:
         self.deliveries.clear()
         return messages, size_bytes
 
-    def end(self, refused: Refused) -> None:
+    def end(self, refused: RpcError) -> None:
         self.ended.append(refused)
         self.changed.set()
 
@@ -155,7 +155,7 @@ def opened() -> Iterator[list[Subscription]]:
     subscriptions: list[Subscription] = []
     yield subscriptions
     for subscription in subscriptions:
-        subscription.close(Refused(common_pb2.ERROR_REASON_UNAVAILABLE, "the test is over"))
+        subscription.close(RpcError(common_pb2.ERROR_REASON_UNAVAILABLE, "the test is over"))
 
 
 def subscription_of(
@@ -179,8 +179,8 @@ async def test_messages_read_before_a_seek_are_not_delivered_after_it(opened: li
     log.stored.set_result(None)
     result = await subscription.seek(AtOffset(25))
     assert (result.next_offset, result.cursor_epoch) == (25, 2)
-    await log.answer()
-    assert await log.answer() == 25
+    await log.response()
+    assert await log.response() == 25
     assert await consumer.has(5) == [25, 26, 27, 28, 29]
     assert {delivery.cursor_epoch for delivery in consumer.deliveries} == {2}
 
@@ -205,13 +205,13 @@ async def test_a_seek_that_is_answered_again_restarts_a_stream_only_for_its_acti
     log = ScriptedLog(1, SubscriptionType.STREAM)
     subscription, active, other = subscription_of(log, opened, SubscriptionType.STREAM), FakeConsumer(), FakeConsumer()
     attached(subscription, active, other)
-    await log.answer()
+    await log.response()
     await active.has(10)
     assert subscription.sought_before(other).next_offset == 0
     assert await active.has(10) == list(range(10))
     assert subscription.sought_before(active).next_offset == 0
     assert active.offsets() == []
-    await log.answer()
+    await log.response()
     assert await active.has(10) == list(range(10))
 
 
@@ -221,7 +221,7 @@ async def test_a_seek_that_is_answered_again_delivers_to_its_consumer_of_a_queue
     log = ScriptedLog(2, SubscriptionType.QUEUE)
     subscription, one, other = subscription_of(log, opened), FakeConsumer("a"), FakeConsumer("b")
     attached(subscription, one, other, messages=10)
-    await log.answer()
+    await log.response()
     await one.has(10)
     await other.has(10)
     theirs, its = other.offsets(), one.offsets()
@@ -229,7 +229,7 @@ async def test_a_seek_that_is_answered_again_delivers_to_its_consumer_of_a_queue
     subscription.credit(one, 10, 1 << 30)
     assert subscription.sought_before(one).next_offset == 0
     assert one.offsets() == []
-    await log.answer()
+    await log.response()
     assert (await one.has(10), other.offsets()) == (its, theirs)
 
 
@@ -237,7 +237,7 @@ async def test_nothing_is_delivered_while_a_seek_is_being_stored(opened: list[Su
     log = ScriptedLog(3, SubscriptionType.QUEUE)
     subscription, consumer = subscription_of(log, opened), FakeConsumer()
     attached(subscription, consumer, messages=3)
-    await log.answer()
+    await log.response()
     await consumer.has(3)
     seek = asyncio.create_task(subscription.seek(AtOffset(1)))
     await asyncio.sleep(0)
@@ -247,7 +247,7 @@ async def test_nothing_is_delivered_while_a_seek_is_being_stored(opened: list[Su
     log.stored.set_result(None)
     await seek
     assert consumer.offsets() == [], "deliveries that were not sent are dropped"
-    await log.answer()
+    await log.response()
     assert await consumer.has(13) == list(range(1, 14)), "an acknowledgement sent before the seek changes nothing"
 
 
@@ -263,7 +263,7 @@ async def test_a_consumer_with_messages_comes_back_while_a_seek_is_being_stored(
     subscription.credit(other, 10, 1 << 30)
     log.stored.set_result(None)
     await seek
-    await log.answer()
+    await log.response()
     assert await other.has(10) == list(range(10))
 
 
@@ -271,13 +271,13 @@ async def test_consumers_follow_a_seek_whose_client_is_gone_before_it_is_stored(
     log = ScriptedLog(3, SubscriptionType.STREAM)
     subscription, consumer = subscription_of(log, opened, SubscriptionType.STREAM), FakeConsumer()
     attached(subscription, consumer)
-    await log.answer()
+    await log.response()
     await consumer.has(30)
     seek = asyncio.create_task(subscription.seek(AtOffset(20)))
     await asyncio.sleep(0)
     seek.cancel()
     await asyncio.gather(seek, return_exceptions=True)
-    await log.answer()
+    await log.response()
     assert await consumer.has(10) == list(range(20, 30))
 
 
@@ -293,7 +293,7 @@ async def test_a_seek_does_not_move_a_newer_subscription_with_the_same_name(
 
     monkeypatch.setattr(log, "offset_at", offset_at, raising=False)
     log.stored.set_result(None)
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(RpcError) as refused:
         await subscription_of(log, opened).seek(AtTime(1))
     assert refused.value.reason == common_pb2.ERROR_REASON_SUBSCRIPTION_NOT_FOUND
     assert log.cursors["s"].floor == 10
@@ -305,7 +305,7 @@ async def test_acknowledgements_count_while_a_seek_reads_the_log_and_fails(
     log, consumer = ScriptedLog(1, SubscriptionType.QUEUE), FakeConsumer()
     subscription = subscription_of(log, opened)
     attached(subscription, consumer)
-    await log.answer()
+    await log.response()
     await consumer.has(10)
 
     async def offset_at(_time_us: int) -> int:
@@ -313,7 +313,7 @@ async def test_acknowledgements_count_while_a_seek_reads_the_log_and_fails(
         raise ReadFailed("no bookie answers")
 
     monkeypatch.setattr(log, "offset_at", offset_at, raising=False)
-    with pytest.raises(Refused):
+    with pytest.raises(RpcError):
         await subscription.seek(AtTime(1))
     assert log.cursors["s"].floor == 10
 
@@ -326,10 +326,10 @@ async def test_a_failed_read_is_repeated_and_explained(
     subscription, consumer = subscription_of(log, opened, SubscriptionType.STREAM), FakeConsumer()
     attached(subscription, consumer)
     for _ in range(3):
-        assert await log.answer(ReadFailed("no bookie answers")) == 0
+        assert await log.response(ReadFailed("no bookie answers")) == 0
     await log.read_is_asked()
     assert "cannot read shard 5: no bookie answers" in subscription.facts().waiting_for[0]
-    await log.answer()
+    await log.response()
     assert await consumer.has(10) == list(range(10))
 
 
@@ -337,8 +337,8 @@ async def test_a_subscription_continues_above_trimmed_messages(opened: list[Subs
     log = ScriptedLog(3, SubscriptionType.QUEUE)
     subscription, consumer = subscription_of(log, opened), FakeConsumer()
     attached(subscription, consumer)
-    await log.answer(OffsetTrimmed(0, 20))
-    assert await log.answer() == 20
+    await log.response(OffsetTrimmed(0, 20))
+    assert await log.response() == 20
     assert await consumer.has(10) == list(range(20, 30))
 
 
@@ -346,13 +346,13 @@ async def test_an_internal_error_ends_the_consumers(opened: list[Subscription]) 
     log = ScriptedLog(1, SubscriptionType.QUEUE)
     subscription, consumer = subscription_of(log, opened), FakeConsumer()
     attached(subscription, consumer)
-    await log.answer(ZeroDivisionError("a bug"))
+    await log.response(ZeroDivisionError("a bug"))
     assert await consumer.is_ended() == common_pb2.ERROR_REASON_INTERNAL
     assert "ZeroDivisionError" not in consumer.ended[0].message
     assert log.on_end == []
     again = FakeConsumer()
     attached(subscription, again)
-    await log.answer()
+    await log.response()
     assert await again.has(10) == list(range(10))
 
 
@@ -365,10 +365,10 @@ async def test_a_subscription_that_failed_in_its_grace_period_serves_later_consu
     opened.append(subscription)
     attached(subscription, FakeConsumer())
     assert subscription.in_grace_period
-    subscription.close(Refused(common_pb2.ERROR_REASON_INTERNAL, "a bug"))
+    subscription.close(RpcError(common_pb2.ERROR_REASON_INTERNAL, "a bug"))
     later = FakeConsumer()
     attached(subscription, later)
-    await log.answer()
+    await log.response()
     assert await later.has(10) == list(range(10))
 
 
@@ -380,10 +380,10 @@ async def test_a_stream_that_failed_passes_from_one_later_consumer_to_the_next(o
         FakeConsumer("b"),
     )
     attached(subscription, FakeConsumer())
-    subscription.close(Refused(common_pb2.ERROR_REASON_INTERNAL, "a bug"))
+    subscription.close(RpcError(common_pb2.ERROR_REASON_INTERNAL, "a bug"))
     attached(subscription, first, second)
     subscription.detach(first)
-    await log.answer()
+    await log.response()
     assert await second.has(10) == list(range(10))
 
 
@@ -393,12 +393,12 @@ async def test_a_queue_that_failed_still_trusts_consumers_that_live_on_with_susp
     monkeypatch.setattr(redelivery, "TRUSTED_AFTER_S", 0.0)
     log, later = ScriptedLog(1, SubscriptionType.QUEUE), FakeConsumer()
     log.stored.set_result(None)
-    log.give_back("s", CursorReturned(BitMap64([0, 1]), count=2, lost=True))
+    log.redeliver("s", CursorRedelivery(BitMap64([0, 1]), count=2, lost=True))
     subscription = subscription_of(log, opened)
     attached(subscription, FakeConsumer())
-    subscription.close(Refused(common_pb2.ERROR_REASON_INTERNAL, "a bug"))
+    subscription.close(RpcError(common_pb2.ERROR_REASON_INTERNAL, "a bug"))
     attached(subscription, later)
-    await log.answer()
+    await log.response()
     assert await later.has(10) == list(range(10))
 
 
@@ -406,8 +406,8 @@ async def test_a_released_log_leaves_the_notification_to_its_shard(opened: list[
     log = ScriptedLog(1, SubscriptionType.QUEUE)
     subscription, consumer = subscription_of(log, opened), FakeConsumer()
     attached(subscription, consumer)
-    await log.answer(LogReleased(5, Released(None, "fenced")))
-    subscription.close(Refused(common_pb2.ERROR_REASON_NOT_OWNER, "gone"))
+    await log.response(LogReleased(5, Released(None, "fenced")))
+    subscription.close(RpcError(common_pb2.ERROR_REASON_NOT_OWNER, "gone"))
     assert [refused.reason for refused in consumer.ended] == [common_pb2.ERROR_REASON_NOT_OWNER]
 
 
@@ -426,7 +426,7 @@ async def test_a_subscription_without_consumers_has_no_task(opened: list[Subscri
     assert len(asyncio.all_tasks()) == tasks
     log.reads.clear()
     attached(subscription, consumer)
-    await log.answer()
+    await log.response()
     assert await consumer.has(10) == list(range(10))
 
 
@@ -435,12 +435,12 @@ async def test_a_consumer_with_a_full_buffer_gets_nothing_until_it_has_room(open
     subscription, full, other = subscription_of(log, opened), FakeConsumer("full"), FakeConsumer("other")
     full.full = True
     attached(subscription, full, other, messages=5)
-    await log.answer()
+    await log.response()
     assert await other.has(5) == list(range(5))
     assert full.deliveries == []
-    subscription.has_room(full, True)
+    subscription.has_capacity(full, True)
     assert await full.has(5) == list(range(5, 10))
-    subscription.has_room(full, False)
+    subscription.has_capacity(full, False)
     obstacles = subscription.facts().obstacles
     assert {(one.reason, one.consumer, one.messages) for one in obstacles} == {
         ("not-acknowledged", name, 5) for name in ("full", "other")
@@ -457,8 +457,8 @@ async def test_nothing_is_read_for_the_order_of_keys_while_all_buffers_are_full(
     for _ in range(10):
         await asyncio.sleep(0)
     assert log.reads == []
-    subscription.has_room(full, True)
-    await log.answer()
+    subscription.has_capacity(full, True)
+    await log.response()
     assert await full.has(5) == list(range(5, 10))
 
 
@@ -467,10 +467,10 @@ async def test_an_opening_that_waited_does_not_replace_a_newer_one(opened: list[
     subscription, newer = subscription_of(log, opened), FakeConsumer("worker", opening=2)
     log.stored.set_result(None)
     attached(subscription, newer, messages=4)
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(RpcError) as refused:
         subscription.attach(FakeConsumer("worker", opening=1))
     assert refused.value.reason == common_pb2.ERROR_REASON_UNAVAILABLE
-    await log.answer()
+    await log.response()
     assert await newer.has(4) == [0, 1, 2, 3]
     subscription.attach(FakeConsumer("worker", opening=3))
     assert [one.reason for one in newer.ended] == [common_pb2.ERROR_REASON_UNAVAILABLE]
@@ -484,10 +484,10 @@ async def test_an_opening_that_waited_does_not_take_the_place_of_a_newer_one_tha
     other, again = FakeConsumer("other"), FakeConsumer("worker", opening=3)
     log.stored.set_result(None)
     attached(subscription, newer, messages=4)
-    await log.answer()
+    await log.response()
     await newer.has(4)
     subscription.detach(newer)
-    with pytest.raises(Refused):
+    with pytest.raises(RpcError):
         subscription.attach(FakeConsumer("worker", opening=1))
     subscription.attach(again, held=[(0, 4)])
     attached(subscription, other)
@@ -499,9 +499,9 @@ async def test_the_first_consumer_decides_about_the_order_of_keys(opened: list[S
     subscription, consumer = subscription_of(log, opened), FakeConsumer()
     log.stored.set_result(None)
     attached(subscription, consumer, messages=4)
-    await log.answer()
+    await log.response()
     await consumer.has(4)
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(RpcError) as refused:
         subscription.attach(FakeConsumer(), key_ordered=True)
     assert refused.value.reason == common_pb2.ERROR_REASON_CONSUMER_BUSY
     subscription.detach(consumer)
@@ -510,7 +510,7 @@ async def test_the_first_consumer_decides_about_the_order_of_keys(opened: list[S
     again = FakeConsumer()
     assert subscription.attach(again).cursor_epoch > epoch
     subscription.credit(again, 6, 100)
-    await log.answer()
+    await log.response()
     assert await again.has(6) == list(range(6))
     assert again.deliveries[0].redeliveries == (0, 1, 1, 1, 2, 1, 3, 1), "the new dispatcher keeps the counts"
 
@@ -522,7 +522,7 @@ async def test_a_reader_whose_position_was_trimmed_ends() -> None:
     reader.start()
     reader.credit(5, 100)
     assert shard.readers == 1
-    await log.answer(OffsetTrimmed(0, 20))
+    await log.response(OffsetTrimmed(0, 20))
     assert await consumer.is_ended() == common_pb2.ERROR_REASON_OFFSET_TRIMMED
     assert (log.on_end, shard.readers) == ([], 0)
     reader.close()
@@ -532,7 +532,7 @@ async def test_a_reader_whose_position_was_trimmed_ends() -> None:
 async def test_a_reader_cannot_start_below_the_log() -> None:
     log = ScriptedLog(3, SubscriptionType.STREAM)
     log.start_offset = 10
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(RpcError) as refused:
         await ShardReader.open(cast(ServedShard, Shard(log)), FakeConsumer(), AtOffset(9))
     assert refused.value.reason == common_pb2.ERROR_REASON_OFFSET_TRIMMED
 
@@ -559,11 +559,11 @@ async def test_a_message_that_kills_every_consumer_does_not_stop_the_others(open
     log.stored.set_result(None)
     subscription, handled = subscription_of(log, opened), list[int]()
 
-    async def answer_reads() -> None:
+    async def response_reads() -> None:
         while True:
-            await log.answer()
+            await log.response()
 
-    answering = asyncio.create_task(answer_reads())
+    answering = asyncio.create_task(response_reads())
     for number in range(4):
         consumer = FakeConsumer(f"worker {number}")
         attached(subscription, consumer)
@@ -575,7 +575,7 @@ async def test_a_message_that_kills_every_consumer_does_not_stop_the_others(open
             subscription.ack(consumer, 0, [(last, last + 1)])
             handled.append(last)
         subscription.detach(consumer)
-        subscription._give_up_all()  # As after REUNION_S.
+        subscription._give_up_all()  # As after RECONNECT_GRACE_S.
     answering.cancel()
     assert sorted(handled) == [offset for offset in range(BATCH) if offset != deadly]
     assert log.cursors["s"].returned.count(deadly) == 3

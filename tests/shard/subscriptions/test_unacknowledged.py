@@ -5,7 +5,7 @@ from __future__ import annotations
 from pyroaring import BitMap64
 
 from magnetar.managed_log.cursors.cursor import CursorTable
-from magnetar.managed_log.cursors.redeliveries import CursorReturned
+from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.shard.dispatch.offset_set import CHUNK, OffsetSet
 from magnetar.shard.subscriptions.unacknowledged import DeliveryState, end_of, located, shares
@@ -18,7 +18,7 @@ def table() -> CursorTable:
     table = CursorTable()
     table.create("s", 1, SubscriptionType.QUEUE, 0)
     table.ack("s", 0, [(0, 5), (6, 7), (8, 10), (CHUNK, 2 * CHUNK)])
-    table.give_back("s", CursorReturned(BitMap64([7, 12]), 1, 10**15))
+    table.redeliver("s", CursorRedelivery(BitMap64([7, 12]), 1, 10**15))
     return table
 
 

@@ -45,7 +45,7 @@ GAPS_KNOWN_BELOW = "gaps_known_below"
 """Keys of the store's meta records."""
 
 
-class BookieRefusal(Exception):
+class BookieStartError(Exception):
     """The bookie does not start; the message has cause and remedy in one line."""
 
 
@@ -65,12 +65,12 @@ async def establish_identity(
 ) -> Identity:
     """Compares the cookies, and writes those of a new bookie. Returns when identity and floor are durable.
 
-    Raises BookieRefusal, and MetadataUnavailable: then the next start continues where this one stopped.
+    Raises BookieStartError, and MetadataUnavailable: then the next start continues where this one stopped.
     """
     try:
         return await _establish(entries, metadata, keyspace, bookie_id)
     except DamagedRecord as damage:
-        raise BookieRefusal(
+        raise BookieStartError(
             f"the bookie's cookie or the ledger counter is damaged: {damage}; restore the metadata store"
         ) from damage
 
@@ -109,21 +109,21 @@ async def _establish(entries: EntryStore, metadata: MetadataStore, keyspace: Key
 def _check_instance(instance_id: str, local: Cookie | None, registered: Cookie | None) -> None:
     for source, cookie in (("data directory", local), ("metadata store", registered)):
         if cookie is not None and cookie.instance_id != instance_id:
-            raise BookieRefusal(
+            raise BookieStartError(
                 f"the cookie in the {source} belongs to another cluster: cookie=`{cookie.instance_id}` "
                 f"cluster=`{instance_id}`; use the metadata store and the data directory of one cluster"
             )
 
 
 def _check_unstamped(entries: EntryStore, registered: Cookie | None, bookie_id: str) -> bool:
-    """True for a repaired identity with an empty directory, False for a new bookie. Raises BookieRefusal."""
+    """True for a repaired identity with an empty directory, False for a new bookie. Raises BookieStartError."""
     if not entries.empty:
-        raise BookieRefusal(
+        raise BookieStartError(
             "the data directory has a store without a cookie: it is damaged, or not this bookie's; "
             f"use another directory: id=`{bookie_id}`"
         )
     if registered is not None and registered.directory_id != REPAIRED:
-        raise BookieRefusal(
+        raise BookieStartError(
             f"the data directory is empty, but bookie `{bookie_id}` has another one, or its disk was lost or swapped; "
             f"restore the directory, start empty with --repair-bookie {bookie_id} if other bookies have the data, "
             "or choose another id for a new bookie"
@@ -133,21 +133,21 @@ def _check_unstamped(entries: EntryStore, registered: Cookie | None, bookie_id: 
 
 def _check_pair(local: Cookie, registered: Cookie | None, pending: bool, bookie_id: str) -> None:
     if local.bookie_id != bookie_id:
-        raise BookieRefusal(
+        raise BookieStartError(
             f"the data directory belongs to bookie `{local.bookie_id}`, not to `{bookie_id}`; use its own directory"
         )
     if registered is None and not pending:
-        raise BookieRefusal(
+        raise BookieStartError(
             f"the data directory has a cookie, but the metadata store knows no bookie `{bookie_id}`: the store was "
             "replaced, or restored from an older backup; start the bookie with an empty directory"
         )
     if registered is not None and registered.directory_id == REPAIRED and not pending:
-        raise BookieRefusal(
+        raise BookieStartError(
             f"the identity of bookie `{bookie_id}` was repaired, which abandoned this data directory; "
             "start it with an empty one"
         )
     if registered is not None and registered != local and not (pending and registered.directory_id == REPAIRED):
-        raise BookieRefusal(
+        raise BookieStartError(
             f"bookie `{bookie_id}` has another data directory: expected=`{registered.directory_id}` "
             f"found=`{local.directory_id}`; use its own directory or another id"
         )
@@ -161,7 +161,7 @@ async def _stamp_metadata(metadata: MetadataStore, keyspace: Keyspace, cookie: C
     if not result.succeeded:
         found = await metadata.get(key)
         if found is None or found.value != wanted:
-            raise BookieRefusal(
+            raise BookieStartError(
                 f"another process registered bookie `{cookie.bookie_id}` at the same time; use another id"
             )
 

@@ -11,21 +11,21 @@ from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 
-from magnetar.bookie.storage.cookies import BookieRefusal
+from magnetar.bookie.storage.cookies import BookieStartError
 
 REASON_BYTES_MAX = 1000
 
 
 def check_no_failure(file: Path) -> None:
-    """Raises BookieRefusal if the file exists, or cannot be written when it is needed."""
+    """Raises BookieStartError if the file exists, or cannot be written when it is needed."""
     try:
         reason = file.read_bytes()[:REASON_BYTES_MAX].decode(errors="replace").strip()
     except FileNotFoundError:
         _check_writable(file)
         return
     except OSError as error:
-        raise BookieRefusal(f"cannot read failure_file: {error.strerror} file=`{file}`") from None
-    raise BookieRefusal(
+        raise BookieStartError(f"cannot read failure_file: {error.strerror} file=`{file}`") from None
+    raise BookieStartError(
         "this bookie ended because it could not trust its disk: check the disk, reboot the host, and delete the file "
         f"file=`{file}` reason=`{' '.join(reason.split())}`"
     )
@@ -33,12 +33,12 @@ def check_no_failure(file: Path) -> None:
 
 def _check_writable(file: Path) -> None:
     if not file.parent.is_dir():
-        raise BookieRefusal(f"the directory of failure_file does not exist: create it file=`{file}`")
+        raise BookieStartError(f"the directory of failure_file does not exist: create it file=`{file}`")
     try:
         with TemporaryFile(dir=file.parent):
             pass
     except OSError as error:
-        raise BookieRefusal(
+        raise BookieStartError(
             f"cannot write failure_file: {error.strerror}; let the bookie write to its directory file=`{file}`"
         ) from None
 

@@ -20,8 +20,8 @@ from magnetar.ledger.transport.bookie_rpc import (
     AddResult,
     AddStatus,
     BookieRpc,
-    EntryAnswer,
     EntryOutcome,
+    EntryReply,
     LacQuery,
     LacResult,
     ReadGroup,
@@ -244,10 +244,10 @@ class Unreachable:
         return self._bookie_id
 
     def add(self, group: AddGroup) -> asyncio.Future[AddResult]:
-        return _done(AddResult(AddStatus.NO_ANSWER, "bookie is not registered"))
+        return _done(AddResult(AddStatus.NO_RESPONSE, "bookie is not registered"))
 
     def read(self, group: ReadGroup) -> asyncio.Future[ReadResult]:
-        return _done(ReadResult((EntryAnswer(EntryOutcome.UNKNOWN),), "bookie is not registered"))
+        return _done(ReadResult((EntryReply(EntryOutcome.UNKNOWN),), "bookie is not registered"))
 
     def read_lac(self, query: LacQuery) -> asyncio.Future[LacResult]:
         return _done(LacResult(EntryOutcome.UNKNOWN, message="bookie is not registered"))

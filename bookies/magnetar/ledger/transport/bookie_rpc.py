@@ -33,7 +33,7 @@ class AddStatus(Enum):
     WRONG_TOKEN = 8
     MALFORMED = 9
     IO_ERROR = 10
-    NO_ANSWER = 11
+    NO_RESPONSE = 11
     """The connection was lost or the call timed out: the entries may be stored."""
 
 
@@ -87,7 +87,7 @@ class ReadGroup:
 
 
 @dataclass(frozen=True, slots=True)
-class EntryAnswer:
+class EntryReply:
     """`entry`, the envelope or its header as requested, is set exactly if the outcome is HAVE."""
 
     outcome: EntryOutcome
@@ -101,7 +101,7 @@ class ReadResult:
     A lost connection or timeout is one UNKNOWN. The envelopes are not verified: the reader does that.
     """
 
-    answers: tuple[EntryAnswer, ...]
+    responses: tuple[EntryReply, ...]
     message: str = ""
 
 
@@ -164,7 +164,7 @@ class Bookies(Protocol):
         ...
 
     def rpc(self, bookie_id: str) -> BookieRpc:
-        """Never fails; calls of an unregistered bookie complete with NO_ANSWER or UNKNOWN."""
+        """Never fails; calls of an unregistered bookie complete with NO_RESPONSE or UNKNOWN."""
         ...
 
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:

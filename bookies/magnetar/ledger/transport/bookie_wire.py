@@ -15,8 +15,8 @@ from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
     AddStatus,
-    EntryAnswer,
     EntryOutcome,
+    EntryReply,
     LacQuery,
     LacResult,
     ReadGroup,
@@ -38,7 +38,9 @@ _ITEMS_FIELD = 2
 _ADDED_ENTRIES_FIELD = 8
 _READ_ENTRIES_FIELD = 3
 
-_STATUSES: Mapping[int, AddStatus] = {status.value: status for status in AddStatus if status is not AddStatus.NO_ANSWER}
+_STATUSES: Mapping[int, AddStatus] = {
+    status.value: status for status in AddStatus if status is not AddStatus.NO_RESPONSE
+}
 _OUTCOMES: Mapping[int, EntryOutcome] = {outcome.value: outcome for outcome in EntryOutcome}
 
 
@@ -46,7 +48,7 @@ class UnexpectedFrame(ValueError):
     """A request that contradicts itself."""
 
 
-class UnexpectedAnswer(ValueError):
+class UnexpectedResponse(ValueError):
     """An answer that contradicts itself: all of it is ignored."""
 
 
@@ -106,11 +108,11 @@ def adds_from_frame(frame: pb.AddEntriesRequest) -> list[AddGroup]:
     return groups
 
 
-def frame_of_add_results(answers: Iterable[tuple[int, Sequence[AddResult]]]) -> bytes:
+def frame_of_add_results(responses: Iterable[tuple[int, Sequence[AddResult]]]) -> bytes:
     """A response with the answers to whole frames: the id of each one's first group, and the results in its order."""
     frame = pb.AddEntriesResponse()
     stored = []
-    for first_request, results in answers:
+    for first_request, results in responses:
         for request_id, result in enumerate(results, first_request):
             if result == STORED:
                 stored.append(request_id)
@@ -165,10 +167,10 @@ def read_from_message(message: pb.ReadGroup) -> ReadGroup:
 def encode_read_result(request_id: int, result: ReadResult) -> Pieces:
     rest = pb.ReadResult(
         request_id=request_id,
-        outcomes=[answer.outcome.value for answer in result.answers],  # type: ignore[misc]
+        outcomes=[response.outcome.value for response in result.responses],  # type: ignore[misc]
         message=result.message,
     )
-    entries = [answer.entry for answer in result.answers if answer.entry is not None]
+    entries = [response.entry for response in result.responses if response.entry is not None]
     return [rest.SerializeToString(), *bytes_fields(_READ_ENTRIES_FIELD, entries)]
 
 
@@ -177,20 +179,20 @@ def read_results_from_frame(frame: pb.ReadEntriesResponse) -> Iterator[tuple[int
     for message in frame.results:
         try:
             yield message.request_id, read_result_from_message(message)
-        except UnexpectedAnswer as unexpected:
-            yield message.request_id, ReadResult((EntryAnswer(EntryOutcome.UNKNOWN),), str(unexpected))
+        except UnexpectedResponse as unexpected:
+            yield message.request_id, ReadResult((EntryReply(EntryOutcome.UNKNOWN),), str(unexpected))
 
 
 def read_result_from_message(message: pb.ReadResult) -> ReadResult:
-    """Raises UnexpectedAnswer if there are no outcomes, or not one entry for each HAVE."""
+    """Raises UnexpectedResponse if there are no outcomes, or not one entry for each HAVE."""
     outcomes = [_OUTCOMES.get(outcome, EntryOutcome.UNKNOWN) for outcome in message.outcomes]
     if not outcomes or outcomes.count(EntryOutcome.HAVE) != len(message.entries):
-        raise UnexpectedAnswer(
+        raise UnexpectedResponse(
             f"outcomes and entries of an answer differ: outcomes=`{len(outcomes)}` entries=`{len(message.entries)}`"
         )
     entries = iter(message.entries)
     return ReadResult(
-        tuple(EntryAnswer(o, next(entries)) if o is EntryOutcome.HAVE else EntryAnswer(o) for o in outcomes),
+        tuple(EntryReply(o, next(entries)) if o is EntryOutcome.HAVE else EntryReply(o) for o in outcomes),
         message.message,
     )
 

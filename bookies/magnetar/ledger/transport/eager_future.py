@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 ResultT = TypeVar("ResultT")
 
 
-class PromptAnswer(Generic[ResultT]):
+class EagerFuture(Generic[ResultT]):
     """See `bookie_rpc.PendingResult`.
 
     An exception of the listener goes to the loop's handler, so that later answers are delivered.
@@ -20,10 +20,10 @@ class PromptAnswer(Generic[ResultT]):
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._listener: Callable[[PromptAnswer[ResultT]], object] | None = None
+        self._listener: Callable[[EagerFuture[ResultT]], object] | None = None
         self._result: ResultT | None = None
 
-    def add_done_callback(self, callback: Callable[[PromptAnswer[ResultT]], object]) -> None:
+    def add_done_callback(self, callback: Callable[[EagerFuture[ResultT]], object]) -> None:
         assert self._listener is None, "an answer has only one listener"
         if self._result is None:
             self._listener = callback

@@ -24,8 +24,8 @@ from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
     AddStatus,
-    EntryAnswer,
     EntryOutcome,
+    EntryReply,
     LacQuery,
     LacResult,
     PendingResult,
@@ -44,7 +44,7 @@ from magnetar.ledger.transport.bookie_wire import (
     lac_results_from_frame,
     read_results_from_frame,
 )
-from magnetar.ledger.transport.eager_future import PromptAnswer
+from magnetar.ledger.transport.eager_future import EagerFuture
 from magnetar.rpc.channel import Channel, open_channel
 from magnetar.rpc.wakeup import Wakeup
 from magnetar.v1 import bookie_pb2 as pb
@@ -60,7 +60,7 @@ SMALL_FRAMES_MAX = 2
 SMALL_FRAME_BYTES = FRAME_BYTES_MAX // 2
 HELD_BYTES_MAX = 64 << 20
 """Bytes of queued and unanswered calls of a stream: beyond it, calls are refused at once."""
-ANSWER_BYTES = 1024
+RESPONSE_BYTES = 1024
 """Counted for an answer in addition to its envelopes."""
 LATE = "the bookie did not answer in time"
 PROGRAM = "magnetar-ledger"
@@ -73,7 +73,7 @@ class StreamLost(Exception):
     """The stream ended, or cannot be opened; the message has the reason."""
 
 
-class _Call(PromptAnswer[ResultT], Generic[ItemT, ResultT]):
+class _Call(EagerFuture[ResultT], Generic[ItemT, ResultT]):
     """A call from when it is queued until it is answered. It also holds the answer, which saves an object.
 
     frame_bytes   size of its item in a frame
@@ -83,7 +83,7 @@ class _Call(PromptAnswer[ResultT], Generic[ItemT, ResultT]):
     __slots__ = ("frame_bytes", "held_bytes", "item", "since")
 
     def __init__(self, loop: asyncio.AbstractEventLoop, item: ItemT, frame_bytes: int, held_bytes: int) -> None:
-        self._loop, self._listener, self._result = loop, None, None  # As PromptAnswer.__init__, without a call.
+        self._loop, self._listener, self._result = loop, None, None  # As EagerFuture.__init__, without a call.
         self.item = item
         self.frame_bytes = frame_bytes
         self.held_bytes = held_bytes
@@ -123,7 +123,7 @@ class _Kind(Generic[ItemT, ResultT]):
 
 
 def _no_add(message: str) -> AddResult:
-    return AddResult(AddStatus.NO_ANSWER, message)
+    return AddResult(AddStatus.NO_RESPONSE, message)
 
 
 def _busy(message: str) -> AddResult:
@@ -131,7 +131,7 @@ def _busy(message: str) -> AddResult:
 
 
 def _no_read(message: str) -> ReadResult:
-    return ReadResult((EntryAnswer(EntryOutcome.UNKNOWN),), message)
+    return ReadResult((EntryReply(EntryOutcome.UNKNOWN),), message)
 
 
 def _no_lac(message: str) -> LacResult:
@@ -185,7 +185,7 @@ class GrpcBookie:
         self._loop = asyncio.get_running_loop()
         self._bookie_id = bookie_id
         self._channel = connect(address)
-        check = partial(_check_greeting, bookie_id, cluster)
+        check = partial(_check_handshake, bookie_id, cluster)
         self._adds = _Pipe(_ADDS, self._channel, check, timeout_s, held_bytes_max)
         self._reads = _Pipe(_READS, self._channel, check, timeout_s, held_bytes_max)
         self._lacs = _Pipe(_LACS, self._channel, check, timeout_s, held_bytes_max)
@@ -203,12 +203,12 @@ class GrpcBookie:
         return call
 
     def read(self, group: ReadGroup) -> asyncio.Future[ReadResult]:
-        call: _AwaitedCall[ReadGroup, ReadResult] = _AwaitedCall(self._loop, group, ANSWER_BYTES + group.max_bytes)
+        call: _AwaitedCall[ReadGroup, ReadResult] = _AwaitedCall(self._loop, group, RESPONSE_BYTES + group.max_bytes)
         self._reads.submit(call)
         return call.future
 
     def read_lac(self, query: LacQuery) -> asyncio.Future[LacResult]:
-        call: _AwaitedCall[LacQuery, LacResult] = _AwaitedCall(self._loop, query, ANSWER_BYTES)
+        call: _AwaitedCall[LacQuery, LacResult] = _AwaitedCall(self._loop, query, RESPONSE_BYTES)
         self._lacs.submit(call)
         return call.future
 
@@ -229,13 +229,13 @@ class _Pipe(Generic[ItemT, ResultT]):
         self,
         kind: _Kind[ItemT, ResultT],
         channel: Channel,
-        check_greeting: Callable[[common_pb2.HelloReply], None],
+        check_handshake: Callable[[common_pb2.HelloReply], None],
         timeout_s: float,
         held_bytes_max: int,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._kind = kind
-        self._check_greeting = check_greeting
+        self._check_handshake = check_handshake
         self._channel = channel
         self._timeout_s = timeout_s
         self._held_bytes_max = held_bytes_max
@@ -325,7 +325,7 @@ class _Pipe(Generic[ItemT, ResultT]):
                 frame = self._parse(await stream.read())
                 if not frame.HasField("hello"):
                     raise StreamLost("the bookie did not answer the hello")
-                self._check_greeting(frame.hello)
+                self._check_handshake(frame.hello)
                 return stream
         except TimeoutError:
             stream.cancel()
@@ -416,7 +416,7 @@ class _Pipe(Generic[ItemT, ResultT]):
         return frame
 
 
-def _check_greeting(bookie_id: str, cluster: str, hello: common_pb2.HelloReply) -> None:
+def _check_handshake(bookie_id: str, cluster: str, hello: common_pb2.HelloReply) -> None:
     """The address may belong to another bookie now, even of another cluster: it must not store these entries."""
     if hello.node_id != bookie_id or (cluster and hello.cluster != cluster):
         raise StreamLost(

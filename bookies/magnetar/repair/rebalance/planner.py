@@ -239,7 +239,7 @@ class _Balance:
                     self.loads[bookie] += self._unit(size_bytes)
         self.even = _even_shares(snapshot.bookies, self.loads, goal)
         self.racks = {name: snapshot.bookies[name].rack for name in counted}
-        self.room = {name: _room(snapshot.bookies[name]) for name in counted}
+        self.capacity = {name: _capacity(snapshot.bookies[name]) for name in counted}
         self._by_deficit: list[str] | None = None
         self._last_source = ""
 
@@ -277,7 +277,7 @@ class _Balance:
             size_bytes = held.get(source, 0)
             if size_bytes > self._left:
                 reason = "it exceeds what is left of --max-bytes"
-            elif size_bytes > self.room[target]:
+            elif size_bytes > self.capacity[target]:
                 reason = f"{target} has no disk space for it"
             else:
                 reason = objection(self._snapshot, record, source, target)
@@ -314,7 +314,7 @@ class _Balance:
                     break
                 if (
                     self._helps(source, target, self._unit(size_bytes), step)
-                    and size_bytes <= self.room[target]
+                    and size_bytes <= self.capacity[target]
                     and not objection(self._snapshot, record, source, target)
                 ):
                     return CopyMove(record.ledger_id, source, target, size_bytes)
@@ -332,7 +332,7 @@ class _Balance:
     def apply(self, move: CopyMove) -> None:
         self.loads[move.source] -= self._unit(move.size_bytes)
         self.loads[move.target] += self._unit(move.size_bytes)
-        self.room[move.target] -= move.size_bytes
+        self.capacity[move.target] -= move.size_bytes
         self.moves[move.ledger_id] = move
         self._left -= move.size_bytes
         self._by_deficit = None
@@ -365,7 +365,7 @@ def _even_shares(bookies: Mapping[str, BookieRegistration], loads: Mapping[str, 
         kept |= full
 
 
-def _room(bookie: BookieRegistration) -> float:
+def _capacity(bookie: BookieRegistration) -> float:
     if bookie.disk_total_bytes <= 0:
         return float("inf")
     return bookie.disk_free_bytes - FREE_SHARE_MIN * bookie.disk_total_bytes

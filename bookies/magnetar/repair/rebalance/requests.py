@@ -35,11 +35,11 @@ ATTEMPTS = 20
 """Attempts of one request, while others change the same records."""
 
 
-class InvalidOrder(Exception):
+class InvalidOperation(Exception):
     """The request is refused and changed nothing. The message has cause and remedy."""
 
 
-class UnknownOperation(InvalidOrder):
+class UnknownOperation(InvalidOperation):
     def __init__(self, operation_id: str) -> None:
         super().__init__(
             f"there is no such operation: see `magnetar rebalance status --all` operation=`{operation_id}`"
@@ -55,7 +55,7 @@ class Ordered:
     notes: tuple[str, ...] = ()
 
 
-class Orders:
+class RebalanceRequests:
     """Every call raises MetadataUnavailable when its outcome is unknown, and can then be repeated."""
 
     def __init__(
@@ -84,7 +84,7 @@ class Orders:
     ) -> Ordered:
         """Starts a plan as an operation. A repeated request, which has the same `mark`, gets the same answer.
 
-        Raises InvalidOrder for a plan that is out of date, and names what has changed.
+        Raises InvalidOperation for a plan that is out of date, and names what has changed.
         """
         _check_rate(bytes_per_s)
         check_size(moves)
@@ -99,7 +99,7 @@ class Orders:
     async def roll_back(self, operation_id: str, bytes_per_s: int, mark: bytes, *, dry_run: bool = False) -> Ordered:
         """Starts an operation that moves back what another one moved, by default (0) at the same rate.
 
-        Leaves out moves that cannot be undone, and notes why. Raises InvalidOrder if the other one has not ended.
+        Leaves out moves that cannot be undone, and notes why. Raises InvalidOperation if the other one has not ended.
         """
         operation, moves = await self.reversal_of(operation_id, CopyMove)
         assert isinstance(operation, CopyOperation)
@@ -114,10 +114,10 @@ class Orders:
         return await self.begin(mark, propose, dry_run=dry_run)
 
     async def reversal_of(self, operation_id: str, kind: type[MoveT]) -> tuple[Operation, list[MoveT]]:
-        """An operation, and the moves that undo what it did. Raises InvalidOrder if it has not ended."""
+        """An operation, and the moves that undo what it did. Raises InvalidOperation if it has not ended."""
         stored = await self._existing(operation_id)
         if not stored.operation.ended_us:
-            raise InvalidOrder(
+            raise InvalidOperation(
                 f"the operation is still running: cancel it, and wait until it has ended operation=`{operation_id}`"
             )
         return stored.operation, reverse(of_kind(await self._operation_records.moves(operation_id), kind))
@@ -130,7 +130,8 @@ class Orders:
         bytes_per_s: int = 0,
         dry_run: bool = False,
     ) -> Operation:
-        """Pauses, resumes, cancels or throttles; durable on return. Raises InvalidOrder if the operation has ended."""
+        """Pauses, resumes, cancels or throttles; durable on return. Raises InvalidOperation if the operation has
+        ended."""
         if state is None:
             _check_rate(bytes_per_s)
         backoff = ExponentialBackoff(self._rng.random)
@@ -142,7 +143,7 @@ class Orders:
             if dry_run or await self._send(txn):
                 return stored.operation if dry_run else (await self._existing(operation_id)).operation
             await asyncio.sleep(backoff.next_s())
-        raise InvalidOrder(f"too many concurrent changes to this operation; try again operation=`{operation_id}`")
+        raise InvalidOperation(f"too many concurrent changes to this operation; try again operation=`{operation_id}`")
 
     async def operations(self) -> list[Operation]:
         """All stored operations, the oldest first."""
@@ -159,10 +160,10 @@ class Orders:
         return replace(operation, problems=(*operation.problems, problem)) if problem else operation
 
     async def current(self) -> Ordered:
-        """The newest operation that has not ended, else the newest of all. Raises InvalidOrder if there is none."""
+        """The newest operation that has not ended, else the newest of all. Raises InvalidOperation if there is none."""
         operations = await self.operations()
         if not operations:
-            raise InvalidOrder(
+            raise InvalidOperation(
                 "there is no rebalancing in this cluster: `magnetar rebalance plan` shows what one would do"
             )
         live = [operation for operation in operations if not operation.ended_us]
@@ -171,7 +172,7 @@ class Orders:
     async def begin(self, mark: bytes, propose: Callable[[], Awaitable[Ordered]], *, dry_run: bool = False) -> Ordered:
         """Starts the operation that `propose` returns; its id and time are set here.
 
-        `propose` is called again if another operation starts meanwhile. Raises InvalidOrder if it returns no moves.
+        `propose` is called again if another operation starts meanwhile. Raises InvalidOperation if it returns no moves.
         """
         for _ in range(ATTEMPTS):
             known = await self._operation_records.operations()
@@ -181,11 +182,11 @@ class Orders:
             new = await propose()
             if not new.moves:
                 of = f" operation=`{new.operation.rollback_of}`"
-                raise InvalidOrder("; ".join(("there is nothing to roll back", *new.notes)) + of)
+                raise InvalidOperation("; ".join(("there is nothing to roll back", *new.notes)) + of)
             operation = replace(new.operation, operation_id=next_id(known), created_us=self._now_us())
             if dry_run or await self._send(create_operation(self._keyspace, operation, new.moves, known)):
                 return replace(new, operation=operation)
-        raise InvalidOrder("too many operations are started at once; try again")
+        raise InvalidOperation("too many operations are started at once; try again")
 
     async def _existing(self, operation_id: str) -> StoredOperation[Operation]:
         if "/" in operation_id or not operation_id:
@@ -201,26 +202,26 @@ class Orders:
 
 def check_size(moves: Sequence[Move]) -> None:
     if not moves:
-        raise InvalidOrder("the plan is empty: there is nothing to apply")
+        raise InvalidOperation("the plan is empty: there is nothing to apply")
     if len(moves) > MOVES_MAX:
-        raise InvalidOrder(f"a plan has at most {MOVES_MAX:,} moves moves=`{len(moves)}`")
+        raise InvalidOperation(f"a plan has at most {MOVES_MAX:,} moves moves=`{len(moves)}`")
 
 
 def check_fresh(objections: Sequence[str]) -> None:
     """`objections`: texts that say what has changed since the plan was created."""
     if objections:
-        raise InvalidOrder(f"the plan is out of date; create a new one: {'; '.join(objections)}")
+        raise InvalidOperation(f"the plan is out of date; create a new one: {'; '.join(objections)}")
 
 
-def no_throttle() -> InvalidOrder:
-    return InvalidOrder(
+def no_throttle() -> InvalidOperation:
+    return InvalidOperation(
         "shards move by hand-off, which copies no bytes: omit the throttle; pause the operation to stop it"
     )
 
 
 def _check_rate(bytes_per_s: int) -> None:
     if bytes_per_s <= 0:
-        raise InvalidOrder("a throttle must be above zero: to stop the operation, pause or cancel it")
+        raise InvalidOperation("a throttle must be above zero: to stop the operation, pause or cancel it")
 
 
 def _changed(operation: Operation, state: OperationState | None, bytes_per_s: int) -> Operation:
@@ -236,7 +237,7 @@ def _check_changeable(operation: Operation, state: OperationState | None) -> Non
     if operation.ended_us or operation.state in (OperationState.CANCELLED, OperationState.DONE):
         if operation.state is OperationState.CANCELLED and state is OperationState.CANCELLED:
             return
-        raise InvalidOrder(
+        raise InvalidOperation(
             f"the operation is {operation.state.name.lower()}, and cannot be changed "
             f"operation=`{operation.operation_id}`"
         )
@@ -262,7 +263,7 @@ def _new_operation(
 
 
 def _checked(snapshot: LedgerSnapshot, moves: Sequence[CopyMove], revision: int) -> tuple[CopyMove, ...]:
-    """As `_sized`. Raises InvalidOrder if the plan is out of date."""
+    """As `_sized`. Raises InvalidOperation if the plan is out of date."""
     check_fresh(objections(snapshot, moves, revision))
     return _sized(snapshot, moves)
 

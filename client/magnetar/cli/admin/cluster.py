@@ -126,11 +126,11 @@ def check_rollout(
     Exits with 1 if not, and with 124 if no broker answers.
     """
     with needs_server():
-        from magnetar.roles.versions import level_obstacle
+        from magnetar.roles.versions import level_blocker
 
     async def body(client: Client) -> list[str]:
         found = await client.admin.cluster.check_rollout(bookies=bookies)
-        return [*found, *level_obstacle((await client.admin.cluster.level()).level)]
+        return [*found, *level_blocker((await client.admin.cluster.level()).level)]
 
     try:
         obstacles = run_with_client(server, timeout, body)

@@ -29,7 +29,7 @@ app = typer.Typer(no_args_is_help=True)
 SHARDS_MAX = 64
 """Shards of a new topic; the servers have the same limit."""
 SLOTS = 65536
-CUTS_SHOWN = 10
+RESHARDS_SHOWN = 10
 """The newest ones, in the table. JSON has all that the cluster remembers."""
 
 
@@ -124,7 +124,7 @@ def show(description: TopicDescription, segments: bool) -> None:
     )
     if description.cuts:
         print()
-        emit_table(["time", "change", "reason"], [_cut_row(cut) for cut in description.cuts[-CUTS_SHOWN:]])
+        emit_table(["time", "change", "reason"], [_cut_row(cut) for cut in description.cuts[-RESHARDS_SHOWN:]])
     for shard in description.shards:
         if shard.stalled_because:
             print(f"\nshard {shard.shard} stores no messages: {shard.stalled_because}")

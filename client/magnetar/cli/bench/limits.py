@@ -86,17 +86,17 @@ async def probe_grpc() -> tuple[float, float]:
 
 async def _echo(channel: Any, frame: bytes, count: int, window: int) -> float:
     call = channel.stream_stream("/probe/Echo")()
-    room = asyncio.Semaphore(window)
+    capacity = asyncio.Semaphore(window)
 
     async def read() -> None:
         for _ in range(count):
             await call.read()
-            room.release()
+            capacity.release()
 
     begin = time.perf_counter()
     reader = asyncio.create_task(read())
     for _ in range(count):
-        await room.acquire()
+        await capacity.acquire()
         await call.write(frame)
     await reader
     elapsed = time.perf_counter() - begin

@@ -69,8 +69,8 @@ async def _frames(client: Client) -> float | None:
 def _scraped(address: str) -> str:
     # Not through the proxy that http_proxy may name.
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(f"http://{address}/metrics", timeout=SCRAPE_S) as answer:
-        return str(answer.read().decode())
+    with opener.open(f"http://{address}/metrics", timeout=SCRAPE_S) as response:
+        return str(response.read().decode())
 
 
 @dataclass(frozen=True, slots=True)

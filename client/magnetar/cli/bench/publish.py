@@ -99,7 +99,7 @@ class Publish(Load):
         tally = Tally()
         begin = time.perf_counter()
         schedule = Schedule(seconds, self.rate / group)
-        turns = _Turns(producers)
+        turns = _ProducerRotation(producers)
         if self.mode is Mode.nowait:
             await _send_nowait(schedule, turns, payloads, tally)
         else:
@@ -117,7 +117,7 @@ def _messages_of_a_call(mode: Mode, batch: int | None, size: int) -> int:
     return {Mode.many: many, Mode.nowait: NOWAIT_BURST, Mode.single: 1}[mode]
 
 
-class _Turns:
+class _ProducerRotation:
     """The producers in turn."""
 
     def __init__(self, producers: list[Producer]) -> None:
@@ -130,21 +130,21 @@ class _Turns:
         return producer
 
 
-async def _send_many(turns: _Turns, payloads: Payloads, tally: Tally, due: float) -> None:
+async def _send_many(turns: _ProducerRotation, payloads: Payloads, tally: Tally, due: float) -> None:
     group = payloads.next()
     await turns.next().send_many(group.payloads, keys=group.keys)
     tally.latencies.record(time.perf_counter() - due)
     tally.add(len(group.payloads), group.payload_bytes)
 
 
-async def _send_single(turns: _Turns, payloads: Payloads, tally: Tally, due: float) -> None:
+async def _send_single(turns: _ProducerRotation, payloads: Payloads, tally: Tally, due: float) -> None:
     group = payloads.next()
     await turns.next().send(group.payloads[0], key=group.keys[0] if group.keys else None)
     tally.latencies.record(time.perf_counter() - due)
     tally.add(1, group.payload_bytes)
 
 
-async def _send_nowait(schedule: Schedule, turns: _Turns, payloads: Payloads, tally: Tally) -> None:
+async def _send_nowait(schedule: Schedule, turns: _ProducerRotation, payloads: Payloads, tally: Tally) -> None:
     from magnetar.client import QueueFull
 
     def stored(due: float, _receipt: Receipt) -> None:

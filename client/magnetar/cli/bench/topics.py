@@ -40,10 +40,10 @@ async def in_groups(
     items: Iterable[ItemT], call: Callable[[ItemT], Awaitable[T]], *, return_exceptions: bool = False
 ) -> list[T]:
     """The results of the calls in order. At most OPENED_AT_ONCE are in flight."""
-    room = asyncio.Semaphore(OPENED_AT_ONCE)
+    capacity = asyncio.Semaphore(OPENED_AT_ONCE)
 
     async def one(item: ItemT) -> T:
-        async with room:
+        async with capacity:
             return await call(item)
 
     return await asyncio.gather(*map(one, items), return_exceptions=return_exceptions)  # type: ignore[return-value]

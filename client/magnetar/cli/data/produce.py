@@ -225,7 +225,7 @@ async def _send(
     If the input cannot be read, it raises CommandFailed after the messages before that are stored.
     """
     unreadable: CommandFailed | None = None
-    room = asyncio.Semaphore(GROUPS_IN_FLIGHT_MAX)
+    capacity = asyncio.Semaphore(GROUPS_IN_FLIGHT_MAX)
 
     async def send_group(
         before: asyncio.Task[None] | None, payloads: list[bytes], keys: list[bytes | None] | None
@@ -238,10 +238,10 @@ async def _send(
         if before is not None:
             await before  # Only the beginning of the input counts: a user may go on after it.
         on_stored(len(payloads))
-        room.release()
+        capacity.release()
 
     async def start(before: asyncio.Task[None] | None, group: Group) -> asyncio.Task[None]:
-        await room.acquire()
+        await capacity.acquire()
         task = sending.create_task(send_group(before, *group))
         # The task runs up to its first wait, and so puts its messages in order, before the next group is read.
         await asyncio.sleep(0)

@@ -140,9 +140,9 @@ async def _sample(client: Client, pipeline: Pipeline, start: Position | None, co
     from magnetar.client import EARLIEST, LATEST, Schema
     from magnetar.pipelines._runtime.rows import row_of
     from magnetar.pipelines._runtime.samples import sample_of
-    from magnetar.pipelines._tools.dry_run import Rehearsal
+    from magnetar.pipelines._tools.dry_run import DryRun
 
-    rehearsal, found = Rehearsal(pipeline), list[bytes]()
+    rehearsal, found = DryRun(pipeline), list[bytes]()
     for topic in rehearsal.without_columns:
         rehearsal.learn(topic, *await sample_of(client, topic))
     for topic in rehearsal.topics:

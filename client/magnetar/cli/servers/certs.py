@@ -28,10 +28,10 @@ def init(
 ) -> None:
     """Creates the CA of a cluster. Its ca.key stays off the servers: who has it can pretend to be any of them."""
     with needs_server():
-        from magnetar.roles.certificates import CertificatesRefused, create_authority
+        from magnetar.roles.certificates import CertificatesError, create_authority
     try:
         made = create_authority(folder, cluster, CA_DAYS)
-    except CertificatesRefused as refused:
+    except CertificatesError as refused:
         fail(str(refused), EXIT_ERROR)
     _show(made, output)
 
@@ -51,10 +51,10 @@ def issue(
     """Issues a certificate: DIR/ROLE is a directory for tls_dir. A running server takes a new one by itself."""
     hosts = [name.strip() for names in host or [] for name in names.split(",") if name.strip()]
     with needs_server():
-        from magnetar.roles.certificates import CertificatesRefused, issue_certificate
+        from magnetar.roles.certificates import CertificatesError, issue_certificate
     try:
         made = issue_certificate(folder, role, hosts, days, cluster)
-    except CertificatesRefused as refused:
+    except CertificatesError as refused:
         fail(str(refused), EXIT_ERROR)
     _show(made, output)
 
@@ -66,10 +66,10 @@ def show(
 ) -> None:
     """Lists the certificates in a directory and below it: whom each names, and when it ends."""
     with needs_server():
-        from magnetar.roles.certificates import CertificatesRefused, certificates_in
+        from magnetar.roles.certificates import CertificatesError, certificates_in
     try:
         found = certificates_in(folder)
-    except CertificatesRefused as refused:
+    except CertificatesError as refused:
         fail(str(refused), EXIT_ERROR)
     if output is Output.json:
         emit_json(found)

@@ -24,9 +24,9 @@ from magnetar.cli.framework.command import (
 from magnetar.cli.framework.output import emit_json, note
 from magnetar.cli.servers.installation import server_missing
 from magnetar.cli.servers.role_process import needs_server
-from magnetar.console.http.permissions import Powers
+from magnetar.console.http.permissions import Permissions
 from magnetar.console.http.site import site_of
-from magnetar.console.server import ANSWER_S, HOST, PORT, ConsoleServer, Team
+from magnetar.console.server import HOST, PORT, RESPONSE_S, ConsoleServer, Team
 
 LOOK_S = 1.0
 """Between two looks whether the web server still runs."""
@@ -85,7 +85,7 @@ def console(
     ] = None,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
-    timeout: TimeoutOption = ANSWER_S,
+    timeout: TimeoutOption = RESPONSE_S,
 ) -> None:
     """Shows the cluster in a browser, until Ctrl-C or SIGTERM."""
     with needs_server("console"):
@@ -98,11 +98,13 @@ def console(
         signal.signal(sign, lambda *_: stop.set())
     team = team_for(url, host, tls)
     # In a team each person has the rights of their own token.
-    powers = powers_for(changes, messages) if team is None else Powers(changes is not False, messages is not False)
+    permissions = (
+        permissions_for(changes, messages) if team is None else Permissions(changes is not False, messages is not False)
+    )
     connect(server, timeout=timeout)  # Raises InvalidArgument here, and not in the thread of the web server.
     if data_dir is not None:
         data_dir.mkdir(parents=True, exist_ok=True)
-    web = ConsoleServer(server, port, answer_s=timeout, powers=powers, team=team, data_dir=data_dir)
+    web = ConsoleServer(server, port, response_s=timeout, permissions=permissions, team=team, data_dir=data_dir)
     try:
         address = web.start()
     except OSError as error:
@@ -149,7 +151,7 @@ def team_for(url: str, host: str, certificate: Path | None) -> Team | None:
     return Team(site, host, certificate)
 
 
-def powers_for(changes: bool | None, messages: bool | None) -> Powers:
+def permissions_for(changes: bool | None, messages: bool | None) -> Permissions:
     """The console has no login: with a token, other users of this machine get its rights only if that was asked for."""
     from magnetar.client._transport.contexts import client_context
     from magnetar.client.errors import InvalidArgument
@@ -158,5 +160,7 @@ def powers_for(changes: bool | None, messages: bool | None) -> Powers:
         found = client_context(None)
     except InvalidArgument as error:
         fail(str(error), EXIT_USAGE)
-    has_rights = found.token_file is not None or found.certificate is not None
-    return Powers(not has_rights if changes is None else changes, not has_rights if messages is None else messages)
+    has_permissions = found.token_file is not None or found.certificate is not None
+    return Permissions(
+        not has_permissions if changes is None else changes, not has_permissions if messages is None else messages
+    )

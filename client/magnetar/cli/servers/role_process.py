@@ -65,7 +65,7 @@ def run_role_process(
 
     try:
         run(loaded.settings, on_ready)
-    except process.RoleRefused as refused:
+    except process.RoleError as refused:
         fail(str(refused), EXIT_ERROR)
 
 

@@ -87,7 +87,7 @@ def standalone(
     with needs_server():
         import_log()
         from magnetar.roles import standalone as roles
-        from magnetar.roles.errors import StandaloneRefused
+        from magnetar.roles.errors import StandaloneError
 
     beside = ConsoleBeside()
 
@@ -106,5 +106,5 @@ def standalone(
     )
     try:
         roles.run_standalone(settings, ready, beside.stop)
-    except StandaloneRefused as refused:
+    except StandaloneError as refused:
         fail(str(refused), EXIT_ERROR)

@@ -21,7 +21,7 @@ from magnetar.client._admin.results import Redriven, RedriveTarget, Subscription
 from magnetar.client._core.dead_letters import PROPERTIES, SUBSCRIPTION, TOPIC
 from magnetar.client._core.names import full_topic
 from magnetar.client._producer.receipts import Receipt
-from magnetar.client.consumer import StreamConsumer, intake_of
+from magnetar.client.consumer import StreamConsumer, topic_consumer_of
 from magnetar.client.errors import (
     ClusterUnavailable,
     InvalidArgument,
@@ -94,7 +94,7 @@ class Redriving:
                         for message in messages:
                             if (message.id.offset or 0) + 1 >= ends.get(message.id.shard, 1 << 63):
                                 del ends[message.id.shard]
-                    elif self._dry_run and all(map(intake_of(consumer).is_caught_up, ends)):
+                    elif self._dry_run and all(map(topic_consumer_of(consumer).is_caught_up, ends)):
                         break
                     else:
                         ends = await self._unfinished(ends)

@@ -463,7 +463,7 @@ def _shard_description(shard: admin_pb2.ShardDescription) -> ShardDescription:
     )
 
 
-def cut_description(topic: str, cut: admin_pb2.CutDescription) -> CutDescription:
+def reshard_description(topic: str, cut: admin_pb2.CutDescription) -> CutDescription:
     has_shares = any(part.share for part in cut.children)
     parents, children = (_cut_parts(parts, has_shares=has_shares) for parts in (cut.parents, cut.children))
     return CutDescription(topic, parents, children, cut.paused_s, tuple(cut.notices))

@@ -12,25 +12,25 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
-from magnetar.client._consumer.receive_queue import Inbox
+from magnetar.client._consumer.receive_queue import ReceiveQueue
 from magnetar.client.message import Message, MessageBatch
 
 RETURNED_AFTER_S = 5.0
 
 
 class BufferWatch:
-    """`give_back` returns everything that is buffered; it does nothing if brokers cannot be asked to stop.
+    """`release` returns everything that is buffered; it does nothing if brokers cannot be asked to stop.
 
     take_fetched   what a blocking consumer has fetched, and its user has not got
     """
 
     def __init__(
-        self, inbox: Inbox, take_fetched: Callable[[], Iterable[Message]], give_back: Callable[[], bool]
+        self, receive_queue: ReceiveQueue, take_fetched: Callable[[], Iterable[Message]], release: Callable[[], bool]
     ) -> None:
         self.is_on_demand = False
-        self._inbox = inbox
+        self._receive_queue = receive_queue
         self._take_fetched = take_fetched
-        self._give_back = give_back
+        self._release = release
         self._timer: asyncio.TimerHandle | None = None
 
     def arrived(self, batch: MessageBatch) -> None:
@@ -47,13 +47,13 @@ class BufferWatch:
 
     def _look(self) -> None:
         self._timer = None
-        self._inbox.take_back(self._take_fetched())
-        first = self._inbox.first
+        self._receive_queue.take_back(self._take_fetched())
+        first = self._receive_queue.first
         if first is None or first.hold is None:
             return
         loop = asyncio.get_running_loop()
         left_s = first.hold.arrived_s + RETURNED_AFTER_S - loop.time()
         self.is_on_demand = left_s <= 0
-        if not self.is_on_demand or not self._give_back():
+        if not self.is_on_demand or not self._release():
             self.is_on_demand = False
             self._timer = loop.call_later(left_s if left_s > 0 else RETURNED_AFTER_S, self._look)

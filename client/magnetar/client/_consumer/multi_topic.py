@@ -1,4 +1,4 @@
-"""What a consumer of several topics has open: an `Intake` for each topic, behind the interface of one.
+"""What a consumer of several topics has open: an `TopicConsumer` for each topic, behind the interface of one.
 
 All of them put deliveries into one inbox, which lets topics take turns. A topic that fails is logged and left out;
 others go on. `topic_selection.py` decides which topics are read, and where they begin.
@@ -13,17 +13,17 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import chain
 from typing import Any
 
-from magnetar.client._consumer.multi_topic_queue import TopicsInbox
+from magnetar.client._consumer.multi_topic_queue import MultiTopicQueue
 from magnetar.client._consumer.priority_wait import UrgentWait
-from magnetar.client._consumer.receive_queue import CHUNK_MESSAGES, Inbox
-from magnetar.client._consumer.topic_consumer import BUFFER_BYTES, FeedKind, Intake
+from magnetar.client._consumer.receive_queue import CHUNK_MESSAGES, ReceiveQueue
+from magnetar.client._consumer.topic_consumer import BUFFER_BYTES, FetcherFactory, TopicConsumer
 from magnetar.client._consumer.topic_selection import WantedTopics
 from magnetar.client._consumer.topic_watch import TopicWatch
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import full_topic
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
-from magnetar.client._fetcher.shard_fetcher import Feed
-from magnetar.client._transport.broker_error import BrokerRefusal
+from magnetar.client._fetcher.shard_fetcher import ShardFetcher
+from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import Layout
 from magnetar.client._transport.reconnect import LinkContext
@@ -57,22 +57,22 @@ LettersFor = Callable[[str], DeadLetters | None]
 log = logging.getLogger("magnetar.client")
 
 
-def intake_of_topics(
+def consumer_of_topics(
     cluster: LinkContext[ConsumeStream],
     lifetime: Lifetime,
     topics: str | Sequence[str],
-    kind: FeedKind,
+    kind: FetcherFactory,
     *,
     by_priority: bool,
     letters_for: LettersFor = lambda topic: None,
     chunk_messages: int = CHUNK_MESSAGES,
     adapts: bool = False,
     **settings: Any,
-) -> Intake:
+) -> TopicConsumer:
     """For one topic, or for a list or pattern. Raises InvalidArgument.
 
     adapts    the consumer buffers as many messages as it handles
-    settings  of an `Intake`
+    settings  of an `TopicConsumer`
     """
     several: Sequence[str] = topics if isinstance(topics, list | tuple) else [topics]  # type: ignore[list-item]
     if by_priority and len(several) < 2:
@@ -81,8 +81,10 @@ def intake_of_topics(
         raise InvalidArgument(f"a consumer can have 1 to {TOPICS_MAX} topics: topics=`{len(several)}`")
     names = [_full(topic) for topic in several]
     if len(names) == 1 and not is_pattern(names[0]):
-        inbox, letters = Inbox(chunk_messages), letters_for(names[0])
-        return Intake(cluster, lifetime, names[0], kind, inbox=inbox, letters=letters, **settings)
+        receive_queue, letters = ReceiveQueue(chunk_messages), letters_for(names[0])
+        return TopicConsumer(
+            cluster, lifetime, names[0], kind, receive_queue=receive_queue, letters=letters, **settings
+        )
     return SeveralTopics(
         cluster, lifetime, names, kind, by_priority=by_priority, letters_for=letters_for,
         chunk_messages=chunk_messages, adapts=adapts, **settings,
@@ -98,7 +100,7 @@ def _full(topic: str) -> str:
         raise InvalidArgument(str(error)) from None
 
 
-class TopicIntake(Intake):
+class MultiTopicMember(TopicConsumer):
     """One of several topics. Before it is open, it keeps its failures; then they go to the whole."""
 
     def __init__(self, whole: SeveralTopics, topic: str, start: metadata_pb2.StartPosition, *, create: bool) -> None:
@@ -110,7 +112,7 @@ class TopicIntake(Intake):
             whole._kind,
             start=start,
             create=create,
-            inbox=whole.inbox,
+            receive_queue=whole.receive_queue,
             subscription=whole.subscription,
             key_ordered=whole.key_ordered,
             redelivery=whole.redelivery,
@@ -150,23 +152,23 @@ class TopicIntake(Intake):
     def _bytes_for_each(self, shards: int) -> int:
         return max(TOPIC_BYTES_MIN, BUFFER_BYTES // (shards * self._whole.number))
 
-    def reached(self, feed: Feed) -> None:
-        super().reached(feed)
-        self._whole.reached(feed)
+    def reached(self, fetcher: ShardFetcher) -> None:
+        super().reached(fetcher)
+        self._whole.reached(fetcher)
 
     def arrived(self, batch: MessageBatch) -> None:
         self._whole.restart_wait(self.topic)
         super().arrived(batch)
 
-    def caught_up(self, feed: Feed) -> None:
-        if self.inbox.is_waiting:
+    def caught_up(self, fetcher: ShardFetcher) -> None:
+        if self.receive_queue.is_waiting:
             self.changed.set()
 
-    def feed_failed(self, error: MagnetarError) -> None:
+    def fetcher_failed(self, error: MagnetarError) -> None:
         if self._is_open:
             self._whole.topic_failed(self, error)
         else:
-            super().feed_failed(error)
+            super().fetcher_failed(error)
 
     def request_failed(self, error: MagnetarError) -> None:
         if isinstance(error, RetriableError):
@@ -174,14 +176,14 @@ class TopicIntake(Intake):
         else:
             log.warning("an acknowledgement failed: topic=`%s` error=`%s`", self.topic, error)
 
-    def feed_unreachable(self, feed: Feed, error: MagnetarError) -> None:
-        super().feed_unreachable(feed, error)
-        if self._is_open and self._unreachable is feed:
+    def fetcher_unreachable(self, fetcher: ShardFetcher, error: MagnetarError) -> None:
+        super().fetcher_unreachable(fetcher, error)
+        if self._is_open and self._unreachable is fetcher:
             self.failure = self._unreachable = None
-            self._whole.feed_unreachable(feed, error)
+            self._whole.fetcher_unreachable(fetcher, error)
 
 
-class SeveralTopics(Intake):
+class SeveralTopics(TopicConsumer):
     """See the module's docstring.
 
     parts   of the topics that are open or being opened
@@ -193,7 +195,7 @@ class SeveralTopics(Intake):
         cluster: LinkContext[ConsumeStream],
         lifetime: Lifetime,
         topics: Sequence[str],
-        kind: FeedKind,
+        kind: FetcherFactory,
         *,
         by_priority: bool,
         letters_for: LettersFor,
@@ -203,13 +205,13 @@ class SeveralTopics(Intake):
     ) -> None:
         """Raises InvalidArgument."""
         self._ranks: dict[str, int] = {}
-        inbox = TopicsInbox(self._ranks, lambda: self.take_fetched(), self._has_to_wait, chunk_messages)
-        super().__init__(cluster, lifetime, _shown(topics), kind, inbox=inbox, **settings)
+        receive_queue = MultiTopicQueue(self._ranks, lambda: self.take_fetched(), self._has_to_wait, chunk_messages)
+        super().__init__(cluster, lifetime, _shown(topics), kind, receive_queue=receive_queue, **settings)
         if self._start.HasField("shards"):
             raise InvalidArgument("several topics cannot start at a message: use EARLIEST, LATEST or a time")
         self.letters_for = letters_for
         self._adapts = adapts
-        self.parts: dict[str, TopicIntake] = {}
+        self.parts: dict[str, MultiTopicMember] = {}
         self._topics = tuple(dict.fromkeys(topics))
         self._names = [topic for topic in self._topics if not is_pattern(topic)]
         self.number = max(1, len(self._names))
@@ -274,7 +276,7 @@ class SeveralTopics(Intake):
     async def _watch(self, watch: TopicWatch) -> None:
         try:
             await watch.run()
-        except BrokerRefusal as refused:
+        except BrokerError as refused:
             error = refused.public()
             if self._listed.is_set():
                 log.error("new topics are not read: %s", error)
@@ -284,14 +286,14 @@ class SeveralTopics(Intake):
 
     # --- topics that come and go ---
 
-    def _learned(self, answer: broker_pb2.WatchTopicsResponse, has_all: bool) -> None:
+    def _learned(self, response: broker_pb2.WatchTopicsResponse, has_all: bool) -> None:
         if self.stopped.is_set():
             return
-        topics = {found.topic: found.created_revision for found in answer.topics}
+        topics = {found.topic: found.created_revision for found in response.topics}
         if has_all:
-            ended, found = self._wanted.listed(topics, answer.oldest_subscription)
+            ended, found = self._wanted.listed(topics, response.oldest_subscription)
         else:
-            ended, found = self._wanted.changed(topics, answer.deleted)
+            ended, found = self._wanted.changed(topics, response.deleted)
         for topic in ended:
             self._last_failure = TopicNotFound(f"the topic was deleted: topic=`{topic}`")
             self._end(topic)
@@ -300,10 +302,10 @@ class SeveralTopics(Intake):
             if self._listed.is_set():
                 log.info("a new topic is read: topic=`%s` subscription=`%s`", topic, self.subscription)
             self._begin(topic, start_position(EARLIEST) if is_new else self._start, create=False)
-        if answer.left_out:
+        if response.left_out:
             log.error(
                 "%d topics are not read: a consumer can have %d; divide the pattern among several consumers: "
-                "topics=`%s`", answer.left_out, TOPICS_MAX, self.topic,
+                "topics=`%s`", response.left_out, TOPICS_MAX, self.topic,
             )  # fmt: skip
         self._listed.set()
         self._fail_without_topics()
@@ -325,7 +327,7 @@ class SeveralTopics(Intake):
 
     async def _open_named(self, topic: str, start: metadata_pb2.StartPosition, *, create: bool) -> None:
         """Raises MagnetarError."""
-        part = TopicIntake(self, topic, start, create=create)
+        part = MultiTopicMember(self, topic, start, create=create)
         try:
             await self._open_part(part)
         except BaseException:
@@ -335,13 +337,13 @@ class SeveralTopics(Intake):
     async def _open_found(self, topic: str, start: metadata_pb2.StartPosition) -> None:
         while True:
             try:
-                part = TopicIntake(self, topic, start, create=False)
+                part = MultiTopicMember(self, topic, start, create=False)
                 try:
                     return await self._open_part(part)
                 except (RetriableError, TopicNotFound) as error:
                     # A broker may read an old state: if the topic is deleted, that is reported, and ends this.
                     log.warning("a topic is out of reach, and others go on: topic=`%s` error=`%s`", topic, error)
-                    if part.feeds:
+                    if part.fetchers:
                         return part.become_open()
                     await self._close_part(part)
                     await asyncio.sleep(RETRY_S)
@@ -351,17 +353,17 @@ class SeveralTopics(Intake):
             except MagnetarError as error:
                 return self._leave_out(topic, error)
 
-    async def _open_part(self, part: TopicIntake) -> None:
+    async def _open_part(self, part: MultiTopicMember) -> None:
         async with self._at_once:
             self.parts[part.topic] = part
-            await part.open(self._check_room)
+            await part.open(self._check_capacity)
 
-    async def _close_part(self, part: TopicIntake) -> None:
+    async def _close_part(self, part: MultiTopicMember) -> None:
         if self.parts.get(part.topic) is part:
             del self.parts[part.topic], self._shards[part.topic]
         await part.stop()
 
-    def _check_room(self, layout: Layout) -> None:
+    def _check_capacity(self, layout: Layout) -> None:
         """Raises InvalidArgument."""
         self._shards[layout.topic] = len(layout.shards)
         if self._shards.total() > SHARDS_MAX:
@@ -370,7 +372,7 @@ class SeveralTopics(Intake):
                 f"the topics of a consumer can have {SHARDS_MAX} shards together: divide them among several consumers"
             )
 
-    def topic_failed(self, part: TopicIntake, error: MagnetarError) -> None:
+    def topic_failed(self, part: MultiTopicMember, error: MagnetarError) -> None:
         if self.parts.get(part.topic) is not part:
             return
         self._end(part.topic)
@@ -388,7 +390,7 @@ class SeveralTopics(Intake):
         """A list of names has nothing to wait for when all have failed. A pattern has."""
         has_topics = self.parts or self._openings or len(self._names) < len(self._topics)
         if self._last_failure is not None and not has_topics and self._lifetime.over is None:
-            self.feed_failed(self._last_failure)
+            self.fetcher_failed(self._last_failure)
 
     def _end(self, topic: str) -> None:
         """Forgets the topic."""
@@ -400,9 +402,9 @@ class SeveralTopics(Intake):
         part = self.parts.pop(topic, None)
         if part is None:
             return
-        for shard_id, feed in part.feeds.items():
-            self.inbox.drop_from(feed)
-            feed.retire()
+        for shard_id, fetcher in part.fetchers.items():
+            self.receive_queue.drop_from(fetcher)
+            fetcher.retire()
             if self.shares is not None:
                 self.shares.lose(shard_id)
         self._in_background(part.stop())
@@ -422,7 +424,7 @@ class SeveralTopics(Intake):
         for topic, part in self.parts.items():
             if self._ranks[topic] >= rank:
                 continue
-            if any(feed.is_open and not feed.is_caught_up for feed in part.all_feeds):
+            if any(fetcher.is_open and not fetcher.is_caught_up for fetcher in part.all_fetchers):
                 until = max(until, self._waits.setdefault(topic, UrgentWait(URGENT_S)).until(now))
             else:
                 self._waits.pop(topic, None)
@@ -438,11 +440,11 @@ class SeveralTopics(Intake):
         return sum(part.passed_messages for part in self.parts.values())
 
     @property
-    def all_feeds(self) -> Collection[Feed]:
-        return list(chain.from_iterable(part.feeds.values() for part in self.parts.values()))
+    def all_fetchers(self) -> Collection[ShardFetcher]:
+        return list(chain.from_iterable(part.fetchers.values() for part in self.parts.values()))
 
     @property
-    def by_topic(self) -> Iterable[Intake]:
+    def by_topic(self) -> Iterable[TopicConsumer]:
         return list(self.parts.values())
 
     def prefetch_for_each(self) -> int | None:
@@ -459,7 +461,7 @@ class SeveralTopics(Intake):
 
     def _shard_released(self, shard_id: int) -> None:
         for part in self.parts.values():
-            if shard_id in part.feeds:
+            if shard_id in part.fetchers:
                 part._shard_released(shard_id)
 
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
-from magnetar.client._consumer.receive_queue import CHUNK_MESSAGES, Inbox
+from magnetar.client._consumer.receive_queue import CHUNK_MESSAGES, ReceiveQueue
 from magnetar.client.message import Message, MessageBatch
 
 
-class Turns:
-    """Deliveries by rank and topic, used as the queue of an `Inbox`. `last_rank`: of the one that was taken last."""
+class TopicRotation:
+    """Deliveries by rank and topic, used as the queue of an `ReceiveQueue`. `last_rank`: of the one that was taken
+    last."""
 
     __slots__ = ("_by_rank", "_ranks", "last_rank")
 
@@ -61,9 +62,9 @@ class Turns:
         return topics.setdefault(topic, deque())
 
 
-class TopicsInbox(Inbox):
+class MultiTopicQueue(ReceiveQueue):
     """ranks         of topics; others have 0
-    take_fetched  as that of an `Intake`
+    take_fetched  as that of an `TopicConsumer`
     has_to_wait   whether deliveries of this rank stay here for now; then the inbox `is_waiting`
     """
 
@@ -80,7 +81,7 @@ class TopicsInbox(Inbox):
         self._ranks = ranks
         self._take_fetched = take_fetched
         self._has_to_wait = has_to_wait
-        self._ready = self._turns = Turns(ranks)
+        self._ready = self._turns = TopicRotation(ranks)
 
     def put(self, batch: MessageBatch) -> None:
         if self._ranks.get(batch.topic, 0) < self._turns.last_rank:
@@ -94,8 +95,8 @@ class TopicsInbox(Inbox):
             return None
         return super()._advance()
 
-    def _queue(self, batches: Iterable[MessageBatch] = ()) -> Turns:
+    def _queue(self, batches: Iterable[MessageBatch] = ()) -> TopicRotation:
         last_rank = self._turns.last_rank
-        self._turns = Turns(self._ranks, batches)
+        self._turns = TopicRotation(self._ranks, batches)
         self._turns.last_rank = last_rank
         return self._turns

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 
-from magnetar.client._consumer.receive_queue import Inbox
+from magnetar.client._consumer.receive_queue import ReceiveQueue
 from magnetar.client.message import MessageBatch
 
 
 class PublishOrder:
-    """Used as the queue of an `Inbox`: empty while it waits for a shard.
+    """Used as the queue of an `ReceiveQueue`: empty while it waits for a shard.
 
     awaited      returns the shards that may have more messages, as far as known
     silent       shards that are not waited for before they have delivered something
@@ -66,7 +66,7 @@ class PublishOrder:
         return batch
 
 
-class OrderedInbox(Inbox):
+class OrderedReceiveQueue(ReceiveQueue):
     """See the module's docstring."""
 
     __slots__ = ("_awaited", "order")

@@ -6,28 +6,28 @@ import asyncio
 from collections.abc import Iterator
 from typing import Any
 
-from magnetar.client._consumer.publish_order import OrderedInbox
-from magnetar.client._consumer.topic_consumer import Intake
-from magnetar.client._fetcher.shard_fetcher import Feed, ReaderFeed
+from magnetar.client._consumer.publish_order import OrderedReceiveQueue
+from magnetar.client._consumer.topic_consumer import TopicConsumer
+from magnetar.client._fetcher.shard_fetcher import ReaderFetcher, ShardFetcher
 
 SILENT_S = 1.0
 """For a shard that may have more messages, while others wait for it. Its broker may be out of reach."""
 
 
-class OrderedIntake(Intake):
+class OrderedTopicConsumer(TopicConsumer):
     """See the module's docstring."""
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
-        self._ordered = OrderedInbox(self._awaited)
-        super().__init__(*arguments, inbox=self._ordered, **settings)
+        self._ordered = OrderedReceiveQueue(self._awaited)
+        super().__init__(*arguments, receive_queue=self._ordered, **settings)
 
     def _awaited(self) -> Iterator[int]:
-        for shard_id, feed in self.feeds.items():
-            is_done = feed.is_caught_up or (isinstance(feed, ReaderFeed) and feed.finished)
+        for shard_id, fetcher in self.fetchers.items():
+            is_done = fetcher.is_caught_up or (isinstance(fetcher, ReaderFetcher) and fetcher.finished)
             if not is_done and self.is_next(shard_id) and not self._ancestors.has_end(shard_id):
                 yield shard_id
 
-    def caught_up(self, feed: Feed) -> None:
+    def caught_up(self, fetcher: ShardFetcher) -> None:
         self.changed.set()
 
     async def next_arrival(self) -> None:

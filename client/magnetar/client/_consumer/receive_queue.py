@@ -35,7 +35,7 @@ class BatchQueue(Protocol):
     def popleft(self) -> MessageBatch: ...
 
 
-class Inbox:
+class ReceiveQueue:
     """messages     the next message objects: take from it, and call `load` when it is empty. It is emptied before
                  it is replaced, so an iterator over it never gives a message that was dropped
     has_schemas  whether the values of a batch can be decoded now; else it stays here, and `is_waiting`

@@ -21,18 +21,18 @@ from contextlib import contextmanager, suppress
 from typing import Any, Protocol
 
 from magnetar.client._consumer.buffer_watch import BufferWatch
-from magnetar.client._consumer.receive_queue import Inbox, chunk_for
+from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
 from magnetar.client._consumer.worker import TopicSlot
 from magnetar.client._core.completion import Completion
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._fetcher.ancestors import Ancestors, TakenEnd
-from magnetar.client._fetcher.assignment_task import OnShards, SharesTask
+from magnetar.client._fetcher.assignment_task import AssignmentTask, OnShards
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
 from magnetar.client._fetcher.nacks import Backoff
-from magnetar.client._fetcher.shard_fetcher import Feed, FeedOwner, ReaderFeed
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed
+from magnetar.client._fetcher.shard_fetcher import FetcherOwner, ReaderFetcher, ShardFetcher
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
 from magnetar.client._producer.receipts import EndOf
-from magnetar.client._transport.broker_error import BrokerRefusal
+from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import Layout, ShardLocation
 from magnetar.client._transport.reconnect import LinkContext
@@ -45,7 +45,7 @@ from magnetar.v1 import metadata_pb2
 BUFFER_BYTES = 32 << 20
 """That a consumer buffers, over all shards."""
 
-FEED_BYTES_MIN = 2 << 20
+FETCHER_BYTES_MIN = 2 << 20
 FEED_MESSAGES = 1_000_000
 """That a stream or reader buffers for each shard; normally the limit of bytes is reached first."""
 
@@ -65,7 +65,7 @@ OUT_OF_REACH_S = 1.0
 log = logging.getLogger("magnetar.client")
 
 
-class FeedKind(Protocol):
+class FetcherFactory(Protocol):
     """Creates the feed for a shard."""
 
     def __call__(
@@ -73,14 +73,14 @@ class FeedKind(Protocol):
         cluster: LinkContext[ConsumeStream],
         topic: str,
         location: ShardLocation,
-        owner: FeedOwner,
+        owner: FetcherOwner,
         *,
         messages: int,
         bytes_: int,
-    ) -> Feed: ...
+    ) -> ShardFetcher: ...
 
 
-class Intake:
+class TopicConsumer:
     """See the module's docstring. Is the owner of its feeds.
 
     prefetch   messages to buffer; None: as many as the bytes allow
@@ -96,11 +96,11 @@ class Intake:
         cluster: LinkContext[ConsumeStream],
         lifetime: Lifetime,
         topic: str,
-        kind: FeedKind,
+        kind: FetcherFactory,
         *,
         start: metadata_pb2.StartPosition,
         create: bool,
-        inbox: Inbox,
+        receive_queue: ReceiveQueue,
         subscription: str = "",
         key_ordered: bool = False,
         redelivery: Backoff = Backoff(),
@@ -126,21 +126,21 @@ class Intake:
         self.taken_at_once = 1
         self.consumer_name = ""
         self.run_in_loop: Callable[[Callable[[], object]], object] | None = None
-        self.inbox = inbox
+        self.receive_queue = receive_queue
         self.behind: list[Callable[[TopicSlot], Iterable[Message]]] = []
         """Workers' functions: each returns what waits there behind a message of this slot, and forgets it."""
         self.keyed_worker = asyncio.Lock()
         """With key order, the worker that runs holds it: two could handle messages of a key at once."""
         self.changed = asyncio.Event()
         self.stopped = asyncio.Event()
-        self.shares = None if on_shards is None else SharesTask(on_shards, self._shard_released)
+        self.shares = None if on_shards is None else AssignmentTask(on_shards, self._shard_released)
         self.take_fetched: Callable[[], Iterable[Message]] = tuple
         """Returns what a blocking consumer has fetched and its user has not got. The consumer forgets it."""
         self.fetched: Collection[Message] = ()
         """The same, to look at."""
         self.failure: MagnetarError | None = None
-        self.feeds: dict[int, Feed] = {}
-        self.whole: Intake | None = None
+        self.fetchers: dict[int, ShardFetcher] = {}
+        self.whole: TopicConsumer | None = None
         """The intake of a consumer of several topics, if this is one of them."""
         self.starts: Mapping[int, metadata_pb2.StartPosition | None] = {}
         """Where a reader starts in some shards; None: it skips the shard. In the other first ones it is `start`."""
@@ -153,11 +153,11 @@ class Intake:
         self._layout = Layout(topic, 0, ())
         self._first = self._open = frozenset[int]()
         self._ancestors = Ancestors()
-        self._unreachable: Feed | None = None
+        self._unreachable: ShardFetcher | None = None
         self._acknowledged_late = False
         self._drops_once = self._has_void = False
         self.buffer_watch = (
-            BufferWatch(inbox, lambda: self.take_fetched(), self._give_back_buffered) if shares_old else None
+            BufferWatch(receive_queue, lambda: self.take_fetched(), self._release_buffered) if shares_old else None
         )
         self._unlisten: Callable[[], None] | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -177,17 +177,17 @@ class Intake:
         self._unlisten = self._cluster.layouts.listen(self.topic, self._adopt)
         with suppress(TimeoutError):
             async with asyncio.timeout(SEALED_S_MAX):
-                await self._opened(self.feeds.keys)
-        await self._opened(lambda: self._open & self.feeds.keys())
+                await self._opened(self.fetchers.keys)
+        await self._opened(lambda: self._open & self.fetchers.keys())
         self._report_passed()
-        if self.letters is not None and not all(feed.names_attempts for feed in self.open_feeds):
+        if self.letters is not None and not all(fetcher.names_attempts for fetcher in self.open_fetchers):
             raise OrderRefused("brokers of an older version cannot keep dead letters: upgrade them first")
 
     @property
     def passed_messages(self) -> int:
         """Before the place where a new subscription begins, if that is the end."""
-        is_new = self._start == start_position(LATEST) and any(f.created_subscription for f in self.feeds.values())
-        return sum(feed.passed_messages for feed in self.feeds.values()) if is_new else 0
+        is_new = self._start == start_position(LATEST) and any(f.created_subscription for f in self.fetchers.values())
+        return sum(fetcher.passed_messages for fetcher in self.fetchers.values()) if is_new else 0
 
     def _report_passed(self) -> None:
         """A new subscription that begins at the end may surprise its user."""
@@ -203,8 +203,8 @@ class Intake:
         """Returns when these shards are open, and none is missing that the subscription has. Raises MagnetarError."""
         while True:
             self.raise_failure()
-            if all(self.feeds[shard_id].opened_once for shard_id in shards()):
-                epoch = max((feed.layout_epoch for feed in self.feeds.values()), default=0)
+            if all(self.fetchers[shard_id].opened_once for shard_id in shards()):
+                epoch = max((fetcher.layout_epoch for fetcher in self.fetchers.values()), default=0)
                 if epoch <= self._layout.epoch:
                     return
                 await self.learn_layout(epoch)
@@ -219,7 +219,7 @@ class Intake:
                 while self._layout.epoch < epoch:
                     try:
                         self._adopt(await self._cluster.layouts.refresh(self.topic))
-                    except BrokerRefusal as refused:
+                    except BrokerError as refused:
                         if refused.final:
                             raise refused.public() from None
                     if self._layout.epoch < epoch:
@@ -240,61 +240,61 @@ class Intake:
             if self.letters is not None:
                 await self.letters.stop()
         finally:
-            await asyncio.gather(*(feed.stop() for feed in self.feeds.values()))
+            await asyncio.gather(*(fetcher.stop() for fetcher in self.fetchers.values()))
 
     @property
-    def by_topic(self) -> Iterable[Intake]:
+    def by_topic(self) -> Iterable[TopicConsumer]:
         """What is open of each topic."""
         return (self,)
 
     @property
-    def all_feeds(self) -> Iterable[Feed]:
-        return self.feeds.values()
+    def all_fetchers(self) -> Iterable[ShardFetcher]:
+        return self.fetchers.values()
 
     @property
-    def subscription_feeds(self) -> list[SubscriptionFeed]:
-        return [feed for feed in self.all_feeds if isinstance(feed, SubscriptionFeed)]
+    def subscription_fetchers(self) -> list[SubscriptionFetcher]:
+        return [fetcher for fetcher in self.all_fetchers if isinstance(fetcher, SubscriptionFetcher)]
 
     @property
-    def open_feeds(self) -> list[SubscriptionFeed]:
+    def open_fetchers(self) -> list[SubscriptionFetcher]:
         """Feeds of shards that take messages, as far as known."""
-        return [feed for feed in self.subscription_feeds if feed.shard_id in self._open]
+        return [fetcher for fetcher in self.subscription_fetchers if fetcher.shard_id in self._open]
 
-    def feed_of(self, shard_id: int) -> SubscriptionFeed | None:
-        found = (intake.feeds.get(shard_id) for intake in self.by_topic)
-        return next((feed for feed in found if isinstance(feed, SubscriptionFeed)), None)
+    def fetcher_of(self, shard_id: int) -> SubscriptionFetcher | None:
+        found = (topic_consumer.fetchers.get(shard_id) for topic_consumer in self.by_topic)
+        return next((fetcher for fetcher in found if isinstance(fetcher, SubscriptionFetcher)), None)
 
     @property
     def at_end(self) -> bool:
         """Everything up to the stop was delivered."""
         return self.stopped.is_set() or (
-            self.stop_at_end and all(isinstance(f, ReaderFeed) and f.finished for f in self.feeds.values())
+            self.stop_at_end and all(isinstance(f, ReaderFetcher) and f.finished for f in self.fetchers.values())
         )
 
     def is_caught_up(self, shard_id: int) -> bool:
         """The shard's broker has nothing more for this consumer now; also if the topic has no such shard."""
-        feed = self.feeds.get(shard_id)
-        return feed is None or (feed.is_caught_up and not self._ancestors.comes_later(shard_id))
+        fetcher = self.fetchers.get(shard_id)
+        return fetcher is None or (fetcher.is_caught_up and not self._ancestors.comes_later(shard_id))
 
     def stop_delivery(self) -> None:
         """Nothing more goes to the user. What the user has can still be acknowledged."""
         if not self.stopped.is_set():
             self.stopped.set()
-            self.give_back(self.take_fetched())
-            for batch in self.inbox.drop_all():
-                batch.source.give_back(batch)
-            for feed in self.all_feeds:
-                feed.wake()
+            self.release(self.take_fetched())
+            for batch in self.receive_queue.drop_all():
+                batch.source.release(batch)
+            for fetcher in self.all_fetchers:
+                fetcher.wake()
             self.changed.set()
 
-    def give_back(self, messages: Iterable[Message]) -> None:
+    def release(self, messages: Iterable[Message]) -> None:
         """Return messages of a queue that no caller has finished or tried to finish. With key order, those that are
         buffered behind them go back, too."""
-        behind: dict[SubscriptionFeed, set[int]] = {}
+        behind: dict[SubscriptionFetcher, set[int]] = {}
         for message in messages:
             batch, index, source = message.batch, message.index, message.batch.source
-            source.give_back(batch.part(index, index + 1))
-            if self.key_ordered and isinstance(source, SubscriptionFeed):
+            source.release(batch.part(index, index + 1))
+            if self.key_ordered and isinstance(source, SubscriptionFetcher):
                 behind.setdefault(source, set()).add(batch.slots[index])
         for source, slots in behind.items():
             source.withhold(slots)
@@ -306,7 +306,7 @@ class Intake:
 
     async def acks_ended(self) -> None:
         """Returns when every acknowledgement until now has its answer."""
-        for completion in [one for feed in self.subscription_feeds for one in feed.acks_ended()]:
+        for completion in [one for fetcher in self.subscription_fetchers for one in fetcher.acks_ended()]:
             await EndOf(completion)
 
     async def change(self) -> None:
@@ -336,20 +336,20 @@ class Intake:
         read = [shard for shard in layout.shards if self._is_read(shard.shard_id)]
         self._ancestors.adopt({shard.shard_id: shard.parents for shard in read})
         for location in read:
-            if location.shard_id not in self.feeds:
-                feed = self.feeds[location.shard_id] = self._feed(location, max(1, len(self._open)))
-                self._follow(feed, is_new=True)
-                feed.start()
-        retired = self.feeds.keys() - {shard.shard_id for shard in read}
+            if location.shard_id not in self.fetchers:
+                fetcher = self.fetchers[location.shard_id] = self._fetcher(location, max(1, len(self._open)))
+                self._follow(fetcher, is_new=True)
+                fetcher.start()
+        retired = self.fetchers.keys() - {shard.shard_id for shard in read}
         for shard_id in retired:
-            feed = self.feeds.pop(shard_id)
-            if may_come_back and isinstance(feed, ReaderFeed):
-                self.starts = {**self.starts, shard_id: feed.start_position}
-            feed.retire(may_come_back=may_come_back)
+            fetcher = self.fetchers.pop(shard_id)
+            if may_come_back and isinstance(fetcher, ReaderFetcher):
+                self.starts = {**self.starts, shard_id: fetcher.start_position}
+            fetcher.retire(may_come_back=may_come_back)
             if self.shares is not None:
                 self.shares.lose(shard_id)
         if retired:
-            self._continue_with(self.feeds)
+            self._continue_with(self.fetchers)
         # A reader may have waited for a shard that was deleted.
         self.changed.set()
 
@@ -362,11 +362,15 @@ class Intake:
     def positions(self) -> dict[int, ShardPosition]:
         """Where a reader is. What its user has not got is in these shards, from there on, or in their children."""
         found: dict[int, ShardPosition] = {}
-        for shard_id, feed in self.feeds.items():
-            if isinstance(feed, ReaderFeed) and self.is_next(shard_id) and not self._ancestors.is_followed(shard_id):
-                position = feed.position
+        for shard_id, fetcher in self.fetchers.items():
+            if (
+                isinstance(fetcher, ReaderFetcher)
+                and self.is_next(shard_id)
+                and not self._ancestors.is_followed(shard_id)
+            ):
+                position = fetcher.position
                 # The shards that continue it may have messages.
-                at_end = position.at_end and (feed.finished or not self._ancestors.has_end(shard_id))
+                at_end = position.at_end and (fetcher.finished or not self._ancestors.has_end(shard_id))
                 found[shard_id] = position._replace(at_end=at_end)
         for message in reversed(self.created_messages()):
             found[message.batch.shard] = position_before(message)
@@ -377,38 +381,38 @@ class Intake:
         waiting = {message.batch.shard for message in (self.whole or self).created_messages()}
         found: dict[int, ReceivedShard] = {}
         for shard in self._layout.shards:
-            feed, got_all = self.feeds.get(shard.shard_id), shard.shard_id not in waiting
-            at_end = got_all and feed is not None and feed.has_given_all
+            fetcher, got_all = self.fetchers.get(shard.shard_id), shard.shard_id not in waiting
+            at_end = got_all and fetcher is not None and fetcher.has_given_all
             finished = got_all and self._ancestors.has_end(shard.shard_id)
             found[shard.shard_id] = ReceivedShard(shard.parents, at_end, finished)
         return found
 
     def created_messages(self) -> list[Message]:
         """Message objects that the user has not got yet: the first one of each shard, and perhaps others."""
-        first = self.inbox.first_message
+        first = self.receive_queue.first_message
         return [*self.fetched, *(() if first is None else (first,))]
 
     def may_have_had(self, shard_id: int) -> bool:
         """The topic has this shard, or may have had it: shards that were split or merged are deleted in the end."""
         return self._layout.shard(shard_id) is not None or self._layout.epoch > FIRST_EPOCH
 
-    def _feed(self, location: ShardLocation, shards: int) -> Feed:
+    def _fetcher(self, location: ShardLocation, shards: int) -> ShardFetcher:
         messages = FEED_MESSAGES if self._prefetch is None else max(1, self._prefetch // shards)
         bytes_ = self._bytes_for_each(shards)
         return self._kind(self._cluster, self.topic, location, self, messages=messages, bytes_=bytes_)
 
     def _bytes_for_each(self, shards: int) -> int:
-        return max(FEED_BYTES_MIN, BUFFER_BYTES // shards)
+        return max(FETCHER_BYTES_MIN, BUFFER_BYTES // shards)
 
-    def start_of(self, feed: Feed) -> metadata_pb2.StartPosition:
+    def start_of(self, fetcher: ShardFetcher) -> metadata_pb2.StartPosition:
         # A shard that appears later continues the ones that were read, so all of it is new. For a subscription the
         # broker decides.
-        is_first = feed.shard_id in self._first and not feed.opened_once
-        return self.starts.get(feed.shard_id) or (self._start if is_first else start_position(EARLIEST))
+        is_first = fetcher.shard_id in self._first and not fetcher.opened_once
+        return self.starts.get(fetcher.shard_id) or (self._start if is_first else start_position(EARLIEST))
 
-    def shard_ended(self, feed: Feed) -> None:
-        if feed.shard_id in self._open:
-            self._in_background(self._look_for_shards(feed.shard_id))
+    def shard_ended(self, fetcher: ShardFetcher) -> None:
+        if fetcher.shard_id in self._open:
+            self._in_background(self._look_for_shards(fetcher.shard_id))
 
     async def _look_for_shards(self, ended: int) -> None:
         """Ask until the layout has those that continue this one: a broker may answer with an old layout, and brokers
@@ -419,7 +423,7 @@ class Intake:
                 while ended in self._open:
                     try:
                         await self._cluster.layouts.refresh(self.topic)
-                    except BrokerRefusal as refused:
+                    except BrokerError as refused:
                         if refused.final:
                             return
                     await asyncio.sleep(delays.next_s())
@@ -431,65 +435,65 @@ class Intake:
 
     # --- shards that continue others ---
 
-    def took_end(self, feed: Feed, end: TakenEnd) -> None:
-        self._continue_with(self._ancestors.took_end(feed.shard_id, end))
+    def took_end(self, fetcher: ShardFetcher, end: TakenEnd) -> None:
+        self._continue_with(self._ancestors.took_end(fetcher.shard_id, end))
 
     def _continue_with(self, shards: Iterable[int]) -> None:
         """The user may have taken all ancestors of these shards."""
         for shard_id in tuple(shards):
-            feed = self.feeds.get(shard_id)
-            if feed is not None:
-                self._follow(feed)
-                feed.wake()
+            fetcher = self.fetchers.get(shard_id)
+            if fetcher is not None:
+                self._follow(fetcher)
+                fetcher.wake()
 
-    def _follow(self, feed: Feed, *, is_new: bool = False) -> None:
-        seeks = self._ancestors.follow(feed.shard_id, is_new=is_new)
-        if seeks is not None and isinstance(feed, SubscriptionFeed):
-            feed.follow(seeks)
+    def _follow(self, fetcher: ShardFetcher, *, is_new: bool = False) -> None:
+        seeks = self._ancestors.follow(fetcher.shard_id, is_new=is_new)
+        if seeks is not None and isinstance(fetcher, SubscriptionFetcher):
+            fetcher.follow(seeks)
 
     def _unfollow(self, shards: Iterable[int]) -> None:
         for shard_id in shards:
-            feed = self.feeds.get(shard_id)
-            if isinstance(feed, SubscriptionFeed):
-                feed.follow(None)
+            fetcher = self.fetchers.get(shard_id)
+            if isinstance(fetcher, SubscriptionFetcher):
+                fetcher.follow(None)
 
     def is_next(self, shard_id: int) -> bool:
         return self._ancestors.all_taken(shard_id)
 
-    def activity_changed(self, feed: Feed) -> None:
-        if feed.individual or not isinstance(feed, SubscriptionFeed):
+    def activity_changed(self, fetcher: ShardFetcher) -> None:
+        if fetcher.individual or not isinstance(fetcher, SubscriptionFetcher):
             return  # Only streams have an active consumer.
-        if self.shares is not None and feed.is_active and feed.shard_id in self._open:
-            self.shares.gain(feed.shard_id)
+        if self.shares is not None and fetcher.is_active and fetcher.shard_id in self._open:
+            self.shares.gain(fetcher.shard_id)
             self.changed.set()
-        self._ancestors.opened(feed.shard_id, delivers=feed.is_active)
-        if not feed.is_active:
-            self._unfollow(self._ancestors.withdraw(feed.shard_id))
-            self._follow(feed)
+        self._ancestors.opened(fetcher.shard_id, delivers=fetcher.is_active)
+        if not fetcher.is_active:
+            self._unfollow(self._ancestors.withdraw(fetcher.shard_id))
+            self._follow(fetcher)
 
-    def feed_lost(self, feed: Feed) -> None:
-        self._ancestors.lost(feed.shard_id)
-        if self._ancestors.may_lose(feed.shard_id):
-            self._in_background(self._withdraw_if_out_of_reach(feed))
+    def fetcher_lost(self, fetcher: ShardFetcher) -> None:
+        self._ancestors.lost(fetcher.shard_id)
+        if self._ancestors.may_lose(fetcher.shard_id):
+            self._in_background(self._withdraw_if_out_of_reach(fetcher))
 
-    async def _withdraw_if_out_of_reach(self, feed: Feed) -> None:
+    async def _withdraw_if_out_of_reach(self, fetcher: ShardFetcher) -> None:
         await asyncio.sleep(OUT_OF_REACH_S)
-        if not feed.is_open:
-            self._unfollow(self._ancestors.withdraw(feed.shard_id))
+        if not fetcher.is_open:
+            self._unfollow(self._ancestors.withdraw(fetcher.shard_id))
 
-    def caught_up(self, feed: Feed) -> None:
+    def caught_up(self, fetcher: ShardFetcher) -> None:
         """Only readers in the order of time, and consumers with priorities, need it."""
 
-    def feed_moved(self, feed: Feed) -> None:
-        self._unfollow(self._ancestors.moved(feed.shard_id))
+    def fetcher_moved(self, fetcher: ShardFetcher) -> None:
+        self._unfollow(self._ancestors.moved(fetcher.shard_id))
 
-    def acknowledged(self, feed: Feed, floor: int) -> None:
-        self._ancestors.acknowledged(feed.shard_id, floor)
+    def acknowledged(self, fetcher: ShardFetcher, floor: int) -> None:
+        self._ancestors.acknowledged(fetcher.shard_id, floor)
 
-    def acknowledge_ancestors(self, feed: Feed, seeks: int) -> list[Completion]:
-        firsts = self._ancestors.acknowledged_first(feed.shard_id, seeks)
-        found = ((self.feeds.get(shard_id), end) for shard_id, end in firsts)
-        return [above.acknowledge_end(end) for above, end in found if isinstance(above, SubscriptionFeed)]
+    def acknowledge_ancestors(self, fetcher: ShardFetcher, seeks: int) -> list[Completion]:
+        firsts = self._ancestors.acknowledged_first(fetcher.shard_id, seeks)
+        found = ((self.fetchers.get(shard_id), end) for shard_id, end in firsts)
+        return [above.acknowledge_end(end) for above, end in found if isinstance(above, SubscriptionFetcher)]
 
     # --- called by feeds ---
 
@@ -498,7 +502,7 @@ class Intake:
 
     def expect(self, messages: int) -> None:
         if not self.has_deadlines:
-            self.inbox.chunk_messages = chunk_for(messages)
+            self.receive_queue.chunk_messages = chunk_for(messages)
 
     @property
     def wants_nothing(self) -> bool:
@@ -508,24 +512,24 @@ class Intake:
         """The user waits for a message."""
         if self.buffer_watch is not None and self.buffer_watch.is_on_demand:
             self.buffer_watch.is_on_demand = False
-            for feed in self.all_feeds:
-                feed.wake()
+            for fetcher in self.all_fetchers:
+                fetcher.wake()
         await self.change()
 
-    def _give_back_buffered(self) -> bool:
+    def _release_buffered(self) -> bool:
         """Returns False if a broker would go on delivering."""
-        if not all(feed.stores_delays for feed in self.subscription_feeds if feed.is_open):
+        if not all(fetcher.stores_delays for fetcher in self.subscription_fetchers if fetcher.is_open):
             return False
-        for batch in self.inbox.drop_all():
-            batch.source.give_back(batch)
-        for feed in self.all_feeds:
-            feed.wake()
+        for batch in self.receive_queue.drop_all():
+            batch.source.release(batch)
+        for fetcher in self.all_fetchers:
+            fetcher.wake()
         return True
 
     def arrived(self, batch: MessageBatch) -> None:
         if self.wants_nothing:
             batch.source.dropped(batch, 0)
-            batch.source.give_back(batch)
+            batch.source.release(batch)
             return
         if self.shares is not None:
             self.shares.gain(batch.shard)
@@ -533,13 +537,13 @@ class Intake:
         if kept is not None:
             if self.buffer_watch is not None:
                 self.buffer_watch.arrived(kept)
-            self.inbox.put(kept)
+            self.receive_queue.put(kept)
             self.changed.set()
 
     def _without_exhausted(self, letters: DeadLetters, batch: MessageBatch) -> MessageBatch | None:
         """The messages for the user. Others had all their attempts, and become dead letters."""
         source = batch.source
-        assert isinstance(source, SubscriptionFeed)
+        assert isinstance(source, SubscriptionFetcher)
         kept = letters.without_exhausted(source, batch)
         if kept is None:
             source.dropped(batch, 0)
@@ -551,34 +555,34 @@ class Intake:
         for callback in self.on_overdue:
             callback(shard_id, offset)
 
-    def drop_buffered(self, feed: Feed) -> None:
+    def drop_buffered(self, fetcher: ShardFetcher) -> None:
         if self.shares is None:
-            self.inbox.drop_from(feed)
+            self.receive_queue.drop_from(fetcher)
         else:
-            self.withdraw(feed)
+            self.withdraw(fetcher)
 
-    def withdraw(self, feed: Feed) -> None:
-        self.inbox.take_back(self.take_fetched())
-        self.inbox.drop_from(feed)
+    def withdraw(self, fetcher: ShardFetcher) -> None:
+        self.receive_queue.take_back(self.take_fetched())
+        self.receive_queue.drop_from(fetcher)
         if self.shares is not None:
-            self.shares.lose(feed.shard_id)
+            self.shares.lose(fetcher.shard_id)
             self.changed.set()
 
     def may_release(self, shard_id: int) -> bool:
         return self.shares is None or not self.shares.knows_to_have(shard_id)
 
     def _shard_released(self, shard_id: int) -> None:
-        feed = self.feeds.get(shard_id)
-        if isinstance(feed, SubscriptionFeed):
-            feed.release_if_done()
+        fetcher = self.fetchers.get(shard_id)
+        if isinstance(fetcher, SubscriptionFetcher):
+            fetcher.release_if_done()
 
-    def drop_slots(self, feed: Feed, slots: Set[int]) -> list[MessageBatch]:
+    def drop_slots(self, fetcher: ShardFetcher, slots: Set[int]) -> list[MessageBatch]:
         for behind in self.behind:
             for slot in slots:
-                self.give_back(behind((self.topic, slot)))
-        return self.inbox.drop_slots(feed, slots)
+                self.release(behind((self.topic, slot)))
+        return self.receive_queue.drop_slots(fetcher, slots)
 
-    def acknowledged_late(self, feed: Feed) -> None:
+    def acknowledged_late(self, fetcher: ShardFetcher) -> None:
         if not self._acknowledged_late:
             self._acknowledged_late = True
             log.warning(
@@ -591,7 +595,7 @@ class Intake:
         if self._drops_once:
             self._has_void = True
         else:
-            self.inbox.drop_void()
+            self.receive_queue.drop_void()
 
     @contextmanager
     def dropping_once(self) -> Iterator[None]:
@@ -604,22 +608,22 @@ class Intake:
             self._drops_once = False
             if self._has_void:
                 self._has_void = False
-                self.inbox.drop_void()
+                self.receive_queue.drop_void()
 
-    def reached(self, feed: Feed) -> None:
-        if self._unreachable is feed:
+    def reached(self, fetcher: ShardFetcher) -> None:
+        if self._unreachable is fetcher:
             self._unreachable, self.failure = None, None
 
-    def feed_opened(self, feed: Feed) -> None:
-        self.reached(feed)
-        self.activity_changed(feed)
+    def fetcher_opened(self, fetcher: ShardFetcher) -> None:
+        self.reached(fetcher)
+        self.activity_changed(fetcher)
         self.changed.set()
 
-    def feed_finished(self, feed: Feed) -> None:
-        feed.abandon()
+    def fetcher_finished(self, fetcher: ShardFetcher) -> None:
+        fetcher.abandon()
         self.changed.set()
 
-    def feed_failed(self, error: MagnetarError) -> None:
+    def fetcher_failed(self, error: MagnetarError) -> None:
         self._lifetime.fail(error)
         self._keep_failure(error)
         self.changed.set()
@@ -629,14 +633,14 @@ class Intake:
             self._keep_failure(error)
         self.changed.set()
 
-    def feed_unreachable(self, feed: Feed, error: MagnetarError) -> None:
+    def fetcher_unreachable(self, fetcher: ShardFetcher, error: MagnetarError) -> None:
         is_opening = self._lifetime.over is not None
-        if self._ancestors.is_drained(feed.shard_id) or (is_opening and feed.shard_id not in self._open):
+        if self._ancestors.is_drained(fetcher.shard_id) or (is_opening and fetcher.shard_id not in self._open):
             return
         if self.failure is None:
-            self._keep_failure(error, unreachable=feed)
+            self._keep_failure(error, unreachable=fetcher)
         self.changed.set()
 
-    def _keep_failure(self, error: MagnetarError, unreachable: Feed | None = None) -> None:
+    def _keep_failure(self, error: MagnetarError, unreachable: ShardFetcher | None = None) -> None:
         self.failure, self._unreachable = error, unreachable
         self._lifetime.turn.end_strides()

@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable, Sequence
 
 from magnetar.client._transport.bootstrap import ATTEMPT_S_MAX, Brokers
-from magnetar.client._transport.broker_error import UNSUPPORTED, BrokerRefusal, unavailable
+from magnetar.client._transport.broker_error import UNSUPPORTED, BrokerError, unavailable
 from magnetar.client._transport.rpc import BROKER_SERVICE
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2
@@ -24,31 +24,31 @@ class TopicWatch:
         self._brokers = brokers
         self._request = broker_pb2.WatchTopicsRequest(patterns=topics, subscription=subscription).SerializeToString()
         self._learned = learned
-        self._answers = 0
+        self._responses = 0
 
     async def run(self) -> None:
-        """Returns only by raising: BrokerRefusal if no broker can ever answer."""
+        """Returns only by raising: BrokerError if no broker can ever answer."""
         delays = ExponentialBackoff(random.random)
         while True:
             # In the midst of an upgrade some brokers may not know the call.
             are_too_old = True
             for address in self._brokers.known():
-                answers = self._answers
+                responses = self._responses
                 try:
                     await self._follow(address)
-                except BrokerRefusal as refused:
+                except BrokerError as refused:
                     self.failure = refused
-                if self._answers > answers:
+                if self._responses > responses:
                     delays.reset()
                 are_too_old = are_too_old and self.failure.reason == UNSUPPORTED
                 if self.failure.final and self.failure.reason != UNSUPPORTED:
                     raise self.failure
-            if are_too_old and not self._answers:
+            if are_too_old and not self._responses:
                 raise self.failure
             await asyncio.sleep(delays.next_s())
 
     async def _follow(self, address: str) -> None:
-        """Raises BrokerRefusal when this broker reports no more."""
+        """Raises BrokerError when this broker reports no more."""
         stream = self._brokers.watch(address, BROKER_SERVICE + "WatchTopics", self._request)
         try:
             async with asyncio.timeout(ATTEMPT_S_MAX):
@@ -57,7 +57,7 @@ class TopicWatch:
             while frame is not None:
                 self._learned(broker_pb2.WatchTopicsResponse.FromString(frame), is_first)
                 is_first = False
-                self._answers += 1
+                self._responses += 1
                 frame = await stream.read()
         except TimeoutError:
             raise unavailable(f"the broker does not answer: broker=`{address}`") from None

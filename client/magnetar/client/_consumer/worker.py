@@ -42,7 +42,7 @@ class Workload(Generic[MessageT]):
         self._stopped = False
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """The worker can take another message."""
         places = self._concurrency + min(self.left_running, LEFT_RUNNING_MAX)
         return not self._stopped and self._handled < places and self._waiting < WAITING_MAX
@@ -75,7 +75,7 @@ class Workload(Generic[MessageT]):
         """A message of this slot was given back. Returns those that have to follow it."""
         return self._end(slot)
 
-    def give_back(self, slot: Hashable) -> list[MessageT]:
+    def release(self, slot: Hashable) -> list[MessageT]:
         """A message of this slot was given back while its handler runs. Returns those that have to follow it."""
         behind = list(self._slots.get(slot, ()))
         if behind:
@@ -89,7 +89,7 @@ class Workload(Generic[MessageT]):
         Returns those that have to follow it. When the handler ends, call `failed` or `succeeded` with LEFT_RUNNING.
         """
         self.left_running += 1
-        behind = self.give_back(slot)
+        behind = self.release(slot)
         self._slots.pop(slot, None)
         return behind
 

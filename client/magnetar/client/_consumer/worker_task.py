@@ -24,11 +24,11 @@ from inspect import (
 from typing import Any, Protocol, TypeVar
 
 from magnetar.client._consumer.receive_queue import is_fresh
-from magnetar.client._consumer.topic_consumer import Intake
+from magnetar.client._consumer.topic_consumer import TopicConsumer
 from magnetar.client._consumer.worker import LEFT_RUNNING, LEFT_RUNNING_MAX, TopicSlot, Workload
 from magnetar.client._core.lifetime import Lifetime
-from magnetar.client._fetcher.ack_timeout_fetcher import TimedFeed
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed
+from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
 from magnetar.client.errors import ClientClosed, InvalidArgument
 from magnetar.client.message import Message
 from magnetar.client.message_id import MessageId
@@ -63,7 +63,9 @@ class WorkerQueue(Protocol):
 class WorkerTask:
     """One call of `QueueConsumer.run`."""
 
-    def __init__(self, queue: WorkerQueue, intake: Intake, handle: Handler, concurrency: int, grace_s: float) -> None:
+    def __init__(
+        self, queue: WorkerQueue, topic_consumer: TopicConsumer, handle: Handler, concurrency: int, grace_s: float
+    ) -> None:
         """Raises InvalidArgument."""
         if not callable(handle):
             raise InvalidArgument(f"run() takes a function that handles a message: type=`{type(handle).__name__}`")
@@ -74,7 +76,7 @@ class WorkerTask:
         if not 0.0 <= grace_s <= GRACE_S_MAX:
             raise InvalidArgument(f"grace must be 0 to {GRACE_S_MAX:.0f} seconds: grace=`{grace_s}`")
         self._queue = queue
-        self._intake = intake
+        self._topic_consumer = topic_consumer
         self._handle = handle
         self._is_async = iscoroutinefunction(handle) or iscoroutinefunction(getattr(handle, "__call__", None))  # noqa: B004
         self._grace_s = grace_s
@@ -87,7 +89,7 @@ class WorkerTask:
         """Several, if a message came again while a handler of it runs on."""
         self._overdue: set[asyncio.Task[None]] = set()
         """Tasks of threads that run on after the time of their messages: others of their slots do not wait for them."""
-        self._room = asyncio.Event()
+        self._capacity = asyncio.Event()
         self._signals = 0
 
     def signalled(self) -> None:
@@ -102,39 +104,39 @@ class WorkerTask:
     async def run(self) -> None:
         """Returns after the consumer was stopped, when every acknowledgement has its answer. Raises MagnetarError if
         the consumer cannot be used."""
-        if not self._intake.key_ordered:
+        if not self._topic_consumer.key_ordered:
             await self._run()
             return
-        if self._intake.keyed_worker.locked():
+        if self._topic_consumer.keyed_worker.locked():
             log.warning(
                 "run() was called again while it handles keys in order, and waits for the first call: pass a higher "
                 "concurrency instead: subscription=`%s`", self._queue.subscription,
             )  # fmt: skip
-        async with self._intake.keyed_worker:
+        async with self._topic_consumer.keyed_worker:
             await self._run()
 
     async def _run(self) -> None:
-        self._intake.behind.append(self._waiting_behind)
-        self._intake.on_overdue.append(self._cancel_overdue)
+        self._topic_consumer.behind.append(self._waiting_behind)
+        self._topic_consumer.on_overdue.append(self._cancel_overdue)
         try:
             try:
                 await self._take_until_stopped()
             finally:
-                self._intake.behind.remove(self._waiting_behind)
-                self._intake.give_back(self._workload.stop())
+                self._topic_consumer.behind.remove(self._waiting_behind)
+                self._topic_consumer.release(self._workload.stop())
             await self._let_end(self._grace_s)
         finally:
-            self._intake.on_overdue.remove(self._cancel_overdue)
+            self._topic_consumer.on_overdue.remove(self._cancel_overdue)
             self._cancel()
             await self._let_end(CANCEL_S)
             self._give_up()
-        await self._intake.acks_ended()
+        await self._topic_consumer.acks_ended()
 
     # --- taking messages ---
 
     async def _take_until_stopped(self) -> None:
         taking = asyncio.create_task(self._take())
-        stopped = asyncio.create_task(self._intake.stopped.wait())
+        stopped = asyncio.create_task(self._topic_consumer.stopped.wait())
         try:
             await asyncio.wait({taking, stopped}, return_when=asyncio.FIRST_COMPLETED)
             if self._queue._lifetime.is_closed:
@@ -151,24 +153,24 @@ class WorkerTask:
 
     async def _take(self) -> None:
         while True:
-            while not self._workload.has_room:
-                self._room.clear()
-                await self._room.wait()
+            while not self._workload.has_capacity:
+                self._capacity.clear()
+                await self._capacity.wait()
             message = await self._queue._through_outages(self._queue._next_message)
             if message is None:
                 return
             if self._workload.took(message, self._slot_of(message)):
                 self._begin(message)
-            elif isinstance(source := message.batch.source, TimedFeed):
+            elif isinstance(source := message.batch.source, AckTimeoutFetcher):
                 source.pause(message.batch, message.index)
 
     def _waiting_behind(self, slot: TopicSlot) -> list[Message]:
         """What waits behind a message of this slot that was given back: it has to follow it."""
-        self._room.set()
-        return self._workload.give_back(slot)
+        self._capacity.set()
+        return self._workload.release(slot)
 
     def _slot_of(self, message: Message) -> TopicSlot | None:
-        return (message.topic, message.batch.slots[message.index]) if self._intake.key_ordered else None
+        return (message.topic, message.batch.slots[message.index]) if self._topic_consumer.key_ordered else None
 
     # --- handling one ---
 
@@ -187,7 +189,7 @@ class WorkerTask:
         if not tasks:
             del self._tasks_of[message.id]
         self._overdue.discard(task)
-        self._room.set()
+        self._capacity.set()
 
     async def _work(self, message: Message) -> None:
         """Handle the message, and the next one of its slot after it."""
@@ -195,7 +197,7 @@ class WorkerTask:
             await self._call(message)
         except asyncio.CancelledError as error:
             if is_cancelled():
-                self._give_back_with_rest(message, self._slot_kept_for(message))
+                self._release_with_rest(message, self._slot_kept_for(message))
                 raise
             # Something in the handler was cancelled, not the handler.
             self._failed(message, error)
@@ -210,7 +212,7 @@ class WorkerTask:
             while following is not None and not is_fresh(following.batch):
                 following = self._workload.succeeded(slot)
             if following is not None:
-                if isinstance(source := following.batch.source, TimedFeed):
+                if isinstance(source := following.batch.source, AckTimeoutFetcher):
                     source.restart(following.batch, following.index)
                 self._begin(following)
 
@@ -236,7 +238,7 @@ class WorkerTask:
 
     def _failed(self, message: Message, error: BaseException) -> None:
         source = message.batch.source
-        letters = source.letters if isinstance(source, SubscriptionFeed) else None
+        letters = source.letters if isinstance(source, SubscriptionFetcher) else None
         given_up = letters is not None and message.redelivery_count + 1 >= letters.after
         log.exception(
             "a message could not be handled, and %s: topic=`%s` subscription=`%s` message=`%s` redelivery_count=`%d`",
@@ -244,15 +246,15 @@ class WorkerTask:
             message.topic, self._queue.subscription, message.id, message.redelivery_count,
         )  # fmt: skip
         self._finish(message, error)
-        self._intake.give_back(self._workload.failed(self._slot_kept_for(message)))
+        self._topic_consumer.release(self._workload.failed(self._slot_kept_for(message)))
 
     def _finish(self, message: Message, error: BaseException | None = None) -> None:
         """Acknowledge it or give it back. Calls of the consumer would raise an earlier failure, and not do it."""
         if self._queue._lifetime.over is None:  # Else the consumer is closed, and the message comes again.
             message._finish(error)
 
-    def _give_back_with_rest(self, message: Message, slot: Hashable) -> None:
-        self._intake.give_back([message, *self._workload.failed(slot)])
+    def _release_with_rest(self, message: Message, slot: Hashable) -> None:
+        self._topic_consumer.release([message, *self._workload.failed(slot)])
 
     # --- the end ---
 
@@ -271,7 +273,7 @@ class WorkerTask:
         message, work = self._tasks[task]
         if task.cancel() and getcoroutinestate(work) == CORO_CREATED:
             # Nothing of it will run, not even what gives the message back.
-            self._give_back_with_rest(message, self._slot_of(message))
+            self._release_with_rest(message, self._slot_of(message))
 
     def _cancel_overdue(self, shard_id: int, offset: int) -> None:
         """Cancel the handler of this message. A thread runs on, and may still acknowledge it."""
@@ -283,8 +285,8 @@ class WorkerTask:
                 self._cancel_one(task)
             else:
                 self._overdue.add(task)
-                self._room.set()
-                self._intake.give_back(self._workload.leave_running(self._slot_of(message)))
+                self._capacity.set()
+                self._topic_consumer.release(self._workload.leave_running(self._slot_of(message)))
                 if self._workload.is_stuck:
                     log.error(
                         "the worker takes no more messages, because %d handlers run on after their time and threads "
@@ -296,7 +298,7 @@ class WorkerTask:
         """Handlers that ignore that they were cancelled run on. Threads cannot be cancelled."""
         if self._tasks:
             log.warning("%d cancelled handlers run on: their messages are given back", len(self._tasks))
-            self._intake.give_back([message for message, _ in self._tasks.values()])
+            self._topic_consumer.release([message for message, _ in self._tasks.values()])
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
 

@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
 
-STRIDE_MESSAGES_MAX = 16
+YIELD_BUDGET_MESSAGES_MAX = 16
 """So many slow messages can hold up other tasks, once, if they follow quick ones."""
 QUICK_S = 0.0002
 """A stride that takes longer is followed by one of a single message."""
@@ -21,7 +21,7 @@ QUICK_S = 0.0002
 _NONE: Iterator[Any] = iter(())
 
 
-class Stride(Generic[T]):
+class YieldBudget(Generic[T]):
     """Its messages are received without any check. So it ends with its turn, and when something fails or is closed.
 
     messages   those that may be received before the next `begin`. A counter would cost as much as the clock
@@ -30,7 +30,7 @@ class Stride(Generic[T]):
     __slots__ = ("_in_turn", "_length", "_quick_until", "messages")
 
     def __init__(self, in_turn: list[Callable[[], None]]) -> None:
-        """`in_turn`: the `strides` of the client's `Turn`."""
+        """`in_turn`: the `strides` of the client's `TimeSlice`."""
         self.messages: Iterator[T] = _NONE
         self._in_turn = in_turn
         self._length = 1
@@ -40,7 +40,7 @@ class Stride(Generic[T]):
         """Begins the next stride, within a turn. The caller takes its first message from the given ones."""
         if now >= self._quick_until:
             self._length = 1
-        elif self._length < STRIDE_MESSAGES_MAX:
+        elif self._length < YIELD_BUDGET_MESSAGES_MAX:
             self._length *= 2
         self._quick_until = now + QUICK_S
         if self.messages is _NONE:

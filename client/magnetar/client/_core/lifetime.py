@@ -16,7 +16,7 @@ from typing import NoReturn
 from magnetar.client._core import forks
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
 
-TURN_S = 0.025
+TIME_SLICE_S = 0.025
 """As long as messages are buffered, other tasks of the event loop run at least this often. One of them sends the
 acknowledgements, and each group of these costs an fsync: with shorter turns a fast queue doubles the servers' work."""
 
@@ -55,7 +55,7 @@ class _State(Enum):
     CLOSED = "closed"
 
 
-class Turn:
+class TimeSlice:
     """The time in which the client's event loop runs nothing but one caller.
 
     It begins when a call has found that it is in the right loop. Calls of the thread that follow need not look again:
@@ -87,7 +87,7 @@ class Turn:
                 "asyncio.run_coroutine_threadsafe(); a client of magnetar.client.sync can be used from all threads"
             )
         self.thread = thread
-        self.ends = time.monotonic() + TURN_S
+        self.ends = time.monotonic() + TIME_SLICE_S
         self.loop.call_soon(self._end)
 
     def end_strides(self) -> None:
@@ -116,7 +116,7 @@ class Lifetime:
         )
         self.closer = closer
         self.calls_user = False
-        self.turn: Turn = Turn() if parent is None else parent.turn
+        self.turn: TimeSlice = TimeSlice() if parent is None else parent.turn
         self.children: dict[Lifetime, None] = {}
         self._kind = kind
         self._parent = parent

@@ -16,7 +16,7 @@ from typing import Any
 from magnetar.client._core.completion import Completion
 from magnetar.client._fetcher.ack_deadlines import AckDeadlines
 from magnetar.client._fetcher.progress import Void
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFeed, nothing_to_do
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher, nothing_to_do
 from magnetar.client.message import MessageBatch
 
 LATE_MAX = 10_000
@@ -25,7 +25,7 @@ LATE_MAX = 10_000
 log = logging.getLogger("magnetar.client")
 
 
-class TimedFeed(SubscriptionFeed):
+class AckTimeoutFetcher(SubscriptionFetcher):
     """See the module's docstring."""
 
     def __init__(self, *arguments: Any, ack_timeout_s: float, **settings: Any) -> None:
@@ -143,10 +143,10 @@ class TimedFeed(SubscriptionFeed):
         self._check_timer = None
         for batch, index in self._deadlines.take_due(self._loop.time()):
             if self._is_held(batch, index):
-                self._give_back_late(batch, index)
+                self._release_late(batch, index)
         self._check_later()
 
-    def _give_back_late(self, batch: MessageBatch, index: int) -> None:
+    def _release_late(self, batch: MessageBatch, index: int) -> None:
         offset = batch.offsets[index]
         log.warning(
             "a message was not acknowledged in time, and is given back: topic=`%s` subscription=`%s` message=`%s:%s` "

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Shares:
+class ShardAssignment:
     """
     _known  those that `on_shards` has reported as gained
     _left   of these, the ones that another consumer got, or may have got, since

@@ -15,7 +15,7 @@ from inspect import isawaitable, iscoroutinefunction
 from typing import Any
 
 from magnetar.client._core.portal import call_back
-from magnetar.client._fetcher.assignment import Shares
+from magnetar.client._fetcher.assignment import ShardAssignment
 from magnetar.client.errors import InvalidArgument
 
 OnShards = Callable[[list[int], list[int]], object]
@@ -48,7 +48,7 @@ def is_awaited() -> bool:
     return call is not None and not call.has_ended
 
 
-class SharesTask:
+class AssignmentTask:
     """`on_released` is called with each released shard when `on_shards` has returned for it."""
 
     def __init__(self, on_shards: OnShards, on_released: Callable[[int], None]) -> None:
@@ -60,7 +60,7 @@ class SharesTask:
             )
         self.raised: BaseException | None = None
         """The last error of `on_shards`."""
-        self._shares = Shares()
+        self._shares = ShardAssignment()
         self.gain = self._shares.gain
         self.lose = self._shares.lose
         self.lose_all = self._shares.lose_all

@@ -23,7 +23,7 @@ from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._fetcher.nacks import DELAY_S_MAX
 from magnetar.client._producer.batching import Batching, cost_of, properties_size
 from magnetar.client._producer.receipts import EndOf, Receipt
-from magnetar.client._producer.router import Lanes
+from magnetar.client._producer.router import Router
 from magnetar.client._transport.connection import ProduceStream
 from magnetar.client._transport.features import check_delivery
 from magnetar.client._transport.lookup import Layout
@@ -232,7 +232,7 @@ class DeadLetters:
         )
         key = batch.key_column[index] if batch.key_column else None
         event_time_us = batch.event_time_column[index] if batch.event_time_column else None
-        lanes = Lanes(
+        shard_producers = Router(
             self._cluster,
             Lifetime("dead letter"),
             self.topic,
@@ -246,14 +246,14 @@ class DeadLetters:
             layout=self._layout,
         )
         try:
-            await lanes.open()
-            slot = lanes.slot_for_keyless() if key is None else slot_of(key)
+            await shard_producers.open()
+            slot = shard_producers.slot_for_keyless() if key is None else slot_of(key)
             cost = cost_of(len(message.payload), key, properties_size(properties), event_time_us)
-            copy = lanes.outbox_for(slot).numbered_batch_for(cost, 0, slot)
-            lanes.pending += cost
+            copy = shard_producers.outbox_for(slot).numbered_batch_for(cost, 0, slot)
+            shard_producers.pending += cost
             await Receipt(copy, copy.append(cost, message.payload, key, slot, properties, event_time_us))
         finally:
-            await lanes.stop()
+            await shard_producers.stop()
 
 
 def _closed() -> ClusterUnavailable:

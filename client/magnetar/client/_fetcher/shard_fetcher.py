@@ -1,6 +1,6 @@
 """One consumer at one shard: the handle that is kept open at the shard's owner, deliveries, and credit.
 
-`progress.py` decides what of a delivery is new to the user. A `ReaderFeed` only reads; a `SubscriptionFeed` also
+`progress.py` decides what of a delivery is new to the user. A `ReaderFetcher` only reads; a `SubscriptionFetcher` also
 acknowledges, gives back and seeks.
 """
 
@@ -14,11 +14,11 @@ from typing import Protocol
 from magnetar.client._core.acks import CreditBudget
 from magnetar.client._core.completion import Completion
 from magnetar.client._fetcher.ancestors import TakenEnd
-from magnetar.client._fetcher.assignment_task import SharesTask
+from magnetar.client._fetcher.assignment_task import AssignmentTask
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._fetcher.progress import QueueHoldings, ReaderPosition, StreamPosition, Void
-from magnetar.client._transport.broker_error import INVALID_ARGUMENT, BrokerRefusal, unavailable
+from magnetar.client._transport.broker_error import INVALID_ARGUMENT, BrokerError, unavailable
 from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import ShardLocation
 from magnetar.client._transport.reconnect import LinkContext, ShardLink
@@ -30,7 +30,7 @@ from magnetar.wire import selection
 from magnetar.wire.batch import MalformedBatch, parse_header
 
 
-class FeedOwner(Protocol):
+class FetcherOwner(Protocol):
     """The consumer, as its feeds see it."""
 
     subscription: str
@@ -43,12 +43,12 @@ class FeedOwner(Protocol):
     """Messages that the user takes in one call, at most."""
 
     @property
-    def whole(self) -> FeedOwner | None:
+    def whole(self) -> FetcherOwner | None:
         """The consumer of several topics to which this one belongs."""
 
     stopped: asyncio.Event
     """The user gets nothing more."""
-    shares: SharesTask | None
+    shares: AssignmentTask | None
     """If the user wants to know which shards of a stream it has."""
     run_in_loop: Callable[[Callable[[], object]], object] | None
 
@@ -59,70 +59,70 @@ class FeedOwner(Protocol):
     def check_loop(self) -> None:
         """Raises ClientClosed in another event loop."""
 
-    def start_of(self, feed: Feed) -> metadata_pb2.StartPosition: ...
+    def start_of(self, fetcher: ShardFetcher) -> metadata_pb2.StartPosition: ...
     def arrived(self, batch: MessageBatch) -> None: ...
     def expect(self, messages: int) -> None:
         """A feed buffers about this number of messages from now on."""
 
-    def feed_opened(self, feed: Feed) -> None:
+    def fetcher_opened(self, fetcher: ShardFetcher) -> None:
         """It is open, again or for the first time."""
 
-    def feed_lost(self, feed: Feed) -> None:
+    def fetcher_lost(self, fetcher: ShardFetcher) -> None:
         """It is not open, and will be opened again."""
 
-    def activity_changed(self, feed: Feed) -> None:
+    def activity_changed(self, fetcher: ShardFetcher) -> None:
         """This consumer became the active one of the shard, or is no longer."""
 
-    def caught_up(self, feed: Feed) -> None:
+    def caught_up(self, fetcher: ShardFetcher) -> None:
         """Everything stored in its shard is delivered."""
 
-    def feed_moved(self, feed: Feed) -> None:
+    def fetcher_moved(self, fetcher: ShardFetcher) -> None:
         """The subscription was moved in its shard."""
 
-    def feed_finished(self, feed: Feed) -> None:
+    def fetcher_finished(self, fetcher: ShardFetcher) -> None:
         """A reader's feed delivered everything up to its stop."""
 
     def overdue(self, shard_id: int, offset: int) -> None:
         """The user did not finish this message in time. It was given back."""
 
-    def drop_buffered(self, feed: Feed) -> None:
+    def drop_buffered(self, fetcher: ShardFetcher) -> None:
         """Forget what this feed delivered and the user has not got."""
 
-    def withdraw(self, feed: Feed) -> None:
+    def withdraw(self, fetcher: ShardFetcher) -> None:
         """Another consumer of the stream gets its shard: the user gets nothing more of it."""
 
     def may_release(self, shard_id: int) -> bool:
         """The user knows, if it wants to, that another consumer gets the shard."""
 
-    def drop_slots(self, feed: Feed, slots: Set[int]) -> list[MessageBatch]:
+    def drop_slots(self, fetcher: ShardFetcher, slots: Set[int]) -> list[MessageBatch]:
         """Forget what this feed delivered of these slots and the user has not got. Returns it."""
 
-    def acknowledged_late(self, feed: Feed) -> None:
+    def acknowledged_late(self, fetcher: ShardFetcher) -> None:
         """A message of a stream was acknowledged after a later one."""
 
     def drop_void(self) -> None:
         """Forget deliveries of an older generation."""
 
-    def feed_failed(self, error: MagnetarError) -> None:
+    def fetcher_failed(self, error: MagnetarError) -> None:
         """The consumer has failed."""
 
     def request_failed(self, error: MagnetarError) -> None:
         """An acknowledgement or seek failed and was not awaited: the next call raises the error."""
 
-    def feed_unreachable(self, feed: Feed, error: MagnetarError) -> None:
+    def fetcher_unreachable(self, fetcher: ShardFetcher, error: MagnetarError) -> None:
         """Its shard was not reached for the whole timeout: the next call raises the error, unless the feed is open
         then."""
 
-    def shard_ended(self, feed: Feed) -> None:
+    def shard_ended(self, fetcher: ShardFetcher) -> None:
         """Its shard is sealed: others continue it."""
 
-    def took_end(self, feed: Feed, end: TakenEnd) -> None:
+    def took_end(self, fetcher: ShardFetcher, end: TakenEnd) -> None:
         """The user has taken its shard to the end."""
 
-    def acknowledged(self, feed: Feed, floor: int) -> None:
+    def acknowledged(self, fetcher: ShardFetcher, floor: int) -> None:
         """Everything below this offset of its shard is durably acknowledged."""
 
-    def acknowledge_ancestors(self, feed: Feed, seeks: int) -> list[Completion]:
+    def acknowledge_ancestors(self, fetcher: ShardFetcher, seeks: int) -> list[Completion]:
         """Acknowledge the ancestors of its shard to the ends that the user took under this number of seeks.
 
         Returns what has to end before an acknowledgement in its shard is sent.
@@ -132,7 +132,7 @@ class FeedOwner(Protocol):
         """The user has taken all ancestors of this shard to their ends."""
 
 
-class Feed(ShardLink[ConsumeStream]):
+class ShardFetcher(ShardLink[ConsumeStream]):
     """See the module's docstring. Is the `BatchSource` of its batches."""
 
     def __init__(
@@ -140,7 +140,7 @@ class Feed(ShardLink[ConsumeStream]):
         cluster: LinkContext[ConsumeStream],
         topic: str,
         location: ShardLocation,
-        owner: FeedOwner,
+        owner: FetcherOwner,
         progress: StreamPosition | QueueHoldings | ReaderPosition,
         *,
         messages: int,
@@ -189,7 +189,7 @@ class Feed(ShardLink[ConsumeStream]):
         """The broker delivers to this consumer: always, but for streams."""
         return self._is_active
 
-    def belongs_to(self, owner: FeedOwner) -> bool:
+    def belongs_to(self, owner: FetcherOwner) -> bool:
         return self._consumer is owner or self._consumer.whole is owner
 
     @property
@@ -231,7 +231,7 @@ class Feed(ShardLink[ConsumeStream]):
             self.passed_messages = opened.next_offset - opened.start_offset
         self.opened_once = True
         self._progressed()
-        self._consumer.feed_opened(self)
+        self._consumer.fetcher_opened(self)
         self.wake()
 
     def delivered(self, delivery: broker_pb2.Delivery) -> None:
@@ -399,7 +399,7 @@ class Feed(ShardLink[ConsumeStream]):
         self._is_open = False
         self._delivered_all = False
         self._expect_progress()
-        self._consumer.feed_lost(self)
+        self._consumer.fetcher_lost(self)
 
     def retire(self, *, may_come_back: bool = False) -> None:
         """Its shard was deleted, as nothing in it is needed.
@@ -409,17 +409,17 @@ class Feed(ShardLink[ConsumeStream]):
         """
         self.abandon()
 
-    def _failed(self, refused: BrokerRefusal) -> None:
-        self._consumer.feed_failed(refused.public())
+    def _failed(self, refused: BrokerError) -> None:
+        self._consumer.fetcher_failed(refused.public())
 
     def _waiting(self) -> bool:
         return not self._is_open
 
-    def _timed_out(self, refused: BrokerRefusal) -> None:
-        self._consumer.feed_unreachable(self, self._not_reached(refused))
+    def _timed_out(self, refused: BrokerError) -> None:
+        self._consumer.fetcher_unreachable(self, self._not_reached(refused))
         self._reopen(unavailable("the client's timeout has passed"))
 
-    def _not_reached(self, refused: BrokerRefusal) -> ClusterUnavailable:
+    def _not_reached(self, refused: BrokerError) -> ClusterUnavailable:
         return ClusterUnavailable(
             f"the shard was not reached within {self._cluster.timeout_s:g} s, and the client keeps trying: "
             f"topic=`{self.topic}` shard=`{self.shard_id}` last_error=`{refused.message}`"
@@ -436,17 +436,17 @@ class Feed(ShardLink[ConsumeStream]):
     def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
         raise InvalidArgument("a reader has no subscription: use a queue consumer to give messages back")
 
-    def give_back(self, batch: MessageBatch) -> None:
+    def release(self, batch: MessageBatch) -> None:
         """Only queues take messages back."""
 
     def interrupted(self, batch: MessageBatch, index: int) -> None:
-        """As `give_back`."""
+        """As `release`."""
 
     def extend(self, batch: MessageBatch, index: int, seconds: float) -> None:
         raise InvalidArgument("only messages of a queue_consumer(..., ack_timeout=) have a time that can be extended")
 
 
-class ReaderFeed(Feed):
+class ReaderFetcher(ShardFetcher):
     """A reader at a shard: the broker keeps nothing about it."""
 
     _progress: ReaderPosition
@@ -456,7 +456,7 @@ class ReaderFeed(Feed):
         cluster: LinkContext[ConsumeStream],
         topic: str,
         location: ShardLocation,
-        owner: FeedOwner,
+        owner: FetcherOwner,
         *,
         messages: int,
         bytes_: int,
@@ -493,13 +493,13 @@ class ReaderFeed(Feed):
 
     def _finish_at_stop(self) -> None:
         if self._progress.finished:
-            self._consumer.feed_finished(self)
+            self._consumer.fetcher_finished(self)
             self._ends_at(TakenEnd(self._progress.stop or 0, 0, drained=True))
 
     def _may_read(self) -> bool:
         return self._consumer.is_next(self.shard_id)
 
-    def ended(self, refused: BrokerRefusal, sequence: int = -1) -> None:
+    def ended(self, refused: BrokerError, sequence: int = -1) -> None:
         if self._progress.next is not None and refused.reason == INVALID_ARGUMENT:
             # The position was valid before: an owner whose log ends below it was replaced and does not know it.
             refused = unavailable(f"the broker is no longer the shard's owner: {refused.message}")

@@ -18,8 +18,8 @@ from magnetar.client._fetcher.ancestors import TakenEnd
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
 from magnetar.client._fetcher.nacks import NackGroup, ShardNacks
 from magnetar.client._fetcher.progress import QueueHoldings, Seek, StreamPosition, Void
-from magnetar.client._fetcher.shard_fetcher import Feed, FeedOwner
-from magnetar.client._transport.broker_error import NOT_OWNER, REFUSED, BrokerRefusal, unavailable
+from magnetar.client._fetcher.shard_fetcher import FetcherOwner, ShardFetcher
+from magnetar.client._transport.broker_error import NOT_OWNER, REFUSED, BrokerError, unavailable
 from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.features import DELIVERY
 from magnetar.client._transport.lookup import ShardLocation
@@ -35,7 +35,7 @@ HELD_MESSAGES_MAX = 50_000
 """That are named when a queue is opened again, as brokers refuse more. Others may be delivered twice."""
 
 
-class SubscriptionFeed(Feed):
+class SubscriptionFetcher(ShardFetcher):
     """See the module's docstring. `progress` decides whether it is a stream or a queue."""
 
     _progress: StreamPosition | QueueHoldings
@@ -45,7 +45,7 @@ class SubscriptionFeed(Feed):
         cluster: LinkContext[ConsumeStream],
         topic: str,
         location: ShardLocation,
-        owner: FeedOwner,
+        owner: FetcherOwner,
         *,
         progress: Callable[[], StreamPosition | QueueHoldings],
         messages: int,
@@ -183,15 +183,15 @@ class SubscriptionFeed(Feed):
 
         kept = queue.keep_back(batch)
 
-        def give_back() -> None:
+        def release() -> None:
             self._kept_back -= 1
             self._return_released(queue.release_kept(batch, kept), {}, 0.0, counted=True)
 
         self._kept_back += 1
-        self._loop.call_later(delay_s, give_back)
+        self._loop.call_later(delay_s, release)
         return nothing_to_do()
 
-    def give_back(self, batch: MessageBatch) -> None:
+    def release(self, batch: MessageBatch) -> None:
         if isinstance(self._progress, QueueHoldings):
             self._return(self._progress, batch, 0.0, counted=False)
 
@@ -247,7 +247,7 @@ class SubscriptionFeed(Feed):
     def withhold(self, slots: Set[int]) -> None:
         """What the user has not got of these slots comes again behind the failed messages."""
         for batch in self._consumer.drop_slots(self, slots) if slots else ():
-            self.give_back(batch)
+            self.release(batch)
 
     def opened(self, opened: broker_pb2.SubscriptionOpened) -> None:
         self._acks.start_over()
@@ -347,11 +347,11 @@ class SubscriptionFeed(Feed):
             subscription_id=self._subscription_id,
             positions=self._positions,
         )
-        room = _name(opening.held, self._progress.held(), HELD_MESSAGES_MAX)
+        capacity = _name(opening.held, self._progress.held(), HELD_MESSAGES_MAX)
         now_s = self._loop.time()
         for group in self._nacks.name_all():
             given = opening.nacked.add(delay_ms=group.delay_ms(now_s), uncounted=not group.counted)
-            room = _name(given.ranges, group.ranges, room)
+            capacity = _name(given.ranges, group.ranges, capacity)
         return len(opening.held) + sum(len(given.ranges) for given in opening.nacked)
 
     def _fill_more(self, request: broker_pb2.ConsumeRequest) -> int:
@@ -432,7 +432,7 @@ class SubscriptionFeed(Feed):
     # --- answers ---
 
     def _nack_answered(self, result: broker_pb2.AckResult) -> None:
-        refused = BrokerRefusal.of(result.error) if result.HasField("error") else None
+        refused = BrokerError.of(result.error) if result.HasField("error") else None
         if refused is not None and not refused.final:
             # It stays without an answer, and the next opening names it.
             self._reopen(refused)
@@ -442,7 +442,7 @@ class SubscriptionFeed(Feed):
 
     def _named_stored(self, groups: list[NackGroup], result: broker_pb2.AckResult) -> None:
         if result.HasField("error"):
-            self._reopen(BrokerRefusal.of(result.error))
+            self._reopen(BrokerError.of(result.error))
             return
         self._progressed()
         self._nacks.end_named(groups)
@@ -453,7 +453,7 @@ class SubscriptionFeed(Feed):
         group = self._acks.in_flight(result.request_id)
         if group is None:
             return
-        if result.HasField("error") and not (refused := BrokerRefusal.of(result.error)).final:
+        if result.HasField("error") and not (refused := BrokerError.of(result.error)).final:
             # It stays in flight, and is sent again after the next opening.
             self._reopen(refused)
             return
@@ -482,7 +482,7 @@ class SubscriptionFeed(Feed):
             seek.end()
             self.release_if_done()
             return
-        refused = BrokerRefusal.of(result.error)
+        refused = BrokerError.of(result.error)
         if refused.final:
             self._progress.seek_failed(seek)
             seek.end(refused.public())
@@ -491,7 +491,7 @@ class SubscriptionFeed(Feed):
 
     def _finished(self, result: broker_pb2.AckResult) -> None:
         if self._finish is not None and self._finish_id == result.request_id:
-            refused = BrokerRefusal.of(result.error) if result.HasField("error") else None
+            refused = BrokerError.of(result.error) if result.HasField("error") else None
             if refused is None and self._acks:
                 # The shard was released before they arrived: the broker dropped them, and had nothing to close.
                 refused = unavailable("acknowledgements were not answered before their handle was closed")
@@ -539,7 +539,7 @@ class SubscriptionFeed(Feed):
             return
         # Sent now they would give back messages that are delivered after the move.
         self._end_nacks()
-        self._consumer.feed_moved(self)
+        self._consumer.fetcher_moved(self)
 
     # --- a shard that goes to another consumer ---
 
@@ -603,7 +603,7 @@ class SubscriptionFeed(Feed):
     def _open_again(self, why: str) -> None:
         """Open the shard again at its owner."""
         if self._stream is not None:
-            self._reopen(BrokerRefusal(NOT_OWNER, why, owner=self._stream.address))
+            self._reopen(BrokerError(NOT_OWNER, why, owner=self._stream.address))
 
     # --- the link ---
 
@@ -611,7 +611,7 @@ class SubscriptionFeed(Feed):
         self._stores_delays = DELIVERY in stream.features
         if not self._stores_delays and self._consumer.start_of(self).HasField("shards"):
             # Older brokers would begin the subscription at the end.
-            raise BrokerRefusal(
+            raise BrokerError(
                 REFUSED,
                 "a subscription can start at messages when the cluster does not go back to an older version: run "
                 "`magnetar cluster level --raise` first, or start it at a time",
@@ -641,7 +641,7 @@ class SubscriptionFeed(Feed):
     def _waiting(self) -> bool:
         return super()._waiting() or bool(self._acks) or bool(self._nacks) or bool(self._progress.seeks)
 
-    def _timed_out(self, refused: BrokerRefusal) -> None:
+    def _timed_out(self, refused: BrokerError) -> None:
         """Callers that wait get an error. Acknowledgements and what was given back are sent again all the same."""
         error = self._not_reached(refused)
         self._acks.close()
@@ -657,7 +657,7 @@ class SubscriptionFeed(Feed):
                 )
             )
         if not awaited:
-            self._consumer.feed_unreachable(self, error)
+            self._consumer.fetcher_unreachable(self, error)
         self._reopen(unavailable("the client's timeout has passed"))
         self._finish_if_idle()
 
@@ -676,7 +676,7 @@ class SubscriptionFeed(Feed):
 
     # --- the end ---
 
-    def _failed(self, refused: BrokerRefusal) -> None:
+    def _failed(self, refused: BrokerError) -> None:
         self._end_all(refused.public())
         super()._failed(refused)
 
@@ -712,14 +712,14 @@ class SubscriptionFeed(Feed):
             self._finish.end()
 
 
-def _name(where: Any, ranges: Iterable[OffsetRange], room: int) -> int:
+def _name(where: Any, ranges: Iterable[OffsetRange], capacity: int) -> int:
     """Add ranges to a repeated field, up to this number of messages. Returns how many more have room."""
     for start, end in ranges:
-        if room <= 0:
+        if capacity <= 0:
             break
-        where.add(start=start, end=min(end, start + room))
-        room -= end - start
-    return room
+        where.add(start=start, end=min(end, start + capacity))
+        capacity -= end - start
+    return capacity
 
 
 def nothing_to_do() -> Completion:

@@ -171,28 +171,28 @@ class ProducerChain:
             found[-1][1].append(index)
         return found
 
-    def answer_later(self, batch: Batch) -> list[Batch]:
+    def respond_later(self, batch: Batch) -> list[Batch]:
         """A repetition of messages that were sent: it ends when those are stored."""
         self._duplicates.append(batch)
         return self._end_duplicates()
 
     # --- answers ---
 
-    def store(self, answer: StoredSequences) -> list[Batch]:
+    def store(self, response: StoredSequences) -> list[Batch]:
         """These sequences are durable. One answer may be for several batches."""
         ended: list[Batch] = []
-        offset = answer.offset
-        while self._in_flight and self._in_flight[0].last <= answer.last:
+        offset = response.offset
+        while self._in_flight and self._in_flight[0].last <= response.last:
             batch = self._in_flight.popleft()
             self.unanswered -= len(batch.data)
-            known = offset >= 0 and batch.first >= answer.first
+            known = offset >= 0 and batch.first >= response.first
             if known:
                 self._recent.append(StoredSequences(batch.first, batch.last, offset))
             batch.stored(offset if known else None)
             if known:
                 offset += batch.count
             ended.append(batch)
-        self.stored = max(self.stored, answer.last)
+        self.stored = max(self.stored, response.last)
         return ended + self._end_duplicates() if self._duplicates else ended
 
     def refuse(self, sequence: int, error: MagnetarError) -> list[Batch]:

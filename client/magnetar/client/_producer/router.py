@@ -25,8 +25,8 @@ from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._producer.batching import Batch, Batching, PendingBatches
 from magnetar.client._producer.inflight import regroup
 from magnetar.client._producer.receipts import BatchEnded
-from magnetar.client._producer.shard_producer import Lane
-from magnetar.client._transport.broker_error import BrokerRefusal
+from magnetar.client._producer.shard_producer import ShardProducer
+from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ProduceStream
 from magnetar.client._transport.lookup import Layout
 from magnetar.client._transport.reconnect import LinkContext
@@ -36,12 +36,12 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire.slots import SLOTS, slot_of
 
-ANSWERS_S_MAX = 0.3
+RESPONSES_S_MAX = 0.3
 """For a shard that was split or merged to answer for what was sent to it. Its batches move then. Those that it has
 stored are found there, but without their offsets."""
 
 
-class Lanes:
+class Router:
     """See the module's docstring.
 
     producer_id    of its name, the caller's `identity`, or random; the broker knows the producer by it
@@ -95,8 +95,8 @@ class Lanes:
         self._next: Layout | None = None
         """A newer layout, while answers from shards that it closes are awaited."""
         self._next_timer: asyncio.TimerHandle | None = None
-        self._lanes: dict[int, Lane] = {}
-        self._row: list[Lane] = []
+        self._router: dict[int, ShardProducer] = {}
+        self._row: list[ShardProducer] = []
         self._row_of_slot: array[int] = array("H")
         self.keyless_slot = slot_of(identity) if identity else None
         self._unlisten: Callable[[], None] | None = None
@@ -165,20 +165,24 @@ class Lanes:
     async def _take_epoch_after(self, newest_known: int) -> broker_pb2.RegisterProducerResponse:
         request = broker_pb2.RegisterProducerRequest(topic=self._topic, name=self.name, newest_known=newest_known)
         data, timeout_s = request.SerializeToString(), self._cluster.timeout_s
-        answer = await self._cluster.brokers.call(BROKER_SERVICE + "RegisterProducer", data, timeout_s=timeout_s)
-        return broker_pb2.RegisterProducerResponse.FromString(answer)
+        response = await self._cluster.brokers.call(BROKER_SERVICE + "RegisterProducer", data, timeout_s=timeout_s)
+        return broker_pb2.RegisterProducerResponse.FromString(response)
 
     async def _fence_older(self) -> None:
         """Open at every shard: from then on brokers refuse older producers of the name."""
-        for lane in self._row:
-            lane.start()
+        for shard_producer in self._row:
+            shard_producer.start()
         try:
             async with asyncio.timeout(self._cluster.timeout_s):
-                while unopened := [lane for lane in self._row if not lane.was_opened.is_set()]:
+                while unopened := [
+                    shard_producer for shard_producer in self._row if not shard_producer.was_opened.is_set()
+                ]:
                     unopened[0].start()
                     await unopened[0].was_opened.wait()
         except TimeoutError:
-            if held := next((lane.quota for lane in self._row if lane.quota is not None), None):
+            if held := next(
+                (shard_producer.quota for shard_producer in self._row if shard_producer.quota is not None), None
+            ):
                 raise held.public() from None
             raise ClusterUnavailable(
                 f"the producer could not be opened within {self._cluster.timeout_s:g} s, and nothing was sent: "
@@ -189,9 +193,9 @@ class Lanes:
 
     async def drain(self) -> None:
         """Wait until every batch that is here now has ended."""
-        batches = [batch for lane in self._row for batch in lane.pending()]
-        for lane in self._row:
-            lane.flush()
+        batches = [batch for shard_producer in self._row for batch in shard_producer.pending()]
+        for shard_producer in self._row:
+            shard_producer.flush()
         for batch in batches:
             await BatchEnded(batch)
 
@@ -207,14 +211,14 @@ class Lanes:
                 f"topic=`{self._topic}`"
             )
         )
-        await asyncio.gather(*(lane.stop() for lane in self._row))
+        await asyncio.gather(*(shard_producer.stop() for shard_producer in self._row))
 
     # --- where messages go ---
 
     @property
     def outboxes(self) -> list[PendingBatches]:
         """One for each shard, by slot."""
-        return [lane.outbox for lane in self._row]
+        return [shard_producer.outbox for shard_producer in self._row]
 
     def outbox_for(self, slot: int) -> PendingBatches:
         """The outbox for messages of this slot."""
@@ -222,7 +226,7 @@ class Lanes:
 
     def outbox_of(self, shard: int) -> PendingBatches:
         """The outbox of an open shard."""
-        return self._lanes[shard].outbox
+        return self._router[shard].outbox
 
     def numbers_of(self, slots: Sequence[int]) -> list[int]:
         """For each slot the index of its outbox in `outboxes`."""
@@ -236,18 +240,18 @@ class Lanes:
         if self.keyless_slot is not None:
             return self.keyless_slot
         slot = random.getrandbits(16)
-        lane = self._row[self._row_of_slot[slot]]
-        if lane.serves:
+        shard_producer = self._row[self._row_of_slot[slot]]
+        if shard_producer.serves:
             return slot
-        lane.start()
-        serving = [shard for shard in self._layout.shards if shard.open and self._lanes[shard.shard_id].serves]
+        shard_producer.start()
+        serving = [shard for shard in self._layout.shards if shard.open and self._router[shard.shard_id].serves]
         if not serving:
             return slot
         shard = random.choice(serving)
         return random.randint(shard.first_slot, shard.last_slot)
 
     def _adopt(self, layout: Layout) -> None:
-        """Use a new layout, as soon as no answer is awaited from a shard that it closes, at most ANSWERS_S_MAX later.
+        """Use a new layout, as soon as no answer is awaited from a shard that it closes, at most RESPONSES_S_MAX later.
 
         Until then new messages wait behind those of the closed shards.
         """
@@ -258,17 +262,19 @@ class Lanes:
             return
         self._next = layout
         still_open = {shard.shard_id for shard in layout.shards if shard.open}
-        for lane in self._row:
-            lane.closing = lane.shard_id not in still_open
-        if any(lane.closing and lane.unanswered for lane in self._row):
+        for shard_producer in self._row:
+            shard_producer.closing = shard_producer.shard_id not in still_open
+        if any(shard_producer.closing and shard_producer.unanswered for shard_producer in self._row):
             self._rerouted()
             if self._next_timer is None:
-                self._next_timer = asyncio.get_running_loop().call_later(ANSWERS_S_MAX, self._use_next)
+                self._next_timer = asyncio.get_running_loop().call_later(RESPONSES_S_MAX, self._use_next)
         else:
             self._use_next()
 
-    def lane_answered(self) -> None:
-        if self._next is not None and not any(lane.closing and lane.unanswered for lane in self._row):
+    def shard_responded(self) -> None:
+        if self._next is not None and not any(
+            shard_producer.closing and shard_producer.unanswered for shard_producer in self._row
+        ):
             self._use_next()
 
     def _forget_next(self) -> None:
@@ -284,42 +290,42 @@ class Lanes:
         self._forget_next()
         self._layout = layout
         shards = [shard for shard in layout.shards if shard.open]
-        old = self._lanes
-        self._lanes = {}
+        old = self._router
+        self._router = {}
         for location in shards:
             known = old.pop(location.shard_id, None)
-            self._lanes[location.shard_id] = known or Lane(self._cluster, self._topic, location, self)
-        self._row = [self._lanes[location.shard_id] for location in shards]
+            self._router[location.shard_id] = known or ShardProducer(self._cluster, self._topic, location, self)
+        self._row = [self._router[location.shard_id] for location in shards]
         self._row_of_slot = _rows_of_slots(tuple(location.last_slot for location in shards))
         self._rerouted()
         self._move(list(old.values()))
 
-    def _move(self, lanes: Sequence[Lane]) -> None:
+    def _move(self, shard_producers: Sequence[ShardProducer]) -> None:
         """Move every batch of these lanes to the lanes that serve its slots now.
 
         Batches with the user's sequences are joined by them. Others follow lane by lane, as each key was in one lane,
         and get new sequences when they are sent.
         """
         moved: list[Batch] = []
-        for lane in lanes:
-            for batch in lane.take_all():
+        for shard_producer in shard_producers:
+            for batch in shard_producer.take_all():
                 parts = regroup(batch, lambda slot: self._row[self._row_of_slot[slot]].shard_id)
                 self.replaced(batch, parts)
                 moved += parts
-            lane.abandon()
+            shard_producer.abandon()
         for part in sorted(moved, key=lambda part: part.first):
-            self._lanes[part.shard].outbox.put(part)
+            self._router[part.shard].outbox.put(part)
         for shard in {part.shard for part in moved}:
-            self._lanes[shard].wake()
+            self._router[shard].wake()
 
     def has_counted(self) -> bool:
         """There was a message that the user did not number."""
-        waiting = (batch for lane in self._row for batch in lane.outbox.pending())
+        waiting = (batch for shard_producer in self._row for batch in shard_producer.outbox.pending())
         return self.counted or any(batch.size and not batch.numbered for batch in waiting)
 
     # --- budget and outcome ---
 
-    def has_room(self, cost: int) -> bool:
+    def has_capacity(self, cost: int) -> bool:
         """A message of this cost may be sent now."""
         return not self.waiting and self._fits(cost)
 
@@ -327,9 +333,9 @@ class Lanes:
         """A message larger than the whole budget may be sent if no other one is unconfirmed."""
         return self.pending + cost <= self.max_pending or self.pending == 0
 
-    def check_room(self, cost: int) -> None:
+    def check_capacity(self, cost: int) -> None:
         """Raises QueueFull."""
-        if not self.has_room(cost):
+        if not self.has_capacity(cost):
             self.end_linger()
             raise QueueFull(
                 f"too many bytes are unconfirmed, await receipts, or use send(), which waits for room: "
@@ -339,11 +345,11 @@ class Lanes:
     def end_linger(self) -> None:
         """What lingers takes the room of others."""
         if self.batching.linger:
-            for lane in self._row:
-                if not lane.outbox.open.due:  # Else it waits for nothing but its turn.
-                    lane.flush()
+            for shard_producer in self._row:
+                if not shard_producer.outbox.open.due:  # Else it waits for nothing but its turn.
+                    shard_producer.flush()
 
-    async def wait_for_room(self, cost: int) -> None:
+    async def wait_for_capacity(self, cost: int) -> None:
         """Take room when it is this caller's turn: first come, first served. Raises why the producer ended meanwhile.
 
         The caller fills the room before it awaits anything else, so that messages keep the order of the calls.
@@ -365,7 +371,7 @@ class Lanes:
         finally:
             self.waiting -= 1
 
-    def give_back_room(self, cost: int) -> None:
+    def release_capacity(self, cost: int) -> None:
         """A message that had room is not sent."""
         self.pending -= cost
         self._admit()
@@ -394,12 +400,12 @@ class Lanes:
     def replaced(self, batch: Batch, parts: Sequence[Batch]) -> None:
         self.pending += sum(part.size for part in parts) - batch.size
 
-    def lane_lost(self) -> None:
+    def shard_lost(self) -> None:
         """The next keyless message begins a batch for another shard. The open batch stays."""
         self._rerouted()
-        self.lane_answered()
+        self.shard_responded()
 
-    def lane_failed(self, refused: BrokerRefusal) -> None:
+    def shard_failed(self, refused: BrokerError) -> None:
         error = self._refusal = refused.public()
         self._end(error, unconfirmed=error)
 
@@ -424,12 +430,12 @@ class Lanes:
         self._lifetime.fail(reason)
         self._forget_next()
         self.fail_all(unconfirmed)
-        for lane in self._row:
-            lane.abandon()
+        for shard_producer in self._row:
+            shard_producer.abandon()
 
     def fail_all(self, error: MagnetarError) -> None:
-        for lane in self._row:
-            lane.fail(error)
+        for shard_producer in self._row:
+            shard_producer.fail(error)
         self._admit()
 
     def unseen(self) -> MagnetarError | None:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Protocol, Self
 
-from magnetar.client._producer.router import Lanes
+from magnetar.client._producer.router import Router
 from magnetar.client._producer.sequences import Numbering
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.features import check_delivery
@@ -36,7 +36,7 @@ SCHEDULED_BYTES_MAX = 4 << 20
 class ScheduleProducer(Protocol):
     """The parts of `Producer` that are used to write to a topic's schedule."""
 
-    _lanes: Lanes
+    _router: Router
 
     async def __aenter__(self) -> Self: ...
     async def send(
@@ -134,7 +134,7 @@ class ScheduledSends:
     def end_linger(self) -> None:
         """What was sent waits for no more messages."""
         if (producer := self._producer) is not None:
-            producer._lanes.end_linger()
+            producer._router.end_linger()
 
     async def drain(self) -> None:
         """Wait until everything that was sent before this call is confirmed, or has failed."""

@@ -13,7 +13,7 @@ from typing import Protocol
 from magnetar.client._core.stored_sequences import StoredSequences
 from magnetar.client._producer.batching import Batch, Batching, PendingBatches
 from magnetar.client._producer.inflight import Known, ParentRange, ProducerChain, covered_by_parents
-from magnetar.client._transport.broker_error import OF_ONE_BATCH, QUOTA_EXCEEDED, BrokerRefusal, unavailable
+from magnetar.client._transport.broker_error import OF_ONE_BATCH, QUOTA_EXCEEDED, BrokerError, unavailable
 from magnetar.client._transport.connection import ProduceStream
 from magnetar.client._transport.lookup import ShardLocation
 from magnetar.client._transport.reconnect import LinkContext, ShardLink
@@ -24,7 +24,7 @@ BATCHES_IN_FLIGHT = 4
 """With this number of unanswered batches, one that is not full accepts more messages until an answer comes."""
 
 
-class LaneOwner(Protocol):
+class ShardProducerOwner(Protocol):
     """The producer, as its lanes see it.
 
     next_sequence   for messages that the user does not number: one counter for all shards
@@ -50,21 +50,21 @@ class LaneOwner(Protocol):
     def replaced(self, batch: Batch, parts: Sequence[Batch]) -> None:
         """A batch was divided into these parts."""
 
-    def lane_lost(self) -> None:
+    def shard_lost(self) -> None:
         """A lane lost its handle."""
 
-    def lane_answered(self) -> None:
+    def shard_responded(self) -> None:
         """A lane that is closing has an answer for everything that it sent."""
 
-    def lane_failed(self, refused: BrokerRefusal) -> None:
+    def shard_failed(self, refused: BrokerError) -> None:
         """The producer has failed."""
 
 
-class Lane(ShardLink[ProduceStream]):
+class ShardProducer(ShardLink[ProduceStream]):
     """See the module's docstring."""
 
     def __init__(
-        self, cluster: LinkContext[ProduceStream], topic: str, location: ShardLocation, owner: LaneOwner
+        self, cluster: LinkContext[ProduceStream], topic: str, location: ShardLocation, owner: ShardProducerOwner
     ) -> None:
         super().__init__(cluster, topic, location.shard_id, location.owner)
         self.chain = ProducerChain()
@@ -73,7 +73,7 @@ class Lane(ShardLink[ProduceStream]):
         """Set when the broker has answered an opening, or the lane has ended."""
         self.closing = False
         """The shard was split or merged: only answers are awaited here."""
-        self.quota: BrokerRefusal | None = None
+        self.quota: BrokerError | None = None
         """Why the broker lets producers wait; None: it does not, as far as is known."""
         self._producer = owner
 
@@ -165,7 +165,7 @@ class Lane(ShardLink[ProduceStream]):
         for (known, _), part in zip(runs, parts, strict=True):
             match known:
                 case Known.SENT:
-                    self._producer.batches_ended(self.chain.answer_later(part))
+                    self._producer.batches_ended(self.chain.respond_later(part))
                 case Known.IN_PARENT:
                     part.stored(None)
                     self._producer.batches_ended([part])
@@ -218,7 +218,7 @@ class Lane(ShardLink[ProduceStream]):
             self._progressed()
             self._producer.batches_ended(ended)
         if self.closing and not self.unanswered:
-            self._producer.lane_answered()
+            self._producer.shard_responded()
         elif self.outbox or self.chain.resend_size():
             self.wake()
 
@@ -226,7 +226,7 @@ class Lane(ShardLink[ProduceStream]):
         self.chain.window = window_bytes
         self.wake()
 
-    def ended(self, refused: BrokerRefusal, sequence: int = -1) -> None:
+    def ended(self, refused: BrokerError, sequence: int = -1) -> None:
         condemned: list[Batch] = []
         if sequence >= 0 and refused.reason in OF_ONE_BATCH:
             condemned = self.chain.refuse(sequence, refused.public())
@@ -259,10 +259,10 @@ class Lane(ShardLink[ProduceStream]):
 
     def _lost(self) -> None:
         self.chain.lost()
-        self._producer.lane_lost()
+        self._producer.shard_lost()
 
-    def _failed(self, refused: BrokerRefusal) -> None:
-        self._producer.lane_failed(refused)
+    def _failed(self, refused: BrokerError) -> None:
+        self._producer.shard_failed(refused)
 
     def _waiting(self) -> bool:
         """A batch that lingers needs no broker yet."""
@@ -272,7 +272,7 @@ class Lane(ShardLink[ProduceStream]):
         self.quota = None
         super()._progressed()
 
-    def _timed_out(self, refused: BrokerRefusal) -> None:
+    def _timed_out(self, refused: BrokerError) -> None:
         """Everything for this shard fails together. If only the first batch failed, later ones would overtake it."""
         in_flight = bool(self.chain)
         outcome = (

@@ -146,9 +146,9 @@ class Schemas(AdminCalls):
         asked = set(wanted)
         while wanted:
             request = pb.ReadSchemasRequest(schema_ids=wanted[:READ_MAX])
-            answer = (await self._ask("ReadSchemas", request, pb.ReadSchemasResponse)).schemas
-            found.update(answer)
-            used = {reference.schema_id for schema in answer.values() for reference in schema.references} - asked
+            response = (await self._ask("ReadSchemas", request, pb.ReadSchemasResponse)).schemas
+            found.update(response)
+            used = {reference.schema_id for schema in response.values() for reference in schema.references} - asked
             asked |= used
             wanted = [*wanted[READ_MAX:], *used]
         return {one: (_from_message(schema), _named(schema, found)) for one, schema in found.items()}

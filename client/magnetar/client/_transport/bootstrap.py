@@ -7,7 +7,7 @@ import math
 import random
 from collections.abc import Iterable, Sequence
 
-from magnetar.client._transport.broker_error import BrokerRefusal, unavailable
+from magnetar.client._transport.broker_error import BrokerError, unavailable
 from magnetar.client._transport.rpc import BrokerRpc, RpcStream
 from magnetar.client.errors import InvalidArgument
 from magnetar.runtime.backoff import ExponentialBackoff
@@ -55,9 +55,9 @@ class Brokers:
         return list(dict.fromkeys((self._preferred, *self._servers, *reversed(self._learned))))
 
     async def ask(self, method: str, request: bytes, deadline: float) -> bytes:
-        """Ask one broker after the other, until one answers or the time is over. Raises BrokerRefusal."""
+        """Ask one broker after the other, until one answers or the time is over. Raises BrokerError."""
         loop = asyncio.get_running_loop()
-        failure: BrokerRefusal | None = None
+        failure: BrokerError | None = None
         addresses = self.known()
         for left, address in zip(range(len(addresses), 0, -1), addresses, strict=True):
             remaining_s = deadline - loop.time()
@@ -66,14 +66,14 @@ class Brokers:
             try:
                 share_s = max(CHANGE_S_MAX, remaining_s / left)
                 attempt_s = max(ATTEMPT_S_MIN, min(share_s, remaining_s))
-                answer = await self._rpc.call(address, method, request, attempt_s)
-            except BrokerRefusal as refused:
+                response = await self._rpc.call(address, method, request, attempt_s)
+            except BrokerError as refused:
                 if refused.final:
                     raise
                 failure = _clearer(failure, refused)
             else:
                 self._preferred = address
-                return answer
+                return response
         raise failure or unavailable("no broker is known: name one in connect()")
 
     async def ask_several(self, method: str, request: bytes, deadline: float, attempt_s: float = math.inf) -> bytes:
@@ -84,7 +84,7 @@ class Brokers:
         loop = asyncio.get_running_loop()
         addresses = iter(self.known())
         asked: dict[asyncio.Task[bytes], str] = {}
-        failure: BrokerRefusal | None = None
+        failure: BrokerError | None = None
         try:
             while True:
                 remaining_s = deadline - loop.time()
@@ -102,7 +102,7 @@ class Brokers:
                     if error is None:
                         self._preferred = address
                         return task.result()
-                    if not isinstance(error, BrokerRefusal) or error.final:
+                    if not isinstance(error, BrokerError) or error.final:
                         raise error
                     failure = _clearer(failure, error)
         finally:
@@ -111,9 +111,9 @@ class Brokers:
             await asyncio.gather(*asked, return_exceptions=True)
 
     def watch(self, address: str, method: str, request: bytes) -> RpcStream:
-        return self._rpc.answers(address, method, request)
+        return self._rpc.responses(address, method, request)
 
-    async def answers(self, address: str, method: str, request: bytes) -> bool:
+    async def responses(self, address: str, method: str, request: bytes) -> bool:
         """Whether this broker answers this call within SILENCE_S_MAX."""
         return await self.try_at(address, method, request, SILENCE_S_MAX) is not None
 
@@ -121,7 +121,7 @@ class Brokers:
         """What this broker answers; None if it refuses, or is silent for this time."""
         try:
             return await self._rpc.call(address, method, request, timeout_s)
-        except BrokerRefusal:
+        except BrokerError:
             return None
 
     async def call(
@@ -141,13 +141,13 @@ class Brokers:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + (self._timeout_s if timeout_s is None else timeout_s)
         delays = ExponentialBackoff(random.random)
-        failure: BrokerRefusal | None = None
+        failure: BrokerError | None = None
         while True:
             try:
                 if several:
                     return await self.ask_several(method, request, deadline, attempt_s)
                 return await self.ask(method, request, deadline)
-            except BrokerRefusal as refused:
+            except BrokerError as refused:
                 if refused.no_broker and (failure is None or failure.no_broker):
                     raise InvalidArgument(refused.message) from None
                 failure = _clearer(failure, refused)
@@ -157,7 +157,7 @@ class Brokers:
             await asyncio.sleep(wait_s)
 
 
-def _clearer(before: BrokerRefusal | None, refused: BrokerRefusal) -> BrokerRefusal:
+def _clearer(before: BrokerError | None, refused: BrokerError) -> BrokerError:
     """The more informative failure: that of a broker, then one that is not silence, then the newer one."""
     if before is None or before.no_broker != refused.no_broker:
         return refused if before is None or before.no_broker else before

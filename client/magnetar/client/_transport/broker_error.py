@@ -65,7 +65,7 @@ OF_ONE_BATCH = frozenset(
 """Reasons that reject only one batch, if the answer names it, and not its producer."""
 
 
-class BrokerRefusal(Exception):
+class BrokerError(Exception):
     """A broker refused, or did not answer: `reason` decides what the client does.
 
     owner          address of the broker that serves the shard; empty: not known
@@ -98,7 +98,7 @@ class BrokerRefusal(Exception):
         self.one_batch = False
 
     @classmethod
-    def of(cls, error: common_pb2.Error) -> BrokerRefusal:
+    def of(cls, error: common_pb2.Error) -> BrokerError:
         return cls(error.reason, error.message, owner=error.owner, retry_after_s=error.retry_after_ms / 1000.0)
 
     @property
@@ -118,7 +118,7 @@ class BrokerRefusal(Exception):
         return RetriableError(self.message)
 
 
-class ClientEnded(BrokerRefusal):
+class ClientEnded(BrokerError):
     """The client was closed while this was under way."""
 
     def __init__(self) -> None:
@@ -132,6 +132,6 @@ class ClientEnded(BrokerRefusal):
         return ClientClosed(self.message)
 
 
-def unavailable(message: str) -> BrokerRefusal:
+def unavailable(message: str) -> BrokerError:
     """No broker answered, or the connection broke."""
-    return BrokerRefusal(UNAVAILABLE, message)
+    return BrokerError(UNAVAILABLE, message)

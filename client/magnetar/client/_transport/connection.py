@@ -28,7 +28,7 @@ from magnetar.client._core.stored_sequences import StoredSequences
 from magnetar.client._transport.broker_error import (
     PROTOCOL_VIOLATION,
     UNAUTHENTICATED,
-    BrokerRefusal,
+    BrokerError,
     ClientEnded,
     unavailable,
 )
@@ -56,7 +56,7 @@ UNANSWERED_S = 0.1
 RANGES_PER_FRAME = 40_000
 """Ranges of acknowledgements at which a frame is full enough, about 800 KiB; brokers refuse 100 000."""
 
-GREETING_S_MAX = 5.0
+HANDSHAKE_S_MAX = 5.0
 """For a broker to answer the greeting. After that, gRPC's keepalive detects a silent broker."""
 
 PROTOCOL_VERSION = 2
@@ -84,7 +84,7 @@ class ProducerHandle(Protocol):
     def opened(self, opened: broker_pb2.ProducerOpened) -> None: ...
     def stored(self, stored: StoredSequences) -> None: ...
     def windowed(self, window_bytes: int) -> None: ...
-    def ended(self, refused: BrokerRefusal, sequence: int) -> None:
+    def ended(self, refused: BrokerError, sequence: int) -> None:
         """The handle is closed on both sides. sequence: the first one of the batch that was refused, or -1."""
 
 
@@ -97,7 +97,7 @@ class ConsumerHandle(Protocol):
     def opened(self, opened: broker_pb2.SubscriptionOpened) -> None: ...
     def delivered(self, delivery: broker_pb2.Delivery) -> None: ...
     def noticed(self, notice: broker_pb2.ConsumerNotice) -> None: ...
-    def ended(self, refused: BrokerRefusal, sequence: int = -1) -> None:
+    def ended(self, refused: BrokerError, sequence: int = -1) -> None:
         """The handle is closed on both sides."""
 
 
@@ -119,7 +119,7 @@ class BrokerStream(ABC, Generic[HandleT]):
         self._ended = ended
         self._handles: dict[int, HandleT] = {}
         self._next_handle = 1
-        self._over: BrokerRefusal | None = None
+        self._over: BrokerError | None = None
         self._loop = asyncio.get_running_loop()
         self._work = Wakeup()
         self._ready: asyncio.Future[None] = self._loop.create_future()
@@ -131,11 +131,11 @@ class BrokerStream(ABC, Generic[HandleT]):
         return self._ready.done() and self._over is None
 
     async def ready(self) -> None:
-        """Wait until the broker has answered the greeting. Raises BrokerRefusal."""
+        """Wait until the broker has answered the greeting. Raises BrokerError."""
         await asyncio.shield(self._ready)
 
     def add(self, handle: HandleT) -> int:
-        """Register a handle and return its number. Raises BrokerRefusal if the stream has ended."""
+        """Register a handle and return its number. Raises BrokerError if the stream has ended."""
         if self._over is not None:
             raise self._over
         number = self._next_handle
@@ -153,10 +153,10 @@ class BrokerStream(ABC, Generic[HandleT]):
         return self._task
 
     @abstractmethod
-    def _greeting(self) -> bytes: ...
+    def _hello_frame(self) -> bytes: ...
 
     @abstractmethod
-    def _answer(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
+    def _response(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
         """The broker's answer to the greeting, and the error if it refused."""
 
     @abstractmethod
@@ -165,20 +165,20 @@ class BrokerStream(ABC, Generic[HandleT]):
 
     @abstractmethod
     def _receive(self, frame: bytes) -> None:
-        """Raises BrokerRefusal if the frame ends the stream."""
+        """Raises BrokerError if the frame ends the stream."""
 
     async def _run(self) -> None:
         refused = unavailable(f"the connection was closed: broker=`{self.address}`")
         stream = self._rpc.stream(self.address, self.method)
         try:
-            await self._greet(stream)
+            await self._handshake(stream)
             self._ready.set_result(None)
             await self._talk(stream)
-        except BrokerRefusal as error:
+        except BrokerError as error:
             # A token may end before its stream. The next call for the layout finds out whether there is a newer one.
             refused = unavailable(error.message) if error.reason == UNAUTHENTICATED else error
         except DecodeError:
-            refused = BrokerRefusal(
+            refused = BrokerError(
                 PROTOCOL_VIOLATION, f"the broker sent an unreadable frame, check its version: broker=`{self.address}`"
             )
         except Exception as error:
@@ -188,18 +188,18 @@ class BrokerStream(ABC, Generic[HandleT]):
             self._end(refused)
             await stream.close()
 
-    async def _greet(self, stream: RpcStream) -> None:
+    async def _handshake(self, stream: RpcStream) -> None:
         try:
-            async with asyncio.timeout(GREETING_S_MAX):
-                await stream.write(self._greeting())
+            async with asyncio.timeout(HANDSHAKE_S_MAX):
+                await stream.write(self._hello_frame())
                 frame = await stream.read()
         except TimeoutError:
             raise unavailable(f"the broker does not answer: broker=`{self.address}`") from None
         if frame is None:
             raise unavailable(f"the broker ended the stream: broker=`{self.address}`")
-        hello, error = self._answer(frame)
+        hello, error = self._response(frame)
         if error is not None:
-            raise BrokerRefusal.of(error)
+            raise BrokerError.of(error)
         self.registered = hello.address or self.address
         self.features = frozenset(hello.features)
 
@@ -217,7 +217,7 @@ class BrokerStream(ABC, Generic[HandleT]):
             await asyncio.gather(*tasks, return_exceptions=True)
         # If both tasks fail, the broker's own reason is the more useful one. The reader has it.
         failures = [error for task in done if not task.cancelled() and (error := task.exception()) is not None]
-        raise max(failures, key=lambda error: isinstance(error, BrokerRefusal) and error.final)
+        raise max(failures, key=lambda error: isinstance(error, BrokerError) and error.final)
 
     async def _write(self, stream: RpcStream) -> None:
         while True:
@@ -238,7 +238,7 @@ class BrokerStream(ABC, Generic[HandleT]):
                 raise unavailable(f"the broker ended the stream: broker=`{self.address}`")
             self._receive(frame)
 
-    def _end(self, refused: BrokerRefusal) -> None:
+    def _end(self, refused: BrokerError) -> None:
         self._over = refused
         self._ended()
         if not self._ready.done():
@@ -299,7 +299,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
         opening and closing does not wait for that.
         """
         if self._awaited:
-            await self._wait_for_answers(GATHER_S)
+            await self._wait_for_responses(GATHER_S)
             self._awaited = 0
         now = self._loop.time
         while len(self._unanswered) >= UNANSWERED_MAX and not self._control:
@@ -307,11 +307,11 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             wait_s = self._unanswered[oldest] + UNANSWERED_S - now()
             if wait_s > 0:
                 self._answered.clear()
-                await self._wait_for_answers(wait_s)
+                await self._wait_for_responses(wait_s)
             else:
                 del self._unanswered[oldest]
 
-    async def _wait_for_answers(self, seconds: float) -> None:
+    async def _wait_for_responses(self, seconds: float) -> None:
         late = self._loop.call_later(seconds, self._answered.set)
         await self._answered.wait()
         late.cancel()
@@ -325,10 +325,10 @@ class ProduceStream(BrokerStream[ProducerHandle]):
     def _has_batch(self) -> bool:
         return any((handle := self._handles.get(number)) is not None and handle.next_size() for number in self._waiting)
 
-    def _greeting(self) -> bytes:
+    def _hello_frame(self) -> bytes:
         return broker_pb2.ProduceRequest(hello=self._hello()).SerializeToString()
 
-    def _answer(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
+    def _response(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
         response = broker_pb2.ProduceResponse.FromString(frame)
         return response.hello, response.error if response.HasField("error") else None
 
@@ -381,7 +381,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             stored.handles[:], stored.first_sequences[:], stored.last_sequences[:], stored.first_offsets[:]
         )  # fmt: skip
         if len(set(map(len, columns))) != 1:
-            raise BrokerRefusal(
+            raise BrokerError(
                 PROTOCOL_VIOLATION,
                 f"the broker sent answers of unequal length, check its version: broker=`{self.address}`",
             )
@@ -395,12 +395,12 @@ class ProduceStream(BrokerStream[ProducerHandle]):
                 handle.stored(StoredSequences(first, last, offset))
         for error in errors:
             if (handle := handles.pop(error.handle, None)) is not None:
-                handle.ended(BrokerRefusal.of(error.error), error.sequence)
+                handle.ended(BrokerError.of(error.error), error.sequence)
         for window in response.windows[:]:
             if (handle := handles.get(window.handle)) is not None:
                 handle.windowed(window.window_bytes)
         if response.HasField("error"):
-            raise BrokerRefusal.of(response.error)
+            raise BrokerError.of(response.error)
 
 
 class ConsumeStream(BrokerStream[ConsumerHandle]):
@@ -446,10 +446,10 @@ class ConsumeStream(BrokerStream[ConsumerHandle]):
                 self._closing[number] = opens_again
                 self._work.notify()
 
-    def _greeting(self) -> bytes:
+    def _hello_frame(self) -> bytes:
         return broker_pb2.ConsumeRequest(hello=self._hello()).SerializeToString()
 
-    def _answer(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
+    def _response(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
         response = broker_pb2.ConsumeResponse.FromString(frame)
         return response.hello, response.error if response.HasField("error") else None
 
@@ -485,12 +485,12 @@ class ConsumeStream(BrokerStream[ConsumerHandle]):
                 answered(result)
         for error in response.errors:
             if (handle := handles.pop(error.handle, None)) is not None:
-                handle.ended(BrokerRefusal.of(error.error))
+                handle.ended(BrokerError.of(error.error))
         for notice in response.notices:
             if (handle := handles.get(notice.handle)) is not None:
                 handle.noticed(notice)
         if response.HasField("error"):
-            raise BrokerRefusal.of(response.error)
+            raise BrokerError.of(response.error)
 
 
 StreamT = TypeVar("StreamT", ProduceStream, ConsumeStream)
@@ -511,7 +511,7 @@ class Streams(Generic[StreamT]):
         return stream if stream is not None and stream.is_ready and not self._stopped else None
 
     async def at(self, address: str) -> StreamT:
-        """The stream to this broker, after its greeting. Raises BrokerRefusal."""
+        """The stream to this broker, after its greeting. Raises BrokerError."""
         if self._stopped:
             raise ClientEnded
         stream = self._streams.get(address)

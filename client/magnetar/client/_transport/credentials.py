@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeAlias
 
-from magnetar.client._transport.broker_error import BrokerRefusal, unavailable
+from magnetar.client._transport.broker_error import BrokerError, unavailable
 from magnetar.client._transport.contexts import ClientContext, NamedFile, PathLike
 from magnetar.client._transport.tls import read_roots, system_roots
 from magnetar.client.errors import InvalidArgument
@@ -59,12 +59,12 @@ class TokenSource:
             )
 
     async def current(self) -> str:
-        """Raises BrokerRefusal if the function returns none."""
+        """Raises BrokerError if the function returns none."""
         self._read_again()
         return self._token or await self.instead_of("")
 
     async def instead_of(self, refused: str) -> str:
-        """A newer token than this one, or the same if there is none. Raises BrokerRefusal."""
+        """A newer token than this one, or the same if there is none. Raises BrokerError."""
         self._read_again()
         if self._function is None:
             return self._token
@@ -81,15 +81,15 @@ class TokenSource:
     async def _ask(self, function: Callable[[], str | Awaitable[str]]) -> str:
         """In a thread: it may ask another server."""
         try:
-            answer = await asyncio.to_thread(function)
-            return _checked(await answer if inspect.isawaitable(answer) else answer, "what the function returned")
+            response = await asyncio.to_thread(function)
+            return _checked(await response if inspect.isawaitable(response) else response, "what the function returned")
         except InvalidArgument as error:
-            raise BrokerRefusal(common_pb2.ERROR_REASON_INVALID_ARGUMENT, str(error)) from None
+            raise BrokerError(common_pb2.ERROR_REASON_INVALID_ARGUMENT, str(error)) from None
         except Exception as error:
             problem = f"the function for token= failed: {type(error).__name__}: {error}"
             if self._token:
                 raise unavailable(problem) from error
-            raise BrokerRefusal(common_pb2.ERROR_REASON_UNAUTHENTICATED, problem) from error
+            raise BrokerError(common_pb2.ERROR_REASON_UNAUTHENTICATED, problem) from error
 
 
 def _read_token(file: NamedFile) -> str:

@@ -14,8 +14,8 @@ DELIVERY = "delivery"
 async def check_delivery(brokers: Brokers, otherwise: str) -> None:
     """Raises OrderRefused if the feature is not enabled, MagnetarError. `otherwise`: what holds until then."""
     request = admin_pb2.ClusterLevelRequest().SerializeToString()
-    answer = await brokers.call(ADMIN_SERVICE + "ClusterLevel", request, several=True)
-    if DELIVERY not in admin_pb2.ClusterLevelResponse.FromString(answer).features:
+    response = await brokers.call(ADMIN_SERVICE + "ClusterLevel", request, several=True)
+    if DELIVERY not in admin_pb2.ClusterLevelResponse.FromString(response).features:
         raise OrderRefused(
             f"{otherwise} while the cluster may go back to an older version: run `magnetar cluster level --raise` first"
         )

@@ -19,7 +19,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from magnetar.client._transport.bootstrap import ATTEMPT_S_MAX, Brokers
-from magnetar.client._transport.broker_error import UNSUPPORTED, BrokerRefusal, unavailable
+from magnetar.client._transport.broker_error import UNSUPPORTED, BrokerError, unavailable
 from magnetar.client._transport.rpc import BROKER_SERVICE, RpcStream
 from magnetar.client.errors import TopicNotFound
 from magnetar.runtime.backoff import ExponentialBackoff
@@ -144,17 +144,17 @@ class Layouts:
         return await self._get(request, timeout_s)
 
     async def _get(self, request: broker_pb2.ResolveRequest, timeout_s: float | None) -> Layout:
-        answer = await self._brokers.call(
+        response = await self._brokers.call(
             BROKER_SERVICE + "Resolve",
             request.SerializeToString(),
             attempt_s=ATTEMPT_S_MAX,
             several=True,
             timeout_s=timeout_s,
         )
-        return self._learn(broker_pb2.ResolveResponse.FromString(answer))
+        return self._learn(broker_pb2.ResolveResponse.FromString(response))
 
     async def refresh(self, topic: str) -> Layout:
-        """The current layout, in one attempt; listeners get it, too. Raises BrokerRefusal."""
+        """The current layout, in one attempt; listeners get it, too. Raises BrokerError."""
         return await asyncio.shield(self.ask(topic))
 
     def ask(self, topic: str) -> asyncio.Task[Layout]:
@@ -176,8 +176,8 @@ class Layouts:
 
     async def _ask_at(self, address: str, topic: str) -> Layout | None:
         request = broker_pb2.ResolveRequest(topic=topic).SerializeToString()
-        answer = await self._brokers.try_at(address, BROKER_SERVICE + "Resolve", request, CONFIRM_S)
-        return None if answer is None else Layout.of(broker_pb2.ResolveResponse.FromString(answer).layout)
+        response = await self._brokers.try_at(address, BROKER_SERVICE + "Resolve", request, CONFIRM_S)
+        return None if response is None else Layout.of(broker_pb2.ResolveResponse.FromString(response).layout)
 
     def suspect(self, topic: str) -> None:
         """There is no progress: ask for the layout, and check whether the broker that pushes it still answers."""
@@ -213,8 +213,8 @@ class Layouts:
 
     async def _refresh(self, topic: str) -> Layout:
         request = broker_pb2.ResolveRequest(topic=topic).SerializeToString()
-        answer = await self._brokers.ask_several(BROKER_SERVICE + "Resolve", request, math.inf, ATTEMPT_S_MAX)
-        layout = self._learn(broker_pb2.ResolveResponse.FromString(answer))
+        response = await self._brokers.ask_several(BROKER_SERVICE + "Resolve", request, math.inf, ATTEMPT_S_MAX)
+        layout = self._learn(broker_pb2.ResolveResponse.FromString(response))
         self._notify(topic, layout)
         return layout
 
@@ -228,9 +228,9 @@ class Layouts:
             # Marks the error as seen: callers that waited have it, too.
             task.exception()
 
-    def _learn(self, answer: broker_pb2.ResolveResponse | broker_pb2.WatchLayoutResponse) -> Layout:
-        layout = Layout.of(answer.layout)
-        self._brokers.learn([*answer.brokers, *(shard.owner for shard in layout.shards)])
+    def _learn(self, response: broker_pb2.ResolveResponse | broker_pb2.WatchLayoutResponse) -> Layout:
+        layout = Layout.of(response.layout)
+        self._brokers.learn([*response.brokers, *(shard.owner for shard in layout.shards)])
         return layout
 
     # --- pushed layouts ---
@@ -243,9 +243,9 @@ class Layouts:
             while self._can_watch:
                 began = loop.time()
                 try:
-                    async for answer in watch.answers():
-                        self._notify(topic, self._learn(answer))
-                except BrokerRefusal as refused:
+                    async for response in watch.responses():
+                        self._notify(topic, self._learn(response))
+                except BrokerError as refused:
                     if refused.reason == UNSUPPORTED:
                         self._can_watch = False
                 if loop.time() - began >= WATCH_STEADY_S:
@@ -285,8 +285,8 @@ class _Watch:
         self._tried.clear()
         self._silent.clear()
 
-    async def answers(self) -> AsyncIterator[broker_pb2.WatchLayoutResponse]:
-        """What the next broker pushes, until it ends or a better one is known. Raises BrokerRefusal."""
+    async def responses(self) -> AsyncIterator[broker_pb2.WatchLayoutResponse]:
+        """What the next broker pushes, until it ends or a better one is known. Raises BrokerError."""
         address = self._next()
         self._better = None
         self._tried.add(address)
@@ -296,9 +296,9 @@ class _Watch:
             async with asyncio.timeout(ATTEMPT_S_MAX):
                 frame = await stream.read()
             while frame is not None:
-                answer = broker_pb2.WatchLayoutResponse.FromString(frame)
-                yield answer
-                self._owners = frozenset(shard.owner for shard in answer.layout.shards)
+                response = broker_pb2.WatchLayoutResponse.FromString(frame)
+                yield response
+                self._owners = frozenset(shard.owner for shard in response.layout.shards)
                 self._tried = {address}
                 frame = await self._following(stream, address)
         except TimeoutError:
@@ -319,8 +319,8 @@ class _Watch:
             await asyncio.gather(self._suspecting, return_exceptions=True)
 
     async def _leave_if_silent(self, address: str, stream: RpcStream) -> None:
-        answers = await self._brokers.answers(address, BROKER_SERVICE + "Resolve", self._probe)
-        if not answers and stream is self._stream:
+        responses = await self._brokers.responses(address, BROKER_SERVICE + "Resolve", self._probe)
+        if not responses and stream is self._stream:
             self._silent.add(address)
             await stream.close()
 
@@ -333,7 +333,7 @@ class _Watch:
         if not bystanders:
             return await stream.read()
         reading = asyncio.create_task(stream.read())
-        probing = asyncio.create_task(self._brokers.answers(bystanders[0], BROKER_SERVICE + "Resolve", self._probe))
+        probing = asyncio.create_task(self._brokers.responses(bystanders[0], BROKER_SERVICE + "Resolve", self._probe))
         try:
             await asyncio.wait({reading, probing}, return_when=asyncio.FIRST_COMPLETED)
             if not probing.done():

@@ -27,7 +27,7 @@ from typing import Any, Generic
 
 from magnetar.client._core.lifetime import checked_timeout
 from magnetar.client._transport.bootstrap import Brokers
-from magnetar.client._transport.broker_error import NOT_OWNER, OUT_OF_ORDER, WRONG_SHARD, BrokerRefusal, unavailable
+from magnetar.client._transport.broker_error import NOT_OWNER, OUT_OF_ORDER, WRONG_SHARD, BrokerError, unavailable
 from magnetar.client._transport.connection import Streams, StreamT
 from magnetar.client._transport.lookup import Layout, Layouts
 from magnetar.runtime.backoff import ExponentialBackoff
@@ -77,7 +77,7 @@ class ShardLink(ABC, Generic[StreamT]):
         self._stream: StreamT | None = None
         self._number = 0
         self._connecting_to = ""
-        self._closed: asyncio.Future[BrokerRefusal] | None = None
+        self._closed: asyncio.Future[BrokerError] | None = None
         self._refused = unavailable("no broker has named the shard's owner")
         self._task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -100,7 +100,7 @@ class ShardLink(ABC, Generic[StreamT]):
         """The handle is closed."""
 
     @abstractmethod
-    def _failed(self, refused: BrokerRefusal) -> None:
+    def _failed(self, refused: BrokerError) -> None:
         """The link has ended for a final reason."""
 
     @abstractmethod
@@ -108,7 +108,7 @@ class ShardLink(ABC, Generic[StreamT]):
         """Something is pending that needs the broker."""
 
     @abstractmethod
-    def _timed_out(self, refused: BrokerRefusal) -> None:
+    def _timed_out(self, refused: BrokerError) -> None:
         """There was no progress for the whole timeout. refused: the last error."""
 
     # --- life ---
@@ -160,7 +160,7 @@ class ShardLink(ABC, Generic[StreamT]):
         self._stopped = True  # Else the wait for a broker would go on, and be reported instead of this failure.
         self._failed(refused)
 
-    async def _attempt(self) -> BrokerRefusal:
+    async def _attempt(self) -> BrokerError:
         """Open at the owner, and wait until the handle ends. Returns why it ended."""
         try:
             address = self._connecting_to = self._owner or await self._resolve()
@@ -169,7 +169,7 @@ class ShardLink(ABC, Generic[StreamT]):
             # Connecting takes several turns of the event loop, which in a busy program are milliseconds each.
             stream = self._cluster.streams.ready_at(address) or await self._connect(address)
             self._number = self._open(stream)
-        except BrokerRefusal as error:
+        except BrokerError as error:
             return error
         finally:
             self._connecting_to = ""
@@ -188,7 +188,7 @@ class ShardLink(ABC, Generic[StreamT]):
         return refused
 
     async def _connect(self, address: str) -> StreamT:
-        """Raises BrokerRefusal: NOT_OWNER also if a layout names another owner meanwhile."""
+        """Raises BrokerError: NOT_OWNER also if a layout names another owner meanwhile."""
         connecting = asyncio.ensure_future(self._cluster.streams.at(address))
         changed = asyncio.ensure_future(self._owner_changed.wait())
         try:
@@ -200,7 +200,7 @@ class ShardLink(ABC, Generic[StreamT]):
         if not connecting.cancelled() and not self._owner_changed.is_set():
             return connecting.result()
         self._owner = self._known_owner
-        raise BrokerRefusal(NOT_OWNER, f"the shard has another owner: broker=`{address}`", owner=self._known_owner)
+        raise BrokerError(NOT_OWNER, f"the shard has another owner: broker=`{address}`", owner=self._known_owner)
 
     async def _pause(self, wait_s: float) -> None:
         """Wait for this time, or until a layout names another owner."""
@@ -240,7 +240,7 @@ class ShardLink(ABC, Generic[StreamT]):
                 return
             if (self.silent or not await self._is_owner(stream)) and stream is self._stream:
                 words = f"the shard has another owner: broker=`{stream.address}`"
-                self._reopen(BrokerRefusal(NOT_OWNER, words, owner=owner))
+                self._reopen(BrokerError(NOT_OWNER, words, owner=owner))
                 return
             await asyncio.sleep(CONFIRM_EVERY_S)
         # The layout was out of date. Forget its owner, so that the link reacts if a later layout names it again.
@@ -260,7 +260,7 @@ class ShardLink(ABC, Generic[StreamT]):
         # A later layout may have come since this one.
         return self._known_owner or self._cluster.brokers.preferred
 
-    def _knows_where(self, refused: BrokerRefusal) -> bool:
+    def _knows_where(self, refused: BrokerError) -> bool:
         return bool(self._owner) or refused.reason == WRONG_SHARD
 
     def _release(self, stream: StreamT) -> None:
@@ -275,13 +275,13 @@ class ShardLink(ABC, Generic[StreamT]):
     def _close(self, stream: StreamT, *, opens_again: bool) -> None:
         """Close an open handle at the broker."""
 
-    def ended(self, refused: BrokerRefusal, sequence: int = -1) -> None:
+    def ended(self, refused: BrokerError, sequence: int = -1) -> None:
         """The broker closed the handle, or the stream is gone."""
         if self._closed is not None and not self._closed.done():
             self._lost()
             self._closed.set_result(refused)
 
-    def _reopen(self, refused: BrokerRefusal) -> None:
+    def _reopen(self, refused: BrokerError) -> None:
         """Close the handle, and open it again."""
         if self._stream is not None and self._closed is not None and not self._closed.done():
             self._close(self._stream, opens_again=True)
@@ -305,7 +305,7 @@ class ShardLink(ABC, Generic[StreamT]):
         self._progress_at = self._loop.time()
         self._delays.reset()
 
-    def _cause(self) -> BrokerRefusal:
+    def _cause(self) -> BrokerError:
         """Why there is no progress, as far as the client knows."""
         if self._stream is not None:
             return unavailable(

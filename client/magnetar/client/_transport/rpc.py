@@ -15,7 +15,7 @@ from magnetar.client._transport.broker_error import (
     UNAUTHENTICATED,
     UNAVAILABLE,
     UNSUPPORTED,
-    BrokerRefusal,
+    BrokerError,
     ClientEnded,
     unavailable,
 )
@@ -44,7 +44,7 @@ CallMetadata: TypeAlias = tuple[tuple[str, str], ...]
 
 
 class RpcStream(Protocol):
-    """One bidirectional call, for one task that reads and one that writes. Every failure is a BrokerRefusal."""
+    """One bidirectional call, for one task that reads and one that writes. Every failure is a BrokerError."""
 
     async def write(self, frame: bytes) -> None: ...
 
@@ -59,11 +59,11 @@ class BrokerRpc(Protocol):
     """Calls and streams to brokers, by address."""
 
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
-        """Raises BrokerRefusal."""
+        """Raises BrokerError."""
 
     def stream(self, address: str, method: str) -> RpcStream: ...
 
-    def answers(self, address: str, method: str, request: bytes) -> RpcStream:
+    def responses(self, address: str, method: str, request: bytes) -> RpcStream:
         """A call with one request and a stream of answers."""
 
     async def close(self) -> None: ...
@@ -86,16 +86,16 @@ class GrpcRpc:
         deadline = time() + timeout_s
         try:
             response: bytes = await self._ask(address, method, request, timeout_s)
-        except BrokerRefusal as refused:
+        except BrokerError as refused:
             left_s = min(PROBE_S, deadline - time())
             own = self._credentials
             if refused.hung_up and (problem := await obstacle(address, own.tls, own.certificate, left_s)):
-                raise BrokerRefusal(UNAVAILABLE, problem, no_broker=True) from None
+                raise BrokerError(UNAVAILABLE, problem, no_broker=True) from None
             if refused.reason != UNSUPPORTED or await self._is_broker(address):
                 raise
         else:
             return response
-        raise BrokerRefusal(
+        raise BrokerError(
             UNAVAILABLE,
             "this is the port of another server, such as a bookie or etcd: name that of a broker, by default "
             f"{BROKER_PORT}: address=`{address}`",
@@ -106,7 +106,7 @@ class GrpcRpc:
         """Whether the server knows a call that every broker knows."""
         try:
             await self._ask(address, BROKER_SERVICE + "Resolve", b"", PROBE_S)
-        except BrokerRefusal as refused:
+        except BrokerError as refused:
             return refused.reason != UNSUPPORTED
         return True
 
@@ -120,7 +120,7 @@ class GrpcRpc:
         token = await _within(timeout_s, source.current())
         try:
             return await self._send(address, method, request, deadline - time(), bearing(token))
-        except BrokerRefusal as refused:
+        except BrokerError as refused:
             if refused.reason != UNAUTHENTICATED:
                 raise
             newer = await _within(deadline - time(), source.instead_of(token))
@@ -142,7 +142,7 @@ class GrpcRpc:
             self._credentials.token,
         )
 
-    def answers(self, address: str, method: str, request: bytes) -> RpcStream:
+    def responses(self, address: str, method: str, request: bytes) -> RpcStream:
         self._channel(address)
         return GrpcStream(
             address,
@@ -173,7 +173,7 @@ class GrpcRpc:
 
 
 async def _within(seconds: float, token: Awaitable[str]) -> str:
-    """Raises BrokerRefusal."""
+    """Raises BrokerError."""
     try:
         async with asyncio.timeout(seconds):
             return await token
@@ -213,7 +213,7 @@ class GrpcStream:
             await self._start()
         try:
             frame = await _outcome(self._call.read(), self._address)
-        except BrokerRefusal as refused:
+        except BrokerError as refused:
             if refused.reason == UNAUTHENTICATED and await self._can_go_on():
                 raise unavailable(refused.message) from None
             raise
@@ -231,7 +231,7 @@ class GrpcStream:
                 await call.code()
 
     async def _start(self) -> None:
-        """Raises BrokerRefusal if the stream is closed."""
+        """Raises BrokerError if the stream is closed."""
         if self._begin is not None and self._source is not None:
             self._token = await self._source.current()
         begin, self._begin = self._begin, None
@@ -248,7 +248,7 @@ class GrpcStream:
 
 
 async def _outcome(work: Awaitable[Any], address: str) -> Any:
-    """The result of a call. Every failure is a BrokerRefusal.
+    """The result of a call. Every failure is a BrokerError.
 
     No error refers to an object of gRPC, not even through its traceback: it may outlive the client, and then gRPC would
     keep running (see `_core/forks.py`).
@@ -269,38 +269,38 @@ async def _outcome(work: Awaitable[Any], address: str) -> Any:
     raise refused
 
 
-def _broken(address: str) -> BrokerRefusal:
+def _broken(address: str) -> BrokerError:
     return unavailable(f"the connection broke: broker=`{address}`")
 
 
-def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerRefusal:
+def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerError:
     """The broker's own error if it sent one, else that of gRPC."""
     sent = error_of(error)
     if sent is not None:
-        return BrokerRefusal.of(sent)
+        return BrokerError.of(sent)
     detail = f"{error.details() or 'no details'}: broker=`{address}` status=`{error.code().name}`"
     match error.code():
         case grpc.StatusCode.UNIMPLEMENTED:
-            return BrokerRefusal(
+            return BrokerError(
                 common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
                 f"the broker is too old for this client and does not know the call: upgrade it to {VERSION}, or use a "
                 f"client of its version: {detail}",
             )
         case grpc.StatusCode.UNAUTHENTICATED:
-            return BrokerRefusal(UNAUTHENTICATED, detail)
+            return BrokerError(UNAUTHENTICATED, detail)
         case grpc.StatusCode.PERMISSION_DENIED:
-            return BrokerRefusal(common_pb2.ERROR_REASON_NOT_AUTHORIZED, detail)
+            return BrokerError(common_pb2.ERROR_REASON_NOT_AUTHORIZED, detail)
         case grpc.StatusCode.INVALID_ARGUMENT:
-            return BrokerRefusal(common_pb2.ERROR_REASON_INVALID_ARGUMENT, detail)
+            return BrokerError(common_pb2.ERROR_REASON_INVALID_ARGUMENT, detail)
         case grpc.StatusCode.DEADLINE_EXCEEDED:
-            return BrokerRefusal(
+            return BrokerError(
                 common_pb2.ERROR_REASON_UNAVAILABLE,
                 "no answer in time, so the call may or may not have been carried out: `magnetar cluster health` shows "
                 f"whether the broker, bookies or the metadata store are missing: {detail}",
                 silence=True,
             )
         case grpc.StatusCode.UNAVAILABLE if spoken := other_protocol(error):
-            return BrokerRefusal(
+            return BrokerError(
                 UNAVAILABLE,
                 f"this port speaks {spoken} instead of gRPC: name a broker's port for clients, by default "
                 f"{BROKER_PORT}, one below that for HTTP: address=`{address}`",
@@ -309,7 +309,7 @@ def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerRefusal:
         case grpc.StatusCode.UNAVAILABLE if "SETTINGS frame" in detail:
             return unavailable(f"a process listens there and does not answer: it hangs, or is not a broker: {detail}")
         case grpc.StatusCode.UNAVAILABLE:
-            return BrokerRefusal(
+            return BrokerError(
                 UNAVAILABLE,
                 f"no broker answers: start one, or connect to another one: {detail}",
                 hung_up=any(words in detail.lower() for words in HUNG_UP),

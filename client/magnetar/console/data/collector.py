@@ -10,7 +10,7 @@ from pathlib import Path
 from magnetar.client import Client
 from magnetar.console.data.history import FINE, TrafficHistory
 from magnetar.console.data.history_clock import now_s
-from magnetar.console.data.query_cache import Answers
+from magnetar.console.data.query_cache import QueryCache
 from magnetar.console.data.saved_history import encoded, write_history
 
 log = logging.getLogger("magnetar.console.collector")
@@ -25,10 +25,10 @@ OLD_S = 300.0
 """A busy cluster is asked less often. Until then its last answer counts as the present one."""
 
 
-async def collect(client: Client, answers: Answers, history: TrafficHistory) -> None:
+async def collect(client: Client, responses: QueryCache, history: TrafficHistory) -> None:
     """Until it is cancelled. Pages get the same answers, so the cluster is asked once."""
     while True:
-        await look(client, answers, history)
+        await look(client, responses, history)
         # In the middle of each step: none is left out, however long a look takes.
         await asyncio.sleep(FINE.step_s - (now_s() - FINE.step_s / 2) % FINE.step_s)
 
@@ -51,12 +51,12 @@ def _save(folder: Path, data: bytes) -> None:
         log.warning("the console cannot save its history: %s", error)
 
 
-async def look(client: Client, answers: Answers, history: TrafficHistory) -> None:
+async def look(client: Client, responses: QueryCache, history: TrafficHistory) -> None:
     admin = client.admin
     traffic, brokers, bookies = await asyncio.gather(
-        answers.get("traffic", lambda: admin.cluster.traffic(count=BUSIEST), FINE.step_s / 2),
-        answers.get("brokers", admin.brokers.list),
-        answers.get("bookies", admin.bookies.list),
+        responses.get("traffic", lambda: admin.cluster.traffic(count=BUSIEST), FINE.step_s / 2),
+        responses.get("brokers", admin.brokers.list),
+        responses.get("bookies", admin.bookies.list),
     )
     if traffic.value is not None and not traffic.problem and traffic.age_s < OLD_S:
         history.add(now_s(), traffic.value)

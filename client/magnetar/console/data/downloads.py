@@ -21,7 +21,7 @@ def in_turn(
 ) -> Callable[[Request], Awaitable[ASGIApp]]:
     """Makes the file and sends it, unless all places are taken."""
 
-    async def answer(request: Request) -> ASGIApp:
+    async def response(request: Request) -> ASGIApp:
         async def send_file(scope: Scope, receive: Receive, send: Send) -> None:
             async with places:
                 await (await file_of(request))(scope, receive, send)
@@ -29,7 +29,7 @@ def in_turn(
         busy = f"{DOWNLOADS_AT_ONCE} downloads run already: try again when one has ended\n"
         return PlainTextResponse(busy, 503) if places.locked() else send_file
 
-    return answer
+    return response
 
 
 def file(lines: Sequence[bytes], name: str) -> Response:

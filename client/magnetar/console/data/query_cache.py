@@ -29,7 +29,7 @@ PATIENT_S = 30.0
 RETRY_S = 5.0
 """After a question that was not answered."""
 
-ANSWERS_MAX = 2_000
+RESPONSES_MAX = 2_000
 """Kept in memory; beyond it, those that were not looked at for longest are dropped."""
 
 log = logging.getLogger("magnetar.console.answers")
@@ -62,11 +62,11 @@ class _Question:
         self.is_outdated = self.is_refused = False
 
 
-class Answers:
-    """Use it within one event loop, and close it there. `answer_s`: for the cluster to answer a question."""
+class QueryCache:
+    """Use it within one event loop, and close it there. `response_s`: for the cluster to answer a question."""
 
-    def __init__(self, answer_s: float, now: Callable[[], float] = time.monotonic) -> None:
-        self._answer_s = answer_s
+    def __init__(self, response_s: float, now: Callable[[], float] = time.monotonic) -> None:
+        self._response_s = response_s
         self._now = now
         self._questions: OrderedDict[Hashable, _Question] = OrderedDict()
         self._slots = asyncio.Semaphore(ASKED_AT_ONCE)
@@ -95,7 +95,7 @@ class Answers:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _ask(self, question: _Question, ask: Callable[[], Awaitable[Any]], every_s: float) -> None:
-        limit_s = max(self._answer_s, every_s) if every_s >= PATIENT_S else self._answer_s
+        limit_s = max(self._response_s, every_s) if every_s >= PATIENT_S else self._response_s
         try:
             async with self._slots:
                 began = self._now()
@@ -123,7 +123,7 @@ class Answers:
             question.due_at, question.is_outdated = self._now() + pause_s, False
 
     def _drop_oldest(self) -> None:
-        while len(self._questions) > ANSWERS_MAX:
+        while len(self._questions) > RESPONSES_MAX:
             key, question = next(iter(self._questions.items()))
             if question.task is not None:
                 return
@@ -135,6 +135,6 @@ class Asking:
     """Who asks, and what was answered. searches, downloads: places for those that read messages."""
 
     client: Client
-    answers: Answers
+    responses: QueryCache
     searches: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(SEARCHES_AT_ONCE))
     downloads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(DOWNLOADS_AT_ONCE))

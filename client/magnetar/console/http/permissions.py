@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Powers:
+class Permissions:
     """changes    False: it only looks
     messages   False: it shows no content of messages
     servers    False: it offers changes of topics alone
@@ -21,10 +21,10 @@ class Powers:
     cluster: bool = True
 
 
-def powers_of(actions: Iterable[str], offered: Powers) -> Powers:
+def permissions_of(actions: Iterable[str], offered: Permissions) -> Permissions:
     """What a person may do who was granted these actions, on any topics, at a console that offers so much."""
     granted = frozenset(actions)
-    return Powers(
+    return Permissions(
         changes=offered.changes and bool(granted - {"view"}),
         messages=offered.messages and not granted.isdisjoint({"consume", "admin"}),
         servers="operate" in granted,

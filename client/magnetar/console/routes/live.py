@@ -1,4 +1,5 @@
-"""The pages that show the present state, and are asked for again and again: they ask the cluster through `Answers`."""
+"""The pages that show the present state, and are asked for again and again: they ask the cluster through
+`QueryCache`."""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ from magnetar.console.data.collector import BUSIEST
 from magnetar.console.data.history import FINE, Resolution, TrafficHistory
 from magnetar.console.data.history_clock import now_s
 from magnetar.console.data.query_cache import Asking, Seen
-from magnetar.console.http.permissions import Powers
+from magnetar.console.http.permissions import Permissions
 from magnetar.console.routes.request import QUERY_LENGTH_MAX, PageOf, topic_of
 from magnetar.console.views.cluster import cluster_page
 from magnetar.console.views.servers import brokers_page, is_full_soon, storage_page
@@ -27,18 +28,18 @@ NAMES_S = 30.0
 class LivePages:
     """What the routes call: they ask the cluster, and pure views make pages of the answers."""
 
-    def __init__(self, own: Asking, shared: Asking, powers: Powers, history: TrafficHistory) -> None:
+    def __init__(self, own: Asking, shared: Asking, permissions: Permissions, history: TrafficHistory) -> None:
         """own: asks about subscriptions. shared: asks about the cluster and its topics."""
         self._history = history
-        self._admin, self._answers = own.client.admin, own.answers
-        self._cluster, self._shared = shared.client.admin, shared.answers
-        self._powers = powers
-        self._may_change_servers = powers.changes and powers.servers
+        self._admin, self._responses = own.client.admin, own.responses
+        self._cluster, self._shared = shared.client.admin, shared.responses
+        self._permissions = permissions
+        self._may_change_servers = permissions.changes and permissions.servers
 
     def routes(self) -> dict[str, PageOf]:
         topic = "/topics/{tenant}/{namespace}/{topic}"
         return {
-            "/": self.cluster if self._powers.cluster else self.topics,
+            "/": self.cluster if self._permissions.cluster else self.topics,
             "/topics": self.topics,
             topic: self.topic,
             f"{topic}/subscriptions/{{subscription}}": self.subscription,
@@ -66,7 +67,7 @@ class LivePages:
         query = request.query_params.get("q", "").strip()[:QUERY_LENGTH_MAX]
         wanted = request.query_params.get("page", "1")
         names = await self._shared.get("topics", self._cluster.topics.list, NAMES_S)
-        traffic = (await self._traffic()).value if self._powers.cluster else None
+        traffic = (await self._traffic()).value if self._permissions.cluster else None
         number = int(wanted) if wanted.isdecimal() and len(wanted) < 10 else 1
         selection = select(names.value or (), query, number, request.query_params.get("order", ""), traffic)
         rows = await asyncio.gather(*map(self._topic_row, selection.names))
@@ -84,8 +85,8 @@ class LivePages:
     async def topic(self, request: Request) -> Page:
         name = topic_of(request)
         row = await self._topic_row(name)
-        actions = [("Messages", messages_path(name))] if self._powers.messages else []
-        if self._powers.changes:
+        actions = [("Messages", messages_path(name))] if self._permissions.messages else []
+        if self._permissions.changes:
             actions += topic_actions(name, row.subscriptions)
         # The history knows all topics: it is shown to who may see this one.
         is_seen = row.topic.value is not None
@@ -94,12 +95,12 @@ class LivePages:
 
     async def subscription(self, request: Request) -> Page:
         topic, name = topic_of(request), request.path_params["subscription"]
-        subscriptions, get = self._admin.subscriptions, self._answers.get
+        subscriptions, get = self._admin.subscriptions, self._responses.get
         described, causes = await asyncio.gather(
             get(("subscription", topic, name), lambda: subscriptions.describe(topic, name, open_only=True)),
             get(("causes", topic, name), lambda: subscriptions.explain(topic, name, open_only=True)),
         )
-        actions = subscription_actions(topic, name) if self._powers.changes else []
+        actions = subscription_actions(topic, name) if self._permissions.changes else []
         is_seen = described.value is not None
         charts = backlog_charts(self._history, topic, name, now_s(), _resolution(request)) if is_seen else []
         return subscription_page(topic, name, described, causes, actions, charts)

@@ -21,7 +21,7 @@ from magnetar.console.http.site import Site
 from magnetar.console.rendering import rendered, static_files
 from magnetar.console.routes.login_throttle import WrongAttempts
 from magnetar.console.routes.request import is_sent_by_this_site
-from magnetar.console.routes.sessions import LOGIN_S, LoginRefused, People, WrongToken
+from magnetar.console.routes.sessions import LOGIN_S, LoginError, People, WrongToken
 from magnetar.console.widgets.form import FormField, PageForm, parsed
 from magnetar.console.widgets.page import Page, Remark, remark
 
@@ -47,7 +47,7 @@ class LoginPages:
         self._people = people
         self._wrong = WrongAttempts(time.monotonic)
         self._static = Starlette(routes=[Mount("/static", static_files())])
-        self._under_way = 0
+        self._in_flight = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
@@ -81,7 +81,7 @@ class LoginPages:
         except (NotAuthenticated, WrongToken):
             self._wrong.add(address)
             return _login_page(request, WRONG_TOKEN, 403)
-        except (LoginRefused, MagnetarError) as error:
+        except (LoginError, MagnetarError) as error:
             return _login_page(request, str(error), 503)
         except TimeoutError:
             return _login_page(request, f"The token did not arrive within {FORM_S:g} s: try again", 408)
@@ -94,13 +94,13 @@ class LoginPages:
 
     async def _entered(self, token: str) -> str:
         """Raises as `People.log_in`."""
-        if self._under_way >= LOGINS_AT_ONCE:
-            raise LoginRefused("many people log in at this moment: try again")
-        self._under_way += 1
+        if self._in_flight >= LOGINS_AT_ONCE:
+            raise LoginError("many people log in at this moment: try again")
+        self._in_flight += 1
         try:
             return await self._people.log_in(token)
         finally:
-            self._under_way -= 1
+            self._in_flight -= 1
 
     async def _log_out(self, request: Request, id: str) -> Response:
         if request.method != "POST" or not is_sent_by_this_site(request):

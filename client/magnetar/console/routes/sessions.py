@@ -19,8 +19,8 @@ from typing import TypeAlias
 from starlette.types import ASGIApp
 
 from magnetar.client import AccessIdentity, Client
-from magnetar.console.data.query_cache import Answers
-from magnetar.console.http.permissions import Powers, powers_of
+from magnetar.console.data.query_cache import QueryCache
+from magnetar.console.http.permissions import Permissions, permissions_of
 
 LOGIN_S = 12 * 3600.0
 IDLE_S = 3600.0
@@ -30,11 +30,11 @@ LOGINS_MAX = 200
 OF_A_PERSON_MAX = 10
 """Logins at a time. A further one ends the oldest."""
 
-RIGHTS_S = 10.0
+PERMISSIONS_S = 10.0
 """Between two questions for a person's rights."""
 
 
-class LoginRefused(Exception):
+class LoginError(Exception):
     """The message has cause and remedy."""
 
 
@@ -49,13 +49,13 @@ class Person:
     principal: str
     client: Client
     patient: Client
-    answers: Answers
+    responses: QueryCache
 
 
 ClientOf: TypeAlias = Callable[[str, bool], Client]
 """For a token; True: for changes, which may take longer."""
 
-PagesOf: TypeAlias = Callable[[Person, Powers], ASGIApp]
+PagesOf: TypeAlias = Callable[[Person, Permissions], ASGIApp]
 
 
 class _Login:
@@ -63,7 +63,7 @@ class _Login:
         self.person = person
         self.stack = stack
         self.began_s = self.used_s = now_s
-        self.powers: Powers | None = None
+        self.permissions: Permissions | None = None
         self.pages: ASGIApp | None = None
 
     def is_over(self, now_s: float) -> bool:
@@ -77,37 +77,37 @@ class People:
         self,
         client_of: ClientOf,
         pages_of: PagesOf,
-        offered: Powers,
-        answer_s: float,
+        offered: Permissions,
+        response_s: float,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
         self._client_of = client_of
         self._pages_of = pages_of
         self._offered = offered
-        self._answer_s = answer_s
+        self._response_s = response_s
         self._now = now
         self._logins: dict[str, _Login] = {}
 
     async def log_in(self, token: str) -> str:
-        """The id of the login, for the cookie. Raises LoginRefused, WrongToken, MagnetarError."""
+        """The id of the login, for the cookie. Raises LoginError, WrongToken, MagnetarError."""
         await self._end_old()
         if len(self._logins) >= LOGINS_MAX:
-            raise LoginRefused(f"{LOGINS_MAX} people are logged in, which is the limit: try again later")
+            raise LoginError(f"{LOGINS_MAX} people are logged in, which is the limit: try again later")
         async with AsyncExitStack() as stack:
             client, patient = [
                 await stack.enter_async_context(self._client_of(token, is_patient)) for is_patient in (False, True)
             ]
             identity = await client.admin.access.whoami()
             if identity.mode != "enforce":
-                raise LoginRefused(
+                raise LoginError(
                     "the cluster does not check tokens, so a login would prove nothing: an administrator can change "
                     "that with `magnetar access mode enforce`"
                 )
             if identity.principal == "anonymous":
                 raise WrongToken
-            answers = Answers(self._answer_s)
-            stack.push_async_callback(answers.close)
-            login = _Login(Person(identity.principal, client, patient, answers), stack.pop_all(), self._now())
+            responses = QueryCache(self._response_s)
+            stack.push_async_callback(responses.close)
+            login = _Login(Person(identity.principal, client, patient, responses), stack.pop_all(), self._now())
         self._current(login, identity)
         id = secrets.token_urlsafe(32)
         self._logins[id] = login
@@ -122,7 +122,7 @@ class People:
             return None
         login.used_s = self._now()
         person = login.person
-        identity = await person.answers.get("whoami", person.client.admin.access.whoami, RIGHTS_S)
+        identity = await person.responses.get("whoami", person.client.admin.access.whoami, PERMISSIONS_S)
         found = identity.value
         # Unless access is enforced, a caller with a revoked token is an anonymous one, who may do everything.
         is_unproven = found is not None and (found.mode, found.principal) != ("enforce", person.principal)
@@ -133,9 +133,9 @@ class People:
         return login.pages if found is None else self._current(login, found)
 
     def _current(self, login: _Login, identity: AccessIdentity) -> ASGIApp:
-        powers = powers_of((action for grant in identity.grants for action in grant.actions), self._offered)
-        if login.pages is None or powers != login.powers:
-            login.powers, login.pages = powers, self._pages_of(login.person, powers)
+        permissions = permissions_of((action for grant in identity.grants for action in grant.actions), self._offered)
+        if login.pages is None or permissions != login.permissions:
+            login.permissions, login.pages = permissions, self._pages_of(login.person, permissions)
         return login.pages
 
     async def log_out(self, id: str) -> None:

@@ -14,12 +14,12 @@ if TYPE_CHECKING:
 ASKING = "Asking the cluster ..."
 
 
-def missing(answers: Iterable[Seen[Any]]) -> list[Remark]:
+def missing(responses: Iterable[Seen[Any]]) -> list[Remark]:
     """One line for each reason why there is no answer, or only an old one."""
     found: dict[str, float] = {}
-    for answer in answers:
-        if answer.problem:
-            found[answer.problem] = max(found.get(answer.problem, 0.0), answer.age_s)
+    for response in responses:
+        if response.problem:
+            found[response.problem] = max(found.get(response.problem, 0.0), response.age_s)
     return [remark("bad", problem + _since(age_s)) for problem, age_s in found.items()]
 
 
@@ -27,10 +27,10 @@ def _since(age_s: float) -> str:
     return f" (shown as of {human_seconds(age_s)} ago)" if age_s else ""
 
 
-def empty(answer: Seen[Any], text: str) -> str:
+def empty(response: Seen[Any], text: str) -> str:
     """What to show in place of no rows."""
-    if answer.value is not None:
+    if response.value is not None:
         return text
-    if answer.is_refused:
+    if response.is_refused:
         return "Your token does not show it."
-    return "No answer." if answer.problem else ASKING
+    return "No answer." if response.problem else ASKING

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 ROWS_MAX = 200
 """Shards or consumers; the command has all."""
 
-CUTS_MAX = 10
+RESHARDS_MAX = 10
 SLOTS = 65536
 
 
@@ -138,7 +138,7 @@ def _shard(shard: ShardDescription) -> Sequence[Cell]:
 def _cuts(cuts: Sequence[PastCut]) -> list[Section]:
     if not cuts:
         return []
-    newest = cuts[: -CUTS_MAX - 1 : -1]
+    newest = cuts[: -RESHARDS_MAX - 1 : -1]
     return [Section("Splits and merges", ("time (UTC)", "change", "reason"), [_cut(cut) for cut in newest])]
 
 

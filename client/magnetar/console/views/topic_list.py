@@ -75,14 +75,14 @@ def topics_page(
     traffic: ClusterTraffic | None = None,
 ) -> Page:
     """traffic: None: it is not known, or must not be shown."""
-    answers = [names, *(answer for row in details.values() for answer in (row.topic, row.subscriptions))]
+    responses = [names, *(response for row in details.values() for response in (row.topic, row.subscriptions))]
     rates = None if traffic is None else {one.topic: one for one in traffic.topics}
     none = f"No topic has {query} in its name." if query else "There is no topic. The first message creates one."
     return Page(
         "Topics",
         summary=number_of(selection.matches, "topic") if names.value is not None else "",
         actions=_orders(selection, query) if traffic is not None and selection.matches > 1 else (),
-        remarks=missing(answers),
+        remarks=missing(responses),
         sections=[
             Section(
                 "",

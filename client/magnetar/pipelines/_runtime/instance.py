@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from magnetar.client import EARLIEST, Client, Message
 from magnetar.pipelines._model.functions import StepFailed
-from magnetar.pipelines._runtime.outage_monitor import AnswerWatch
+from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.publishing import Publishing
 from magnetar.pipelines._runtime.removed_steps import (
     drop_steps,
@@ -60,7 +60,7 @@ class PipelineInstance:
         pipeline: Pipeline,
         options: RunOptions,
         statistics: RunStatistics,
-        waiting: AnswerWatch,
+        waiting: OutageMonitor,
         stack: AsyncExitStack,
     ) -> None:
         self._options = options

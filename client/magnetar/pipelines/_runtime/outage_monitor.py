@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 
-ANSWER_S = 3.0
+RESPONSE_S = 3.0
 """A cluster that has answered nothing for so long is away. It needs milliseconds."""
 
 CLOSE_S = 1.0
@@ -22,7 +22,7 @@ REPORT_S = 60.0
 LOOK_S = 0.2
 
 
-class AnswerWatch:
+class OutageMonitor:
     """What a run waits for, and since when.
 
     what     what is true when the cluster has answered; empty: the run waits for nothing that the cluster does
@@ -33,7 +33,7 @@ class AnswerWatch:
         self._report = report
         self.what = ""
         self._answered_at = time.monotonic()
-        self._answer_s = ANSWER_S
+        self._response_s = RESPONSE_S
         self._is_reported = False
         self._reported_at = -REPORT_S
 
@@ -44,11 +44,11 @@ class AnswerWatch:
         yield
         self.answered()
 
-    def begin(self, what: str, answer_s: float | None = None) -> None:
+    def begin(self, what: str, response_s: float | None = None) -> None:
         """From now on the cluster has to answer, within this time."""
         if not self.what:
             self._answered_at = time.monotonic()
-        self.what, self._answer_s = what, ANSWER_S if answer_s is None else answer_s
+        self.what, self._response_s = what, RESPONSE_S if response_s is None else response_s
 
     def progressed(self) -> None:
         """It has answered in part, and what is waited for goes on."""
@@ -67,15 +67,15 @@ class AnswerWatch:
             self._report(f"waiting for the cluster: {error}")
 
     @property
-    def _is_away(self) -> bool:
-        return bool(self.what) and time.monotonic() - self._answered_at >= self._answer_s
+    def _is_unavailable(self) -> bool:
+        return bool(self.what) and time.monotonic() - self._answered_at >= self._response_s
 
     async def run(self, work: Coroutine[None, None, None], is_ending: Callable[[], bool]) -> bool:
         """Do the work. False: it ended before, since the run ends and the cluster is away."""
         task, is_cut = asyncio.create_task(work), False
         try:
             while not (await asyncio.wait([task], timeout=LOOK_S))[0]:
-                if not self._is_away:
+                if not self._is_unavailable:
                     continue
                 if not self._is_reported:
                     self._is_reported = True

@@ -13,12 +13,12 @@ from typing import Any
 
 from magnetar.client import Client, InvalidArgument, Producer
 from magnetar.client.message import from_microseconds
-from magnetar.pipelines._runtime.outage_monitor import AnswerWatch
+from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.sink_writer import SinkWriter
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import confirm, is_sink, results_waiting, unconfirmed
 from magnetar.pipelines._state.result_columns import ResultColumns
-from magnetar.pipelines._state.store import AWAY, PIPELINE, RESULTS, PipelineState, targets_away
+from magnetar.pipelines._state.store import AWAY, PIPELINE, RESULTS, PipelineState, targets_unavailable
 from magnetar.pipelines.pipeline import Pipeline
 
 PUBLISHED_BYTES = 16 << 20
@@ -54,7 +54,7 @@ class Publishing:
         stack: AsyncExitStack,
         report: Callable[[str], None],
         ends: Callable[[], bool],
-        waiting: AnswerWatch,
+        waiting: OutageMonitor,
     ) -> None:
         self._client, self._writer, self._state, self._stack = client, writer, state, stack
         self._report, self._ends, self._waiting = report, ends, waiting
@@ -83,22 +83,22 @@ class Publishing:
                 )
 
     async def open(self, commit: Callable[[], Awaitable[None]]) -> None:
-        """Ask databases and lakes what they have. While one is away, it commits that and waits. Raises SinkRefused."""
+        """Ask databases and lakes what they have. While one is away, it commits that and waits. Raises SinkRejected."""
         self._stack.push_async_callback(self._cancel)
         for writer in self._sinks:
             self._stack.push_async_callback(writer.close)
             await writer.open(commit)
 
     def note_arrivals(self) -> None:
-        """Note which writes have ended, and which targets are away. Raises SinkRefused, and what a producer raises."""
+        """Note which writes have ended, and which targets are away. Raises SinkRejected, and what a producer raises."""
         if self._sending is not None and self._sending.done():
             task, self._sending = self._sending, None
             for target, numbers in task.result().items():
                 confirm(self._state, target, numbers)
         for writer in self._sinks:
             writer.note_arrivals()
-        away = [writer.sink.name for writer in self._sinks if writer.is_away]
-        if away != targets_away(self._state):
+        away = [writer.sink.name for writer in self._sinks if writer.is_unavailable]
+        if away != targets_unavailable(self._state):
             self._state.put(PIPELINE, AWAY, StateRow(json.dumps(away).encode()) if away else None)
 
     async def arrived(self) -> None:
@@ -160,7 +160,7 @@ class Publishing:
         await self._wait(self._sinks, timeout_s)
 
     async def _wait(self, writers: Sequence[SinkWriter], timeout_s: float) -> None:
-        """For their writes, and note those that have ended. Raises SinkRefused."""
+        """For their writes, and note those that have ended. Raises SinkRejected."""
         if writes := [writer.task for writer in writers if writer.task is not None]:
             await asyncio.wait(writes, timeout=timeout_s)
             self.note_arrivals()

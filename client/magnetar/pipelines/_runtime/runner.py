@@ -17,7 +17,7 @@ from magnetar.client import (
     RetriableError,
 )
 from magnetar.pipelines._runtime.instance import PipelineInstance
-from magnetar.pipelines._runtime.outage_monitor import CLOSE_S, AnswerWatch
+from magnetar.pipelines._runtime.outage_monitor import CLOSE_S, OutageMonitor
 from magnetar.pipelines._runtime.run_state import RunOptions, RunStatistics
 from magnetar.pipelines._runtime.steps import RESULTS, ROWS
 from magnetar.pipelines._state.changelog import create_state_topic, is_running
@@ -60,7 +60,7 @@ class PipelineRun:
         self.pipeline = pipeline
         self.options = RunOptions(start=start, drop=drop, memory=memory, wait=wait, report=report)
         self.statistics = RunStatistics()
-        self.waiting = AnswerWatch(report)
+        self.waiting = OutageMonitor(report)
 
     @property
     def rows(self) -> int:

@@ -18,7 +18,7 @@ from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import confirm, last_number, set_last_number
 from magnetar.pipelines._state.result_columns import ResultColumns, to_table
 from magnetar.pipelines._state.store import RESULTS, PipelineState
-from magnetar.pipelines.sinks import Conflict, Sink, SinkAway, SinkRefused
+from magnetar.pipelines.sinks import Conflict, Sink, SinkRejected, SinkUnavailable
 
 WRITE_BYTES_MAX = 128 << 20
 """Bytes of results in one write. A lake gets them before its pause is over."""
@@ -38,7 +38,7 @@ class SinkWriter:
     """For the instance that runs the pipeline. All but the write itself happens between its groups of rows.
 
     has         number of the last result that the target has
-    is_away     the last attempt to reach the target has failed
+    is_unavailable     the last attempt to reach the target has failed
     is_ending   whether the pipeline ends: then a target that is away is not waited for
     task        the write that is under way
     _counted    the last number whose size is in `pending_bytes`
@@ -55,7 +55,7 @@ class SinkWriter:
     ) -> None:
         self.sink = sink
         self.has = 0
-        self.is_away = False
+        self.is_unavailable = False
         self.pending_bytes = 0
         self._is_ending = is_ending
         self._writer, self._state, self._columns, self._report = writer, state, columns, report
@@ -78,16 +78,16 @@ class SinkWriter:
     def is_full(self) -> bool:
         return self.pending_bytes > PENDING_BYTES_MAX
 
-    async def open(self, when_away: Callable[[], Awaitable[None]]) -> None:
+    async def open(self, when_unavailable: Callable[[], Awaitable[None]]) -> None:
         """Ask the target for its last number, behind which results are numbered. Waits while it is away.
 
-        Raises SinkRefused.
+        Raises SinkRejected.
         """
         name = self.sink.name
         given = last_number(self._state, name)
         known = min(map(int, self._rows), default=given + 1) - 1
         self.has = self._counted = known
-        has = await self._ask(when_away)
+        has = await self._ask(when_unavailable)
         if has is None:
             return
         if has > given:  # The pipeline knows this table by another name, such as another path.
@@ -98,7 +98,7 @@ class SinkWriter:
         self._note(has)
 
     def note_arrivals(self) -> None:
-        """Note what has been written. Raises SinkRefused."""
+        """Note what has been written. Raises SinkRejected."""
         if self.task is not None and self.task.done():
             task, self.task = self.task, None
             self._note(task.result())
@@ -143,12 +143,12 @@ class SinkWriter:
         return found
 
     async def _write(self, results: list[tuple[int, StateRow]]) -> int:
-        """Returns the number of the last result that the target has then. Raises SinkRefused."""
+        """Returns the number of the last result that the target has then. Raises SinkRejected."""
         types, last, has = dict(self._columns.types(self.sink.name)), results[-1][0], self.has
         while has < last:
             try:
                 await asyncio.to_thread(self._write_once, types, has, results)
-                self._pauses, self.is_away = 1, False
+                self._pauses, self.is_unavailable = 1, False
                 return last
             except Conflict:
                 found = await self._ask()
@@ -158,8 +158,8 @@ class SinkWriter:
                     await asyncio.sleep(random.uniform(0, RETRY_S))
                 self._look_for_gap(found, has)
                 has = found
-            except SinkAway as error:
-                self.is_away = True
+            except SinkUnavailable as error:
+                self.is_unavailable = True
                 if not await self._wait(error):
                     break
         return has
@@ -168,8 +168,8 @@ class SinkWriter:
         try:
             rows = self._table(types, [row.value for number, row in results if number > has])
             self.sink.write(self._writer, has, results[-1][0], rows)
-        except SinkRefused as error:  # Each start would end with it.
-            raise SinkRefused(
+        except SinkRejected as error:  # Each start would end with it.
+            raise SinkRejected(
                 f"{error}; change the table, or delete the results that wait: --drop '{self.sink.name}'"
             ) from None
 
@@ -177,7 +177,7 @@ class SinkWriter:
         try:
             return to_table(types, rows)
         except ValueError as error:
-            raise SinkRefused(f"{self.sink.name}: {error}") from None
+            raise SinkRejected(f"{self.sink.name}: {error}") from None
 
     def _look_for_gap(self, has: int, known: int) -> None:
         if has < known:
@@ -186,23 +186,23 @@ class SinkWriter:
                 f"they were dropped, or it was emptied, restored or replaced"
             )
 
-    async def _ask(self, when_away: Callable[[], Awaitable[None]] | None = None) -> int | None:
+    async def _ask(self, when_unavailable: Callable[[], Awaitable[None]] | None = None) -> int | None:
         """The number of the last result that the target has; None: the pipeline ends, and the target is away."""
         while True:
             try:
                 has = await asyncio.to_thread(self.sink.last, self._writer)
-                self.is_away = False
+                self.is_unavailable = False
                 return has
             except Conflict:
                 await asyncio.sleep(random.uniform(0, RETRY_S))
-            except SinkAway as error:
-                self.is_away = True
-                if when_away is not None:
-                    await when_away()
+            except SinkUnavailable as error:
+                self.is_unavailable = True
+                if when_unavailable is not None:
+                    await when_unavailable()
                 if not await self._wait(error):
                     return None
 
-    async def _wait(self, error: SinkAway) -> bool:
+    async def _wait(self, error: SinkUnavailable) -> bool:
         """False: the pipeline ends."""
         if self._is_ending():
             return False

@@ -18,11 +18,11 @@ from magnetar.client import (
     StreamConsumer,
 )
 from magnetar.client._admin.results import CursorDescription
-from magnetar.client._consumer.topic_consumer import Intake
-from magnetar.client.consumer import intake_of
+from magnetar.client._consumer.topic_consumer import TopicConsumer
+from magnetar.client.consumer import topic_consumer_of
 from magnetar.client.positions import ReceivedShard
 from magnetar.pipelines._runtime.end_offsets import KnownEnds
-from magnetar.pipelines._runtime.outage_monitor import AnswerWatch
+from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.steps import StepsOfRun
 from magnetar.pipelines._state.cursors import describe_all_shards
 
@@ -41,7 +41,7 @@ class PipelineSources:
     """
 
     def __init__(
-        self, client: Client, subscription: str, steps: StepsOfRun, waiting: AnswerWatch, stack: AsyncExitStack
+        self, client: Client, subscription: str, steps: StepsOfRun, waiting: OutageMonitor, stack: AsyncExitStack
     ) -> None:
         self._client, self._subscription, self._steps = client, subscription, steps
         self._waiting, self._stack = waiting, stack
@@ -79,12 +79,12 @@ class PipelineSources:
     def look(self) -> None:
         """Note which shards the topics have, and which of them are read to their ends."""
         self.looked_at = time.monotonic()
-        self._steps.layout({intake.topic: self._received(intake) for intake in self._intakes})
+        self._steps.layout({topic_consumer.topic: self._received(topic_consumer) for topic_consumer in self._intakes})
 
-    def _received(self, intake: Intake) -> dict[int, ReceivedShard]:
+    def _received(self, topic_consumer: TopicConsumer) -> dict[int, ReceivedShard]:
         return {
-            shard: one._replace(at_end=one.at_end and not self._ends.has_more((intake.topic, shard)))
-            for shard, one in intake.received().items()
+            shard: one._replace(at_end=one.at_end and not self._ends.has_more((topic_consumer.topic, shard)))
+            for shard, one in topic_consumer.received().items()
         }
 
     @property
@@ -93,19 +93,25 @@ class PipelineSources:
         return self._ends.known_at
 
     @property
-    def _intakes(self) -> list[Intake]:
-        return [intake for source in set(self._sources.values()) for intake in intake_of(source).by_topic]
+    def _intakes(self) -> list[TopicConsumer]:
+        return [
+            topic_consumer
+            for source in set(self._sources.values())
+            for topic_consumer in topic_consumer_of(source).by_topic
+        ]
 
     def _is_reached(self) -> bool:
         """Whether all shards are open, and the cluster answers how far they go, which it is asked now and then."""
         now = time.monotonic()
         if self._counting.done():
-            answers = self._counting.result()
+            responses = self._counting.result()
             if now - self._counted_at >= COUNT_S:
                 self._counted_at, self._counting = now, asyncio.create_task(self._count_behind())
         else:
-            answers = now - self._counted_at < COUNT_S
-        return answers and all(feed.is_open for intake in self._intakes for feed in intake.feeds.values())
+            responses = now - self._counted_at < COUNT_S
+        return responses and all(
+            fetcher.is_open for topic_consumer in self._intakes for fetcher in topic_consumer.fetchers.values()
+        )
 
     def ack(self, topic: str, id: MessageId) -> None:
         """No start needs the shard up to this message again."""

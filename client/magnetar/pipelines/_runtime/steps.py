@@ -212,11 +212,11 @@ class StepsOfRun:
 
     def _query(self, topic: str, rows: Sequence[InputRow], results: dict[str, list[StepResult]]) -> None:
         assert self.queries is not None
-        answers = self.queries.handle(topic, rows)
-        for target, some in answers.results:
+        responses = self.queries.handle(topic, rows)
+        for target, some in responses.results:
             results.setdefault(target, []).extend(some)
-        self._count(LATE_ROWS, answers.late)
-        for index, reason in answers.dead:
+        self._count(LATE_ROWS, responses.late)
+        for index, reason in responses.dead:
             letter = self._letter(topic, rows[index], reason)
             results.setdefault(self._pipeline.dead_letters_of(topic), []).append(letter)
 

@@ -58,7 +58,7 @@ _NOT_OF_A_ROW = (duckdb.OperationalError, duckdb.FatalException, duckdb.BinderEx
 """Memory or disk are full, or the query does not fit the columns: all rows would be dead letters."""
 
 
-class QueryAnswers(NamedTuple):
+class QueryResults(NamedTuple):
     """What became of some rows.
 
     results   of each step's target
@@ -91,7 +91,7 @@ class Queries:
         try:
             self.windows = [WindowStep(step, state, self._connection, results) for step in with_windows]
         except duckdb.OutOfMemoryException:
-            raise _no_room(memory) from None
+            raise _no_capacity(memory) from None
         self._columns: dict[str, TopicColumns] = {}
         self._stored: set[str] = set()
         """Topics whose columns are those of an earlier start. Their next rows may have new ones."""
@@ -162,7 +162,7 @@ class Queries:
         self._check(topic)
         return True
 
-    def handle(self, topic: str, rows: Sequence[InputRow]) -> QueryAnswers:
+    def handle(self, topic: str, rows: Sequence[InputRow]) -> QueryResults:
         """The results of these rows, in their order. Raises StepFailed; then the state has changed in part."""
         if topic in self._stored:
             self._stored.remove(topic)
@@ -173,16 +173,16 @@ class Queries:
             self._check(topic)
         columns = self._columns[topic]
         if topic in self._tables:
-            return QueryAnswers([], self._change(topic, columns, rows))
+            return QueryResults([], self._change(topic, columns, rows))
         rows = RowGroup.of(rows)
         table, unfit = to_rows(columns, rows)
         self._keep(topic, columns.widened_by(table))
         reasons = {index: reason for step in self.windows for index, reason in step.add(topic, table, rows)}
-        results = self._answers(topic, table, rows, reasons)
+        results = self._responses(topic, table, rows, reasons)
         reasons |= dict(unfit)
         dead = [(index, reason) for index, reason in sorted(reasons.items()) if rows.is_new[index]]
         late = sum(reason == LATE for _, reason in dead)
-        return QueryAnswers(results, dead, late)
+        return QueryResults(results, dead, late)
 
     def _change(self, topic: str, columns: TopicColumns, rows: Sequence[InputRow]) -> list[tuple[int, str]]:
         """New rows of a table. Those that come again would undo later ones. Returns index and reason of unfit ones."""
@@ -194,17 +194,17 @@ class Queries:
         reasons = {index: reason for step in self.windows for index, reason in step.change(topic, versions, new)}
         return [(places[index], reason) for index, reason in sorted((reasons | dict(unfit)).items())]
 
-    def _answers(
+    def _responses(
         self, topic: str, table: pa.Table, rows: RowGroup, dead: dict[int, str]
     ) -> list[tuple[str, list[StepResult]]]:
-        """Results of the queries that work row by row. dead: as in `_Query.answer`."""
+        """Results of the queries that work row by row. dead: as in `_Query.response`."""
         queries = [query for query in self._steps if topic in query.streams]
         if not queries:
             return []
         if not all(rows.is_new):
             table = table.filter(pa.array(rows.is_new, pa.bool_()).take(table[INDEX]))
         name = self._inputs[topic].name
-        results = [(one.step.target, one.answer(name, table, rows, dead)) for one in queries if len(table)]
+        results = [(one.step.target, one.response(name, table, rows, dead)) for one in queries if len(table)]
         self._connection.register(name, table.slice(0, 0).drop_columns([TIME]))
         return results
 
@@ -269,13 +269,13 @@ def _connect(memory: str | None) -> duckdb.DuckDBPyConnection:
         number, unit = limit.split()
         connection.execute("SET GLOBAL max_temp_directory_size = ?", [f"{10 * float(number)}{unit}"])
     except duckdb.OutOfMemoryException:
-        raise _no_room(memory) from None
+        raise _no_capacity(memory) from None
     except duckdb.Error:
         raise InvalidArgument(f"a size is written such as 500MB or 2GB: memory=`{memory}`") from None
     return connection
 
 
-def _no_room(memory: str | None) -> InvalidArgument:
+def _no_capacity(memory: str | None) -> InvalidArgument:
     return InvalidArgument(f"queries need more memory: --memory gives more: memory=`{memory}`")
 
 
@@ -310,7 +310,7 @@ class _Query:
         found = self._connection.sql(self._text)
         return [(name, str(type)) for name, type in zip(found.columns, found.types, strict=True) if name != INDEX]
 
-    def answer(self, name: str, table: pa.Table, rows: Sequence[InputRow], dead: dict[int, str]) -> list[StepResult]:
+    def response(self, name: str, table: pa.Table, rows: Sequence[InputRow], dead: dict[int, str]) -> list[StepResult]:
         """The results of these rows of a stream. Raises StepFailed, which names a row.
 
         dead   gets index and reason of the rows that fail, if the step makes dead letters of them
@@ -329,8 +329,8 @@ class _Query:
             if len(table) > 1:  # Which row is it?
                 half = len(table) // 2
                 return [
-                    *self.answer(name, table.slice(0, half), rows, dead),
-                    *self.answer(name, table.slice(half), rows, dead),
+                    *self.response(name, table.slice(0, half), rows, dead),
+                    *self.response(name, table.slice(half), rows, dead),
                 ]
             index, reason = table[INDEX][0].as_py(), explained(error, self.step, self._columns)
             if self.step.errors == "stop" or isinstance(error, _NOT_OF_A_ROW):

@@ -108,7 +108,7 @@ class OpenRows:
         try:
             return self._connection.execute(statement).fetchall()
         except (duckdb.OutOfMemoryException, duckdb.TransactionException) as error:
-            raise no_room(self._step, error) from None
+            raise no_capacity(self._step, error) from None
 
     def ends(self, closed_us: int) -> list[int]:
         """The ends of all windows that are open and have rows."""
@@ -153,7 +153,7 @@ class OpenRows:
             self._rows_max = max(GARBAGE_ROWS_MIN, 2 * self._rows)
 
 
-def no_room(step: str, error: Exception) -> StepFailed:
+def no_capacity(step: str, error: Exception) -> StepFailed:
     return StepFailed(
         f"open windows need more room: --memory gives more, and a shorter `every`, `over` or `late` needs less: "
         f"{first_line(error)}: step=`{step}`"

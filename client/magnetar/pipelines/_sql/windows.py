@@ -28,7 +28,7 @@ from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._model.value_types import quoted
 from magnetar.pipelines._sql.table_versions import TableVersions
 from magnetar.pipelines._sql.watermark import StepWatermarks
-from magnetar.pipelines._sql.window_buffer import AFTER, WINDOW, OpenRows, first_line, no_room
+from magnetar.pipelines._sql.window_buffer import AFTER, WINDOW, OpenRows, first_line, no_capacity
 from magnetar.pipelines._sql.window_order import read_order
 
 WINDOWS_AT_ONCE = 1000
@@ -167,7 +167,7 @@ class Windows:
                 relation = self._connection.sql(self._query)
                 found.append(relation.to_arrow_table())
             except duckdb.OutOfMemoryException as error:
-                raise no_room(self._step, error) from None
+                raise no_capacity(self._step, error) from None
             except duckdb.Error as error:
                 start = from_microseconds(end - self.marks.size.over_us).isoformat()
                 raise StepFailed(f"{first_line(error)}: step=`{self._step}` window_start=`{start}`") from None

@@ -31,7 +31,7 @@ class StateFull(MagnetarError):
     """The state of a pipeline has no room."""
 
 
-def _no_room(error: sqlite3.OperationalError) -> StateFull:
+def _no_capacity(error: sqlite3.OperationalError) -> StateFull:
     return StateFull(f"the state does not fit into the folder for temporary files, TMPDIR: {error}")
 
 
@@ -52,7 +52,7 @@ class StateFile:
         try:
             return self._connection.execute(statement, values)
         except sqlite3.OperationalError as error:
-            raise _no_room(error) from None
+            raise _no_capacity(error) from None
 
     def fill(self, space: str, rows: Iterable[tuple[str, StateRow, int | None]]) -> None:
         """New rows, each with its key and age, in the order of their keys. Raises StateFull."""
@@ -60,7 +60,7 @@ class StateFile:
         try:
             self._connection.executemany("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?)", values)
         except sqlite3.OperationalError as error:
-            raise _no_room(error) from None
+            raise _no_capacity(error) from None
 
     def empty(self, space: str) -> None:
         self.run("DELETE FROM rows WHERE space = ?", space)

@@ -122,14 +122,14 @@ class PipelineState:
         """What the next commit stores. In a long log, the oldest rows are among it, so that its beginning can go."""
         changes = [(space, key, self.rows(space).get(key)) for space, key in self._changed]
         if self._log_bytes > max(LOG_BYTES_MIN, 2 * self.living_bytes):
-            room = _size_of(changes) + self._bytes_beside_rows
+            capacity = _size_of(changes) + self._bytes_beside_rows
             for _, (space, key) in self._by_age():
-                if room <= 0:
+                if capacity <= 0:
                     break
                 if (space, key) not in self._changed:
                     row = self.rows(space)[key]
                     changes.append((space, key, row))
-                    room -= row.size_bytes
+                    capacity -= row.size_bytes
         self._changed = {}
         return changes
 
@@ -237,7 +237,7 @@ def topics_in(state: PipelineState, kind: str = "topics") -> list[str]:
     return [] if row is None else json.loads(row.value)
 
 
-def targets_away(state: PipelineState) -> list[str]:
+def targets_unavailable(state: PipelineState) -> list[str]:
     """The databases and lakes that the instance could not reach when it committed last."""
     row = state.rows(PIPELINE).get(AWAY)
     return [] if row is None else json.loads(row.value)

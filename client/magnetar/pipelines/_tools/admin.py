@@ -33,7 +33,7 @@ from magnetar.pipelines._state.store import (
     PipelineState,
     generation_in,
     names_in,
-    targets_away,
+    targets_unavailable,
     topics_in,
 )
 from magnetar.pipelines._state.summary import StateSummary
@@ -86,7 +86,7 @@ async def describe_pipeline(client: Client, name: str) -> PipelineSummary:
     summary = await _summary_of(client, name)
     state, is_run = summary.state(), await is_running(client, name)
     lag, waiting_for = await _lag(client, name, state)
-    if away := targets_away(state):
+    if away := targets_unavailable(state):
         waiting_for = tuple(f"{target}: it is away, locked or full; the pipeline's log says why" for target in away)
     return PipelineSummary(
         name,

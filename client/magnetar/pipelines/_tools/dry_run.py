@@ -20,7 +20,7 @@ LATER_S = 1e9
 """After this time all windows have closed."""
 
 
-class Rehearsal:
+class DryRun:
     """A pipeline that begins with empty state, and stores nothing."""
 
     def __init__(self, pipeline: Pipeline) -> None:
@@ -61,9 +61,9 @@ class Rehearsal:
                     found += self._call(step, row)
         if self._queries and topic in self._queries.topics:
             self._layout(topic, {row.shard for row in rows})
-            answers = self._queries.handle(topic, rows)
-            found += [(target, result) for target, results in answers.results for result in results]
-            found += [(self._pipeline.dead_letters_of(topic), _letter(rows[index])) for index, _ in answers.dead]
+            responses = self._queries.handle(topic, rows)
+            found += [(target, result) for target, results in responses.results for result in results]
+            found += [(self._pipeline.dead_letters_of(topic), _letter(rows[index])) for index, _ in responses.dead]
         return found
 
     def close_windows(self) -> list[tuple[str, StepResult]]:

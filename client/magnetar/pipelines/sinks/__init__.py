@@ -25,11 +25,11 @@ class Conflict(MagnetarError):
     """Another write was faster. Nothing was written: ask for the last number again."""
 
 
-class SinkAway(MagnetarError):
+class SinkUnavailable(MagnetarError):
     """The target does not answer, is locked or full. The same write succeeds later, or it has succeeded already."""
 
 
-class SinkRefused(MagnetarError):
+class SinkRejected(MagnetarError):
     """The target does not take these rows, and waiting does not change that. Nothing was written."""
 
 
@@ -53,10 +53,11 @@ class Sink(Protocol):
     def widens(self) -> bool: ...
 
     def last(self, writer: str) -> int:
-        """Number of the last result that the target has from this writer; 0: none. Raises SinkAway, SinkRefused."""
+        """Number of the last result that the target has from this writer; 0: none. Raises SinkUnavailable,
+        SinkRejected."""
 
     def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
         """Store the rows up to the number `last`, all or none, and only while the target is at `after`.
 
-        The table is made, and gets new columns, as the rows need them. Raises Conflict, SinkAway, SinkRefused.
+        The table is made, and gets new columns, as the rows need them. Raises Conflict, SinkUnavailable, SinkRejected.
         """

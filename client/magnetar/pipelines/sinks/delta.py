@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkAway, SinkRefused
+from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkUnavailable
 from magnetar.pipelines.sinks.fitting import fitted, in_utc, newest, one_line
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ class Delta:
             from deltalake import DeltaTable
             from deltalake.exceptions import TableNotFoundError
         except ImportError:
-            raise SinkRefused("Delta() needs deltalake: pip install 'magnetar[delta]'") from None
+            raise SinkRejected("Delta() needs deltalake: pip install 'magnetar[delta]'") from None
         try:
             return DeltaTable(self._uri)
         except TableNotFoundError:
@@ -100,7 +100,7 @@ class Delta:
 
     def _failure(self, error: Exception) -> Exception:
         """The library raises plain exceptions, too."""
-        if isinstance(error, (Conflict, SinkRefused)):
+        if isinstance(error, (Conflict, SinkRejected)):
             return error
         from deltalake.exceptions import CommitFailedError, DeltaError, DeltaProtocolError, SchemaMismatchError
 
@@ -108,9 +108,9 @@ class Delta:
             case CommitFailedError() if _FASTER.match(str(error)):
                 return Conflict(f"another write was faster: {self.name}")
             case CommitFailedError() if _REFUSED.search(str(error)):
-                return SinkRefused(f"{self.name}: {one_line(error)}")
+                return SinkRejected(f"{self.name}: {one_line(error)}")
             case DeltaProtocolError() | SchemaMismatchError():
-                return SinkRefused(f"{self.name}: {one_line(error)}")
+                return SinkRejected(f"{self.name}: {one_line(error)}")
             case OSError() | DeltaError():
-                return SinkAway(f"{self.name}: {one_line(error)}")
-        return SinkRefused(f"{self.name}: {one_line(error)}")
+                return SinkUnavailable(f"{self.name}: {one_line(error)}")
+        return SinkRejected(f"{self.name}: {one_line(error)}")

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
-from magnetar.pipelines.sinks import JSON_TYPE, Conflict, SinkAway, SinkRefused
+from magnetar.pipelines.sinks import JSON_TYPE, Conflict, SinkRejected, SinkUnavailable
 from magnetar.pipelines.sinks.fitting import fitted, newest, one_line, quoted, quoted_table
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ class DuckDB:
         try:
             import duckdb
         except ImportError:
-            raise SinkRefused("DuckDB() needs duckdb: pip install 'magnetar[pipelines]'") from None
+            raise SinkRejected("DuckDB() needs duckdb: pip install 'magnetar[pipelines]'") from None
         try:
             with _one_at_a_time:
                 if create and not os.path.exists(self._file):
@@ -120,9 +120,9 @@ class DuckDB:
                 with duckdb.connect(self._file, config=OFFLINE) as database:
                     yield database
         except (duckdb.IOException, duckdb.OutOfMemoryException, duckdb.TransactionException) as error:
-            raise SinkAway(f"{self.name}: {one_line(error)}") from None
+            raise SinkUnavailable(f"{self.name}: {one_line(error)}") from None
         except duckdb.Error as error:
-            raise SinkRefused(f"{self.name}: {one_line(error)}") from None
+            raise SinkRejected(f"{self.name}: {one_line(error)}") from None
 
     def _create(self) -> None:
         """Whole or not at all: on a full disk DuckDB leaves a part of a file, which it never opens again."""

@@ -7,7 +7,7 @@ import re
 import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines.sinks import SinkRefused
+from magnetar.pipelines.sinks import SinkRejected
 
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 _FULL = re.compile(r"no space left on device|disk is full|free disk space", re.IGNORECASE)
@@ -16,7 +16,7 @@ _FULL = re.compile(r"no space left on device|disk is full|free disk space", re.I
 def fitted(target: str, rows: pa.Table, table: pa.Schema) -> pa.Table:
     """The rows with the types that the columns of the table have; columns that it has not stay as they are.
 
-    Raises SinkRefused, which names column and value, if that would change a value.
+    Raises SinkRejected, which names column and value, if that would change a value.
     """
     columns = {}
     for field in rows.schema:
@@ -25,7 +25,7 @@ def fitted(target: str, rows: pa.Table, table: pa.Schema) -> pa.Table:
             try:
                 column = column.cast(wanted)
             except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
-                raise SinkRefused(
+                raise SinkRejected(
                     f"column {field.name} of {target} has type {wanted}, and this value does not fit: "
                     f"{_first_misfit(column, wanted)!r}"
                 ) from None

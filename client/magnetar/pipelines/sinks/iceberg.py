@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkAway, SinkRefused
+from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkUnavailable
 from magnetar.pipelines.sinks.fitting import fitted, in_utc, newest, one_line
 
 if TYPE_CHECKING:
@@ -80,11 +80,11 @@ class Iceberg:
             from pyiceberg.catalog import load_catalog
             from pyiceberg.exceptions import NoSuchTableError
         except ImportError:
-            raise SinkRefused("Iceberg() needs pyiceberg: pip install 'magnetar[iceberg]'") from None
+            raise SinkRejected("Iceberg() needs pyiceberg: pip install 'magnetar[iceberg]'") from None
         try:
             catalog = load_catalog()
         except ValueError as error:
-            raise SinkRefused(
+            raise SinkRejected(
                 f"{self.name}: pyiceberg has no address of a catalogue: set PYICEBERG_CATALOG__DEFAULT__URI to one "
                 "that begins with http, thrift, postgresql or sqlite"
             ) from error
@@ -98,7 +98,7 @@ class Iceberg:
 
     def _failure(self, error: Exception) -> Exception:
         """Catalogs raise errors of many libraries. An unknown one is waited for: nothing is lost by that."""
-        if isinstance(error, (Conflict, SinkRefused)):
+        if isinstance(error, (Conflict, SinkRejected)):
             return error
         from pyiceberg import exceptions
 
@@ -113,8 +113,8 @@ class Iceberg:
                 | ValueError()
                 | TypeError()
             ):
-                return SinkRefused(f"{self.name}: {one_line(error)}")
-        return SinkAway(f"{self.name}: {one_line(error)}")
+                return SinkRejected(f"{self.name}: {one_line(error)}")
+        return SinkUnavailable(f"{self.name}: {one_line(error)}")
 
 
 @contextmanager

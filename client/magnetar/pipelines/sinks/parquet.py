@@ -17,7 +17,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkAway, SinkRefused
+from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkUnavailable
 
 LAST = b"magnetar.last"
 ABANDONED_S = 3600.0
@@ -58,7 +58,7 @@ class Parquet:
         except OSError as error:
             raise self._failure(error) from error
         except (KeyError, ValueError, pa.ArrowException) as error:
-            raise SinkRefused(f"a file is damaged, or of another program: {newest}: {self.name}: {error}") from None
+            raise SinkRejected(f"a file is damaged, or of another program: {newest}: {self.name}: {error}") from None
 
     def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
         """See Sink."""
@@ -96,6 +96,6 @@ class Parquet:
         finally:
             os.close(descriptor)
 
-    def _failure(self, error: OSError) -> SinkAway | SinkRefused:
-        kind = SinkRefused if error.errno in _FINAL else SinkAway
+    def _failure(self, error: OSError) -> SinkUnavailable | SinkRejected:
+        kind = SinkRejected if error.errno in _FINAL else SinkUnavailable
         return kind(f"{self.name}: {error.strerror or error}")

@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from magnetar.client._core.names import checked_name
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines.sinks import JSON_TYPE, Conflict, SinkAway, SinkRefused
+from magnetar.pipelines.sinks import JSON_TYPE, Conflict, SinkRejected, SinkUnavailable
 from magnetar.pipelines.sinks.fitting import in_utc, newest, one_line, quoted, quoted_table
 
 if TYPE_CHECKING:
@@ -132,7 +132,7 @@ class Postgres:
             return
         for name in columns.names:
             if len(name.encode()) > NAME_BYTES_MAX:
-                raise SinkRefused(
+                raise SinkRejected(
                     f"a name of PostgreSQL has at most {NAME_BYTES_MAX} bytes: {self.name} column=`{name}`"
                 )
         key = "" if self.key is None else f", PRIMARY KEY ({quoted(self.key)})"
@@ -162,12 +162,12 @@ class Postgres:
             import psycopg
             from psycopg.conninfo import conninfo_to_dict, make_conninfo
         except ImportError:
-            raise SinkRefused("Postgres() needs psycopg: pip install 'magnetar[postgres]'") from None
+            raise SinkRejected("Postgres() needs psycopg: pip install 'magnetar[postgres]'") from None
         try:
             given = {name: str(value) for name, value in conninfo_to_dict(self._dsn).items()}
             options = make_conninfo(**{**DEFAULTS, **given})
         except psycopg.Error:  # Its text may have a part of the password.
-            raise SinkRefused(f"{self.name}: the dsn is not as libpq takes it") from None
+            raise SinkRejected(f"{self.name}: the dsn is not as libpq takes it") from None
         try:
             with psycopg.connect(options, autocommit=True) as database:
                 yield database
@@ -176,9 +176,9 @@ class Postgres:
         except (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction) as error:
             text = one_line(error)
             refused = (error.sqlstate or "").startswith(_REFUSED) or _REFUSED_AT_LOGIN.search(text)
-            raise (SinkRefused if refused else SinkAway)(f"{self.name}: {text}") from None
+            raise (SinkRejected if refused else SinkUnavailable)(f"{self.name}: {text}") from None
         except psycopg.Error as error:
-            raise SinkRefused(f"{self.name}: {one_line(error)}") from None
+            raise SinkRejected(f"{self.name}: {one_line(error)}") from None
 
 
 def _database(dsn: str) -> str:

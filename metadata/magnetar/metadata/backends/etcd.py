@@ -30,7 +30,7 @@ from magnetar.metadata.backends.etcd_channel import (
 )
 from magnetar.metadata.backends.etcd_codec import (
     PAGE_KEYS_FIRST,
-    BadAnswer,
+    BadResponse,
     get_request,
     get_result,
     next_page_keys,
@@ -120,9 +120,9 @@ class EtcdMetadata:
         self._channel.check_open()
         if not key:
             return None
-        answer = await self._channel.ask(RANGE, get_request(key), repeatable=True)
+        response = await self._channel.ask(RANGE, get_request(key), repeatable=True)
         with _checked():
-            return get_result(answer, key)
+            return get_result(response, key)
 
     async def range(self, prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
         for _ in range(RANGE_RESTARTS_MAX):
@@ -156,14 +156,16 @@ class EtcdMetadata:
         while True:
             asked = min(page_keys, limit - count) if limit else page_keys
             try:
-                answer = await self._channel.ask(RANGE, range_request(prefix, after, asked, revision), repeatable=True)
+                response = await self._channel.ask(
+                    RANGE, range_request(prefix, after, asked, revision), repeatable=True
+                )
             except Exhausted:
                 if asked == 1:
                     raise
                 page_keys = asked // 2
                 continue
             with _checked():
-                page = range_result(answer, prefix, after, asked)
+                page = range_result(response, prefix, after, asked)
             revision = revision or page.revision
             count += len(page.items)
             yield replace(page, revision=revision)
@@ -176,9 +178,9 @@ class EtcdMetadata:
         check_txn(compares, operations)
         self._channel.check_open()
         request = txn_request(compares, operations)
-        answer = await self._channel.ask(TXN, request, repeatable=not operations)
+        response = await self._channel.ask(TXN, request, repeatable=not operations)
         with _checked():
-            return txn_result(answer, request)
+            return txn_result(response, request)
 
     def watch(self, prefix: str, *, from_revision: int) -> EtcdWatch:
         watch = EtcdWatch(self._channel, prefix, from_revision, self._watches.discard)
@@ -190,14 +192,14 @@ class EtcdMetadata:
         check_ttl(ttl_s)
         self._channel.check_open()
         # A lease without an answer has no keys and expires: another request does no harm.
-        answer, sent_at = await self._channel.ask_timed(
+        response, sent_at = await self._channel.ask_timed(
             LEASE_GRANT, pb.LeaseGrantRequest(ttl=math.ceil(ttl_s)), repeatable=True
         )
-        if answer.error or not answer.id or answer.ttl < 1:
+        if response.error or not response.id or response.ttl < 1:
             raise MetadataUnavailable(
-                f"the metadata store did not grant a lease: reason=`{answer.error}` ttl=`{answer.ttl}`"
+                f"the metadata store did not grant a lease: reason=`{response.error}` ttl=`{response.ttl}`"
             )
-        lease = EtcdLease(self._channel, answer.id, answer.ttl, sent_at)
+        lease = EtcdLease(self._channel, response.id, response.ttl, sent_at)
         self._leases = {held for held in self._leases if not held.lost} | {lease}
         return lease
 
@@ -234,5 +236,5 @@ class EtcdMetadata:
 def _checked() -> Iterator[None]:
     try:
         yield
-    except BadAnswer as error:
+    except BadResponse as error:
         raise MetadataUnavailable(f"the metadata store sent an invalid answer: reason=`{error}`") from error

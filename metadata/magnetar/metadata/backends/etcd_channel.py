@@ -21,7 +21,7 @@ import grpc.aio
 import structlog
 
 from magnetar.etcd import etcd_pb2 as pb
-from magnetar.metadata.backends.etcd_codec import BadAnswer, EtcdResponse, StoreIdentity, get_request, parse
+from magnetar.metadata.backends.etcd_codec import BadResponse, EtcdResponse, StoreIdentity, get_request, parse
 from magnetar.metadata.backends.etcd_endpoints import EndpointChoice
 from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX
 from magnetar.metadata.store import LeaseExpired, MetadataError, MetadataUnavailable
@@ -44,13 +44,13 @@ METADATA = (("hasleader", "true"),)
 """With this, a member without a leader refuses calls and ends streams; otherwise it would not answer."""
 
 log = structlog.get_logger("magnetar.metadata.etcd_channel")
-AnswerT = TypeVar("AnswerT", bound=EtcdResponse)
+ResponseT = TypeVar("ResponseT", bound=EtcdResponse)
 
 
 @dataclass(frozen=True, slots=True)
-class Method(Generic[AnswerT]):
+class Method(Generic[ResponseT]):
     path: str
-    from_bytes: Callable[[bytes], AnswerT]
+    from_bytes: Callable[[bytes], ResponseT]
 
 
 RANGE = Method("/etcdserverpb.KV/Range", pb.RangeResponse.FromString)
@@ -63,7 +63,7 @@ STATUS = Method("/etcdserverpb.Maintenance/Status", pb.StatusResponse.FromString
 
 LINEARIZABLE: frozenset[str] = frozenset({RANGE.path, TXN.path})
 LEASE_NOT_FOUND = "lease not found"
-RIGHTS_CHANGED = "auth store is old"
+PERMISSIONS_CHANGED = "auth store is old"
 """In etcd's text for a request that it has not applied, because its users or roles were changed meanwhile."""
 REFUSALS = (
     grpc.StatusCode.INVALID_ARGUMENT,
@@ -84,7 +84,7 @@ class Times:
     """Between two checks of the connected endpoint."""
 
 
-class Unanswered(Exception):
+class NoResponse(Exception):
     """The endpoint did not answer, and the message says why. `definite`: waiting longer is useless."""
 
     def __init__(self, reason: str, code: grpc.StatusCode | None = None, *, definite: bool = False) -> None:
@@ -119,25 +119,25 @@ _CONNECTION_FAILURES = {
 """In gRPC's text, and what to do."""
 
 
-def unanswered(error: grpc.aio.AioRpcError) -> Unanswered:
+def unanswered(error: grpc.aio.AioRpcError) -> NoResponse:
     code = error.code()
     text = " ".join((error.details() or code.name.lower()).split())
     details = text[:REASON_CHARS_MAX]
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return Unanswered("no answer in time", code)
+        return NoResponse("no answer in time", code)
     if code is grpc.StatusCode.UNIMPLEMENTED:
-        return Unanswered(f"it is not an etcd: {details}", code, definite=True)
+        return NoResponse(f"it is not an etcd: {details}", code, definite=True)
     if spoken := other_protocol(error):
-        return Unanswered(f"it is not an etcd: it speaks {spoken} instead of gRPC", code, definite=True)
+        return NoResponse(f"it is not an etcd: it speaks {spoken} instead of gRPC", code, definite=True)
     for words, reason in _CONNECTION_FAILURES.items():
         if words in text:
-            return Unanswered(reason, code)
+            return NoResponse(reason, code)
     if "failed to connect" in text and "Socket closed" in text:
-        return Unanswered("it closed the connection: if it expects TLS, use etcds:// and a certificate of its CA", code)
-    return Unanswered(details, code)
+        return NoResponse("it closed the connection: if it expects TLS, use etcds:// and a certificate of its CA", code)
+    return NoResponse(details, code)
 
 
-def remedy_of(refusal: Unanswered) -> str:
+def remedy_of(refusal: NoResponse) -> str:
     if "etcdserver" not in str(refusal):
         return ""
     if refusal.code is grpc.StatusCode.PERMISSION_DENIED:
@@ -150,10 +150,10 @@ def remedy_of(refusal: Unanswered) -> str:
     )
 
 
-class EtcdStream(Generic[AnswerT]):
+class EtcdStream(Generic[ResponseT]):
     """A stream of requests and answers on a connection. One task at a time may use it."""
 
-    def __init__(self, connection: Connection, method: Method[AnswerT], call: Any) -> None:
+    def __init__(self, connection: Connection, method: Method[ResponseT], call: Any) -> None:
         self._connection = connection
         self._method = method
         self._call = call
@@ -170,8 +170,8 @@ class EtcdStream(Generic[AnswerT]):
         except asyncio.CancelledError as error:
             raise _closed_or(error, cancels) from None
 
-    async def receive(self) -> AnswerT:
-        """Raises Unanswered when the stream has ended, BadAnswer."""
+    async def receive(self) -> ResponseT:
+        """Raises Unanswered when the stream has ended, BadResponse."""
         cancels = _cancels()
         try:
             data = await self._call.read()
@@ -180,10 +180,10 @@ class EtcdStream(Generic[AnswerT]):
         except asyncio.CancelledError as error:
             raise _closed_or(error, cancels) from None
         if data is grpc.aio.EOF:
-            raise Unanswered("it ended the stream")
-        answer = parse(data, self._method.from_bytes)
-        self._connection.identity.check(answer.header)
-        return answer
+            raise NoResponse("it ended the stream")
+        response = parse(data, self._method.from_bytes)
+        self._connection.identity.check(response.header)
+        return response
 
     def close(self) -> None:
         self._call.cancel()
@@ -198,7 +198,7 @@ def _cancels() -> int:
 
 def _closed_or(cancelled: asyncio.CancelledError, cancels_before: int) -> BaseException:
     """gRPC raises CancelledError for a closed call, as if its task had been cancelled. This finds out which it was."""
-    return cancelled if _cancels() > cancels_before else Unanswered("it was disconnected")
+    return cancelled if _cancels() > cancels_before else NoResponse("it was disconnected")
 
 
 class Connection:
@@ -213,8 +213,8 @@ class Connection:
         self._streams: set[EtcdStream[Any]] = set()
         self._calls: set[Any] = set()
 
-    async def ask(self, method: Method[AnswerT], request: Any, timeout_s: float) -> AnswerT:
-        """Raises Unanswered, BadAnswer."""
+    async def ask(self, method: Method[ResponseT], request: Any, timeout_s: float) -> ResponseT:
+        """Raises Unanswered, BadResponse."""
         call = self._channel.unary_unary(method.path)
         cancels = _cancels()
         try:
@@ -222,19 +222,19 @@ class Connection:
         except grpc.aio.AioRpcError as error:
             raise unanswered(error) from error
         except grpc.aio.UsageError as error:
-            raise Unanswered("it was disconnected") from error
+            raise NoResponse("it was disconnected") from error
         except asyncio.CancelledError as error:
             raise _closed_or(error, cancels) from None
-        answer = parse(data, method.from_bytes)
-        self.identity.check(answer.header)
-        return answer
+        response = parse(data, method.from_bytes)
+        self.identity.check(response.header)
+        return response
 
-    def stream(self, method: Method[AnswerT]) -> EtcdStream[AnswerT]:
+    def stream(self, method: Method[ResponseT]) -> EtcdStream[ResponseT]:
         """Raises Unanswered if it is disconnected."""
         try:
             call = self._channel.stream_stream(method.path)(metadata=METADATA)
         except grpc.aio.UsageError as error:
-            raise Unanswered("it was disconnected") from error
+            raise NoResponse("it was disconnected") from error
         self._calls.add(call)
         call.add_done_callback(self._calls.discard)
         stream = EtcdStream(self, method, call)
@@ -281,7 +281,7 @@ class EtcdChannel:
         self._known_key = known_key
         self._identity = StoreIdentity()
         self._choice = EndpointChoice(endpoints, rng)
-        self._reasons: dict[int, Unanswered] = {}
+        self._reasons: dict[int, NoResponse] = {}
         self._connection: Connection | None = None
         self._changed = asyncio.Event()
         self._closing: set[asyncio.Task[None]] = set()
@@ -303,11 +303,11 @@ class EtcdChannel:
         except TimeoutError:
             raise MetadataUnavailable(self.explain()) from None
 
-    async def ask(self, method: Method[AnswerT], request: Any, *, repeatable: bool) -> AnswerT:
+    async def ask(self, method: Method[ResponseT], request: Any, *, repeatable: bool) -> ResponseT:
         """Sends the request and returns the answer. See `ask_timed`."""
         return (await self.ask_timed(method, request, repeatable=repeatable))[0]
 
-    async def ask_timed(self, method: Method[AnswerT], request: Any, *, repeatable: bool) -> tuple[AnswerT, float]:
+    async def ask_timed(self, method: Method[ResponseT], request: Any, *, repeatable: bool) -> tuple[ResponseT, float]:
         """Returns the answer, and when its request was sent.
 
         A `repeatable` request may be applied twice. It is repeated, if possible at another endpoint, until its time is
@@ -319,21 +319,21 @@ class EtcdChannel:
             sent_at, asked_at = self.clock(), self._identity.revision
             timeout_s = min(self.times.attempt_s, deadline - sent_at) if repeatable else self.times.call_s
             try:
-                answer = await connection.ask(method, request, max(CALL_S_MIN, timeout_s))
+                response = await connection.ask(method, request, max(CALL_S_MIN, timeout_s))
                 if method.path in LINEARIZABLE:
-                    self._identity.check_revision(answer.header, asked_at)
-                return answer, sent_at
-            except BadAnswer as error:
+                    self._identity.check_revision(response.header, asked_at)
+                return response, sent_at
+            except BadResponse as error:
                 self.disconnect(connection, str(error))
                 raise _unavailable(connection, error) from error
-            except Unanswered as error:
-                if RIGHTS_CHANGED in str(error) and self.clock() < deadline:
+            except NoResponse as error:
+                if PERMISSIONS_CHANGED in str(error) and self.clock() < deadline:
                     continue
-                self._judge(connection, error)
+                self._classify(connection, error)
                 if not repeatable or self.clock() >= deadline:
                     raise _unavailable(connection, error) from error
 
-    def _judge(self, connection: Connection, error: Unanswered) -> None:
+    def _classify(self, connection: Connection, error: NoResponse) -> None:
         """Raises the matching error for a definite answer of etcd. Otherwise disconnects: the outcome is unknown."""
         reason = f"endpoint=`{connection.endpoint}` reason=`{error}`"
         if self._closed:
@@ -365,7 +365,7 @@ class EtcdChannel:
         log.warning("disconnecting from a metadata endpoint", endpoint=connection.endpoint, reason=reason)
         self._connection = None
         self._changed.clear()
-        self._reasons[connection.index] = Unanswered(reason)
+        self._reasons[connection.index] = NoResponse(reason)
         self._choice.failed(connection.index, self.clock())
         self._close_connection(connection, self.times.attempt_s)
 
@@ -428,7 +428,7 @@ class EtcdChannel:
             try:
                 await self._check(connection)
                 return connection
-            except Unanswered as error:
+            except NoResponse as error:
                 self._reasons[index] = error
                 self._choice.failed(index, self.clock())
                 self._close_connection(connection, 0.0)
@@ -444,7 +444,7 @@ class EtcdChannel:
         except TimeoutError:
             try:
                 await self._check(connection)
-            except Unanswered as error:
+            except NoResponse as error:
                 self.disconnect(connection, str(error))
 
     async def _check(self, connection: Connection) -> None:
@@ -452,22 +452,22 @@ class EtcdChannel:
         try:
             try:
                 status = await connection.ask(STATUS, pb.StatusRequest(), self.times.attempt_s)
-            except Unanswered as error:
+            except NoResponse as error:
                 if error.code is not grpc.StatusCode.PERMISSION_DENIED:
                     raise
                 # With users, some releases answer this to root alone. A read needs a member with a leader, too.
                 await connection.ask(RANGE, get_request(self._known_key), self.times.attempt_s)
                 return
-        except BadAnswer as error:
-            raise Unanswered(str(error), definite=True) from error
-        except Unanswered as error:
+        except BadResponse as error:
+            raise NoResponse(str(error), definite=True) from error
+        except NoResponse as error:
             if error.code in REFUSALS:
-                raise Unanswered(f"{remedy_of(error)}{error}", error.code, definite=True) from error
+                raise NoResponse(f"{remedy_of(error)}{error}", error.code, definite=True) from error
             raise
         if not status.leader:
-            raise Unanswered("it has no leader: a majority of the etcd members must run and reach each other")
+            raise NoResponse("it has no leader: a majority of the etcd members must run and reach each other")
         if status.is_learner:
-            raise Unanswered(
+            raise NoResponse(
                 "it is a learner, which answers no reads: use the addresses of voting members", definite=True
             )
 

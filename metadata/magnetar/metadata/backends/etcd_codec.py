@@ -1,7 +1,7 @@
 """Converts requests to etcd and its answers from and to the types of the store.
 
-Every answer is checked. `BadAnswer` is raised for one that cannot be parsed, has impossible keys or revisions, or comes
-from another store than the answers before. Nothing is concluded from it about the store.
+Every answer is checked. `BadResponse` is raised for one that cannot be parsed, has impossible keys or revisions, or
+comes from another store than the answers before. Nothing is concluded from it about the store.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ PAGE_BYTES = 1 << 20
 """Target size of a page. A single value may be larger."""
 
 
-class BadAnswer(Exception):
+class BadResponse(Exception):
     """An answer that etcd would not send. The message says why."""
 
 
@@ -43,14 +43,14 @@ class EtcdResponse(Protocol):
     def header(self) -> pb.ResponseHeader: ...
 
 
-AnswerT = TypeVar("AnswerT", bound=EtcdResponse)
+ResponseT = TypeVar("ResponseT", bound=EtcdResponse)
 
 
-def parse(data: bytes, from_bytes: Callable[[bytes], AnswerT]) -> AnswerT:
+def parse(data: bytes, from_bytes: Callable[[bytes], ResponseT]) -> ResponseT:
     try:
         return from_bytes(data)
     except DecodeError as error:
-        raise BadAnswer(f"its answer cannot be parsed: bytes=`{len(data)}`") from error
+        raise BadResponse(f"its answer cannot be parsed: bytes=`{len(data)}`") from error
 
 
 class StoreIdentity:
@@ -66,9 +66,9 @@ class StoreIdentity:
 
     def check(self, header: pb.ResponseHeader) -> None:
         if not header.cluster_id:
-            raise BadAnswer("it is not an etcd: its answer has no cluster id")
+            raise BadResponse("it is not an etcd: its answer has no cluster id")
         if self.cluster_id and header.cluster_id != self.cluster_id:
-            raise BadAnswer(
+            raise BadResponse(
                 f"it belongs to another etcd cluster: use endpoints of one cluster only: "
                 f"cluster=`{header.cluster_id:x}` expected=`{self.cluster_id:x}`"
             )
@@ -77,9 +77,9 @@ class StoreIdentity:
     def check_revision(self, header: pb.ResponseHeader, asked_at: int) -> None:
         """`asked_at`: the revision that was known when the request was sent."""
         if header.revision < 1:
-            raise BadAnswer(f"its answer has no revision: revision=`{header.revision}`")
+            raise BadResponse(f"its answer has no revision: revision=`{header.revision}`")
         if header.revision < asked_at:
-            raise BadAnswer(
+            raise BadResponse(
                 f"its data is older than before: if etcd was restored from a backup, restart all bookies and brokers: "
                 f"revision=`{header.revision}` seen=`{asked_at}`"
             )
@@ -112,28 +112,28 @@ def get_request(key: str) -> pb.RangeRequest:
     return pb.RangeRequest(key=key.encode())
 
 
-def get_result(answer: pb.RangeResponse, key: str) -> KeyValue | None:
-    items = [_key_value(kv) for kv in answer.kvs]
-    if len(items) > 1 or answer.more or any(item.key != key for item in items):
-        raise BadAnswer(f"its answer has other keys than requested: key=`{key}` keys=`{len(items)}`")
-    _check_revisions(items, answer.header.revision)
+def get_result(response: pb.RangeResponse, key: str) -> KeyValue | None:
+    items = [_key_value(kv) for kv in response.kvs]
+    if len(items) > 1 or response.more or any(item.key != key for item in items):
+        raise BadResponse(f"its answer has other keys than requested: key=`{key}` keys=`{len(items)}`")
+    _check_revisions(items, response.header.revision)
     return items[0] if items else None
 
 
-def range_result(answer: pb.RangeResponse, prefix: str, after: str, limit: int) -> RangeResult:
+def range_result(response: pb.RangeResponse, prefix: str, after: str, limit: int) -> RangeResult:
     """One page."""
-    items = tuple(_key_value(kv) for kv in answer.kvs)
+    items = tuple(_key_value(kv) for kv in response.kvs)
     before = after
     for i, item in enumerate(items):
         if not item.key.startswith(prefix) or (item.key <= before and (i > 0 or before)):
-            raise BadAnswer(
+            raise BadResponse(
                 f"its answer has keys outside of the range or out of order: prefix=`{prefix}` key=`{item.key}`"
             )
         before = item.key
-    if len(items) > limit or (answer.more and not items):
-        raise BadAnswer(f"its answer has an impossible page: keys=`{len(items)}` limit=`{limit}`")
-    _check_revisions(items, answer.header.revision)
-    return RangeResult(items, answer.header.revision, answer.more)
+    if len(items) > limit or (response.more and not items):
+        raise BadResponse(f"its answer has an impossible page: keys=`{len(items)}` limit=`{limit}`")
+    _check_revisions(items, response.header.revision)
+    return RangeResult(items, response.header.revision, response.more)
 
 
 def next_page_keys(asked: int, found: Sequence[KeyValue]) -> int:
@@ -162,7 +162,7 @@ def txn_result(answer: pb.TxnResponse, request: pb.TxnRequest) -> TxnResult:
     asked = [operation.WhichOneof("request") for operation in branch]
     answered = [response.WhichOneof("response") for response in answer.responses]
     if asked != answered:
-        raise BadAnswer(f"its answer does not match the operations of the request: answers=`{len(answer.responses)}`")
+        raise BadResponse(f"its answer does not match the operations of the request: answers=`{len(answer.responses)}`")
     return TxnResult(answer.succeeded, answer.header.revision)
 
 
@@ -190,23 +190,25 @@ def _operation(operation: Operation) -> pb.RequestOp:
 def change(event: pb.Event) -> Change:
     revision = event.kv.mod_revision
     if revision < 1:
-        raise BadAnswer(f"its event has no revision: revision=`{revision}`")
+        raise BadResponse(f"its event has no revision: revision=`{revision}`")
     if event.type == pb.Event.EVENT_TYPE_DELETE:
         return Change(_key(event.kv.key), None, revision)
     if event.type != pb.Event.EVENT_TYPE_PUT:
-        raise BadAnswer(f"its event has an unknown type: type=`{event.type}`")
+        raise BadResponse(f"its event has an unknown type: type=`{event.type}`")
     return Change(_key(event.kv.key), _key_value(event.kv), revision)
 
 
 def _key_value(kv: pb.KeyValue) -> KeyValue:
     if not 1 <= kv.create_revision <= kv.mod_revision:
-        raise BadAnswer(f"its key has impossible revisions: created=`{kv.create_revision}` changed=`{kv.mod_revision}`")
+        raise BadResponse(
+            f"its key has impossible revisions: created=`{kv.create_revision}` changed=`{kv.mod_revision}`"
+        )
     return KeyValue(_key(kv.key), kv.value, kv.create_revision, kv.mod_revision, kv.lease)
 
 
 def _key(key: bytes) -> str:
     if not key:
-        raise BadAnswer("its answer has an empty key")
+        raise BadResponse("its answer has an empty key")
     try:
         return key.decode()
     except UnicodeDecodeError as error:
@@ -218,4 +220,4 @@ def _key(key: bytes) -> str:
 
 def _check_revisions(items: Sequence[KeyValue], revision: int) -> None:
     if any(item.mod_revision > revision for item in items):
-        raise BadAnswer(f"its key is newer than its store: revision=`{revision}`")
+        raise BadResponse(f"its key is newer than its store: revision=`{revision}`")

@@ -8,8 +8,8 @@ from contextlib import suppress
 import structlog
 
 from magnetar.etcd import etcd_pb2 as pb
-from magnetar.metadata.backends.etcd_channel import LEASE_KEEP_ALIVE, LEASE_REVOKE, EtcdChannel, EtcdStream, Unanswered
-from magnetar.metadata.backends.etcd_codec import BadAnswer
+from magnetar.metadata.backends.etcd_channel import LEASE_KEEP_ALIVE, LEASE_REVOKE, EtcdChannel, EtcdStream, NoResponse
+from magnetar.metadata.backends.etcd_codec import BadResponse
 from magnetar.metadata.store import LeaseExpired, MetadataError, MetadataUnavailable
 
 MARGIN = 0.1
@@ -18,7 +18,7 @@ may run at different speeds."""
 MARGIN_S_MIN = 0.2
 RENEWALS = 3
 """Within one time to live."""
-ANSWER_WAITS = 4
+RESPONSE_WAITS = 4
 """The time to live, divided by this, is the time limit for the answer to a renewal. After it, the renewal is sent to
 the next endpoint."""
 
@@ -68,8 +68,8 @@ class LeaseTerm:
         return max(0.0, self.sent_at + self.ttl_s / RENEWALS - now)
 
     @property
-    def answer_s(self) -> float:
-        return self.ttl_s / ANSWER_WAITS
+    def response_s(self) -> float:
+        return self.ttl_s / RESPONSE_WAITS
 
 
 class EtcdLease:
@@ -151,7 +151,7 @@ class EtcdLease:
                 await self._keep_alive(stream)
         except TimeoutError:
             self._channel.disconnect(connection, reason)
-        except (Unanswered, BadAnswer) as error:
+        except (NoResponse, BadResponse) as error:
             self._channel.disconnect(connection, str(error))
         finally:
             if stream is not None:
@@ -160,10 +160,10 @@ class EtcdLease:
     async def _keep_alive(self, stream: EtcdStream[pb.LeaseKeepAliveResponse]) -> None:
         await asyncio.sleep(self._term.pause_s(self._channel.clock()))
         sent_at = self._channel.clock()
-        async with asyncio.timeout(min(self._term.answer_s, self._channel.times.attempt_s)):
+        async with asyncio.timeout(min(self._term.response_s, self._channel.times.attempt_s)):
             await stream.send(pb.LeaseKeepAliveRequest(id=self._lease_id))
-            answer = await stream.receive()
-        if answer.id != self._lease_id:
-            raise BadAnswer(f"its answer is for another lease: lease=`{answer.id:x}` expected=`{self._lease_id:x}`")
-        self._term.renewed(sent_at, answer.ttl, self._channel.clock())
+            response = await stream.receive()
+        if response.id != self._lease_id:
+            raise BadResponse(f"its answer is for another lease: lease=`{response.id:x}` expected=`{self._lease_id:x}`")
+        self._term.renewed(sent_at, response.ttl, self._channel.clock())
         self._watch_clock()

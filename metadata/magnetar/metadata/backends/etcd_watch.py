@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Callable
 import structlog
 
 from magnetar.etcd import etcd_pb2 as pb
-from magnetar.metadata.backends.etcd_channel import WATCH, Connection, EtcdChannel, EtcdStream, Unanswered
-from magnetar.metadata.backends.etcd_codec import BadAnswer, change, prefix_range
+from magnetar.metadata.backends.etcd_channel import WATCH, Connection, EtcdChannel, EtcdStream, NoResponse
+from magnetar.metadata.backends.etcd_codec import BadResponse, change, prefix_range
 from magnetar.metadata.store import Change, Changes, MetadataError, Reset, WatchEvent
 from magnetar.runtime.backoff import ExponentialBackoff
 
@@ -62,45 +62,45 @@ class WatchPosition:
     def created(self) -> bool:
         return self._watch_id is not None
 
-    def on_answer(self, answer: pb.WatchResponse) -> WatchEvent | None:
-        """The event to deliver, if any. A Reset is the last one. Raises WatchCanceled, BadAnswer."""
-        if answer.compact_revision:
+    def on_response(self, response: pb.WatchResponse) -> WatchEvent | None:
+        """The event to deliver, if any. A Reset is the last one. Raises WatchCanceled, BadResponse."""
+        if response.compact_revision:
             return Reset()
-        if answer.canceled:
-            raise WatchCanceled(answer.cancel_reason or "no reason given")
-        if answer.created:
-            self._watch_id = answer.watch_id
-        if answer.watch_id != self._watch_id:
-            if answer.events:
-                raise BadAnswer(f"it sent events of another watch: watch=`{answer.watch_id}`")
+        if response.canceled:
+            raise WatchCanceled(response.cancel_reason or "no reason given")
+        if response.created:
+            self._watch_id = response.watch_id
+        if response.watch_id != self._watch_id:
+            if response.events:
+                raise BadResponse(f"it sent events of another watch: watch=`{response.watch_id}`")
             return None
-        if answer.events or answer.fragment:
-            return self._on_events(answer)
-        if not answer.created and not self._held:
-            self.next_revision = max(self.next_revision, answer.header.revision + 1)
+        if response.events or response.fragment:
+            return self._on_events(response)
+        if not response.created and not self._held:
+            self.next_revision = max(self.next_revision, response.header.revision + 1)
         return None
 
-    def _on_events(self, answer: pb.WatchResponse) -> WatchEvent | None:
-        self._hold(answer)
+    def _on_events(self, response: pb.WatchResponse) -> WatchEvent | None:
+        self._hold(response)
         if self._held_bytes > FRAGMENTS_BYTES_MAX:
             self._drop_held()
             return Reset()
-        if answer.fragment or not self._held:
+        if response.fragment or not self._held:
             return None
         changes = tuple(self._held)
         self._drop_held()
         self.next_revision = changes[-1].revision + 1
         return Changes(changes, changes[-1].revision)
 
-    def _hold(self, answer: pb.WatchResponse) -> None:
-        for event in answer.events:
+    def _hold(self, response: pb.WatchResponse) -> None:
+        for event in response.events:
             found = change(event)
             if not found.key.startswith(self._prefix):
-                raise BadAnswer(
+                raise BadResponse(
                     f"it sent a change outside of the watched prefix: key=`{found.key}` prefix=`{self._prefix}`"
                 )
             if self._held and found.revision < self._held[-1].revision:
-                raise BadAnswer(f"it sent changes out of order: revision=`{found.revision}`")
+                raise BadResponse(f"it sent changes out of order: revision=`{found.revision}`")
             if found.revision >= self.next_revision:  # Earlier ones were delivered before.
                 self._held.append(found)
                 self._held_bytes += CHANGE_BYTES + len(event.kv.key) + len(event.kv.value)
@@ -179,7 +179,7 @@ class EtcdWatch:
             log.warning("the metadata store ended a watch: it is opened again", prefix=self._prefix, reason=str(error))
         except TimeoutError:
             self._channel.disconnect(connection, "a watch was not opened in time")
-        except (Unanswered, BadAnswer) as error:
+        except (NoResponse, BadResponse) as error:
             self._channel.disconnect(connection, str(error))
         finally:
             if stream is not None:
@@ -189,12 +189,12 @@ class EtcdWatch:
     async def _read(self, connection: Connection, stream: EtcdStream[pb.WatchResponse]) -> bool:
         async with asyncio.timeout(self._channel.times.attempt_s):
             await stream.send(self._position.begin())
-            event = self._position.on_answer(await stream.receive())
+            event = self._position.on_response(await stream.receive())
         while not isinstance(event, Reset):
             if event is not None:
                 await self._events.put(event)
             if self._position.created:
                 self._backoff = ExponentialBackoff(self._channel.rng.random)
-            event = self._position.on_answer(await stream.receive())
+            event = self._position.on_response(await stream.receive())
         await self._events.put(event)
         return True

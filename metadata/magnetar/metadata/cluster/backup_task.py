@@ -70,7 +70,7 @@ class Snapshots(MetadataStore, Protocol):
     def snapshot(self, prefix: str) -> AsyncIterator[RangeResult]: ...
 
 
-class BackupRefused(Exception):
+class BackupError(Exception):
     """Nothing was changed; the message is one line with cause and remedy."""
 
 
@@ -88,7 +88,7 @@ class Backup:
 
 
 async def only_cluster(store: MetadataStore) -> str:
-    """The cluster of a store that has only one. Raises BackupRefused, MetadataUnavailable."""
+    """The cluster of a store that has only one. Raises BackupError, MetadataUnavailable."""
     found: list[str] = []
     after = ""
     while len(found) < CLUSTERS_MAX:
@@ -98,9 +98,9 @@ async def only_cluster(store: MetadataStore) -> str:
         found.append(cluster_of(items[0].key))
         after = Keyspace(found[-1]).root + "\U0010ffff"  # Behind all of its keys.
     if not found:
-        raise BackupRefused("the metadata store is empty: name that of a cluster with --metadata")
+        raise BackupError("the metadata store is empty: name that of a cluster with --metadata")
     if len(found) > 1:
-        raise BackupRefused(f"the metadata store has several clusters: name one with --cluster clusters=`{found}`")
+        raise BackupError(f"the metadata store has several clusters: name one with --cluster clusters=`{found}`")
     return found[0]
 
 
@@ -108,12 +108,12 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
     """Writes all records of one revision. The file appears when it is whole, in place of an older one of this cluster.
 
     If the metadata was lost, a server may have created a new cluster: its backup must not replace the needed one.
-    Raises BackupRefused, MetadataUnavailable, OSError.
+    Raises BackupError, MetadataUnavailable, OSError.
     """
     keyspace = Keyspace(cluster)
     found = await store.get(keyspace.instance())
     if found is None:
-        raise BackupRefused(
+        raise BackupError(
             f"the metadata store has no such cluster: name another one with --cluster cluster=`{cluster}`"
         )
     instance = decode_text(found.value)
@@ -151,14 +151,14 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
 
 
 def _check_replaceable(file: Path, instance: str) -> None:
-    """Raises BackupRefused if the file is a backup of another cluster."""
+    """Raises BackupError if the file is a backup of another cluster."""
     try:
         with _opened(file) as lines:
             older = parse_header(next(lines, b""))
     except (FileNotFoundError, BackupUnusable):
         return
     if older.instance not in ("", instance):
-        raise BackupRefused(
+        raise BackupError(
             "the file is the backup of another cluster, and was kept: choose another file; if the metadata was lost, "
             f"restore this one into an empty store file=`{file}`"
         )
@@ -172,7 +172,7 @@ def check_backup(file: Path) -> Backup:
 async def restore(
     store: MetadataStore, file: Path, *, now_us: int, joined: Collection[str] = (), dry_run: bool = False
 ) -> Backup:
-    """Returns when the store has all records. Raises BackupUnusable, BackupRefused, MetadataError, OSError.
+    """Returns when the store has all records. Raises BackupUnusable, BackupError, MetadataError, OSError.
 
     joined   bookies that joined after the backup. They get cookies of no directory: the one that each has is accepted,
              and an empty one is refused
@@ -193,7 +193,7 @@ async def restore(
         [unchanged(keyspace.restored(), interrupted), absent(keyspace.instance())], [Put(keyspace.restored(), mark)]
     )
     if not begun.succeeded:
-        raise BackupRefused("another restore, or a server, was faster: nothing was changed by this one")
+        raise BackupError("another restore, or a server, was faster: nothing was changed by this one")
     filling = _Filling(store, unchanged(keyspace.restored(), begun.revision))
     if interrupted:
         await _remove_rest(filling, store, keyspace)
@@ -223,24 +223,24 @@ def _cookies(keyspace: Keyspace, instance_id: str, bookies: Iterable[str]) -> di
             for name in bookies
         }
     except ValueError as invalid:
-        raise BackupRefused(f"this is not the id of a bookie: {invalid}") from None
+        raise BackupError(f"this is not the id of a bookie: {invalid}") from None
 
 
 async def _check_empty(store: MetadataStore, keyspace: Keyspace) -> int:
-    """The revision of an interrupted restore, 0 = there was none. Raises BackupRefused."""
+    """The revision of an interrupted restore, 0 = there was none. Raises BackupError."""
     found = (await store.range(keyspace.root, limit=1)).items
     if not found:
         return 0
     for prefix in (keyspace.brokers_prefix(), keyspace.bookies_prefix()):
         running = (await store.range(prefix, limit=1)).items
         if running:
-            raise BackupRefused(
+            raise BackupError(
                 "a server uses this metadata store: stop all brokers and bookies, and begin with an empty store "
                 f"server=`{running[0].key.removeprefix(keyspace.root)}`"
             )
     mark = await store.get(keyspace.restored())
     if mark is None or await store.get(keyspace.instance()) is not None:
-        raise BackupRefused(
+        raise BackupError(
             "the metadata store has this cluster already: restore into an empty one, which replaces it "
             f"cluster=`{keyspace.cluster}`"
         )

@@ -39,7 +39,7 @@ async def read_versions(store: MetadataStore, keyspace: Keyspace) -> Versions:
     return Versions(await read_level(store, keyspace), brokers)
 
 
-async def feature_obstacle(store: MetadataStore, keyspace: Keyspace, feature: str) -> str:
+async def feature_blocker(store: MetadataStore, keyspace: Keyspace, feature: str) -> str:
     """Why the cluster cannot use this feature (`levels.ELASTIC`: splits and merges), with the remedy; "" if it can.
 
     Ask it before each first step that older versions would not understand. Raises MetadataUnavailable.

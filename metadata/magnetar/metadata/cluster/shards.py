@@ -285,7 +285,7 @@ class ShardMetadata:
             snapshot = await silence.retry(self._read)
             if snapshot is None:
                 raise ShardNotFound(self.shard_id)
-            verdict = await self._judge(snapshot, txn, silence)
+            verdict = await self._classify(snapshot, txn, silence)
             if verdict is _Verdict.APPLIED and await self._is_marked(session, mark, silence):
                 self._become_owner(session, mark, snapshot)
                 return
@@ -408,7 +408,7 @@ class ShardMetadata:
                 self._adopt(snapshot_after(self._keyspace, self._snapshot, txn, result.revision))
                 break
             snapshot = await silence.retry(self._read)
-            verdict = await self._judge(snapshot, txn, silence)
+            verdict = await self._classify(snapshot, txn, silence)
             if verdict is _Verdict.APPLIED:
                 if snapshot is not None:
                     self._adopt(snapshot)
@@ -512,7 +512,7 @@ class ShardMetadata:
             found.update(zip(some, await asyncio.gather(*(self._store.get(key) for key in some)), strict=True))
         return found
 
-    async def _judge(self, found: ShardSnapshot | None, txn: ShardTxn, silence: _Silence) -> _Verdict:
+    async def _classify(self, found: ShardSnapshot | None, txn: ShardTxn, silence: _Silence) -> _Verdict:
         """Decides from the shard, read after `txn` was sent, whether `txn` was applied."""
         wanted = wanted_values(self._keyspace.shard_prefix(self.shard_id), txn)
         if found is None:

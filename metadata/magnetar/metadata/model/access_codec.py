@@ -77,7 +77,7 @@ def token_to_message(token: TokenRecord) -> pb.Token:
     )
 
 
-def decode_known_rights(data: bytes) -> GrantRecord:
+def decode_known_permissions(data: bytes) -> GrantRecord:
     """Without the actions of a newer version, which allow nothing here. To change a grant, decode all of it."""
     message = _parsed(pb.Grant(), data)
     known = [action for action in message.actions if action in _ACTION_OF]

@@ -30,14 +30,10 @@ from magnetar.metadata.model.records import (
     CopyOperation,
     CopyReason,
     CopyTask,
-    Cut,
-    CutKind,
-    CutShard,
     Drain,
     Drained,
     Fragment,
     Goal,
-    KeepingPolicy,
     LayoutShard,
     LedgerPurpose,
     LedgerRecord,
@@ -52,7 +48,11 @@ from magnetar.metadata.model.records import (
     ProducerRecord,
     QuotaAction,
     RepairSettings,
+    Reshard,
+    ReshardedShard,
+    ReshardKind,
     Restored,
+    RetentionPolicy,
     Scaling,
     ScalingPolicy,
     Segment,
@@ -458,10 +458,10 @@ def encode_topic(record: TopicRecord) -> bytes:
         created_us=record.created_us,
         deleting=record.deleting,
         scaling=None if record.scaling == Scaling() else _scaling_to_message(record.scaling),
-        cuts=[_cut_to_message(cut) for cut in record.cuts],
+        cuts=[_reshard_to_message(cut) for cut in record.cuts],
         by_use=record.by_use,
         policy=None if record.policy.scaling == ScalingPolicy() else scaling_policy_to_message(record.policy.scaling),
-        keeping=_stored_keeping(record.policy),
+        keeping=_stored_retention(record.policy),
         purpose=cast("pb.TopicPurpose", 0 if record.purpose is None else record.purpose.value),
         source=record.source,
         partitions=record.partitions,
@@ -480,9 +480,9 @@ def decode_topic(data: bytes) -> TopicRecord:
         created_us=message.created_us,
         deleting=message.deleting,
         scaling=_scaling_from_message(message.scaling),
-        cuts=tuple(_cut_from_message(cut) for cut in message.cuts),
+        cuts=tuple(_reshard_from_message(cut) for cut in message.cuts),
         by_use=message.by_use,
-        policy=Policy(scaling_policy_from_message(message.policy), keeping_policy_from_message(message.keeping)),
+        policy=Policy(scaling_policy_from_message(message.policy), retention_policy_from_message(message.keeping)),
         purpose=_enum(TopicPurpose, message.purpose) if message.purpose else None,
         source=message.source,
         partitions=message.partitions,
@@ -528,7 +528,7 @@ def scaling_policy_from_message(message: pb.ScalingPolicy) -> ScalingPolicy:
     return ScalingPolicy(auto, message.min_shards, message.max_shards, message.split_above)
 
 
-def keeping_policy_to_message(policy: KeepingPolicy) -> pb.KeepingPolicy:
+def retention_policy_to_message(policy: RetentionPolicy) -> pb.KeepingPolicy:
     return pb.KeepingPolicy(
         retention_us=policy.retention_us,
         retention_bytes=policy.retention_bytes,
@@ -539,11 +539,11 @@ def keeping_policy_to_message(policy: KeepingPolicy) -> pb.KeepingPolicy:
     )
 
 
-def keeping_policy_from_message(message: pb.KeepingPolicy) -> KeepingPolicy:
+def retention_policy_from_message(message: pb.KeepingPolicy) -> RetentionPolicy:
     def given(name: str) -> int | None:
         return getattr(message, name) if message.HasField(name) else None
 
-    return KeepingPolicy(
+    return RetentionPolicy(
         retention_us=given("retention_us"),
         retention_bytes=given("retention_bytes"),
         ttl_us=given("ttl_us"),
@@ -553,22 +553,22 @@ def keeping_policy_from_message(message: pb.KeepingPolicy) -> KeepingPolicy:
     )
 
 
-def _stored_keeping(policy: Policy) -> pb.KeepingPolicy | None:
-    return None if policy.keeping == KeepingPolicy() else keeping_policy_to_message(policy.keeping)
+def _stored_retention(policy: Policy) -> pb.KeepingPolicy | None:
+    return None if policy.keeping == RetentionPolicy() else retention_policy_to_message(policy.keeping)
 
 
 def encode_policy(policy: Policy) -> bytes:
-    message = pb.Policy(scaling=scaling_policy_to_message(policy.scaling), keeping=_stored_keeping(policy))
+    message = pb.Policy(scaling=scaling_policy_to_message(policy.scaling), keeping=_stored_retention(policy))
     return message.SerializeToString(deterministic=True)
 
 
 def decode_policy(data: bytes) -> Policy:
     message = _parse(pb.Policy, data)
-    return Policy(scaling_policy_from_message(message.scaling), keeping_policy_from_message(message.keeping))
+    return Policy(scaling_policy_from_message(message.scaling), retention_policy_from_message(message.keeping))
 
 
-def _cut_to_message(cut: Cut) -> pb.Cut:
-    def shards(cut_shards: Sequence[CutShard]) -> list[pb.CutShard]:
+def _reshard_to_message(cut: Reshard) -> pb.Cut:
+    def shards(cut_shards: Sequence[ReshardedShard]) -> list[pb.CutShard]:
         return [pb.CutShard(shard_id=s.shard_id, first_slot=s.first_slot, last_slot=s.last_slot) for s in cut_shards]
 
     return pb.Cut(
@@ -581,15 +581,15 @@ def _cut_to_message(cut: Cut) -> pb.Cut:
     )
 
 
-def _cut_from_message(message: pb.Cut) -> Cut:
+def _reshard_from_message(message: pb.Cut) -> Reshard:
     _check(len(message.parents) > 0 and len(message.children) > 0, "Cut", "no parents or children")
-    return Cut(
+    return Reshard(
         time_us=message.time_us,
-        kind=_enum(CutKind, message.kind),
+        kind=_enum(ReshardKind, message.kind),
         reason=message.reason,
         mark=message.mark,
-        parents=tuple(CutShard(s.shard_id, s.first_slot, s.last_slot) for s in message.parents),
-        children=tuple(CutShard(s.shard_id, s.first_slot, s.last_slot) for s in message.children),
+        parents=tuple(ReshardedShard(s.shard_id, s.first_slot, s.last_slot) for s in message.parents),
+        children=tuple(ReshardedShard(s.shard_id, s.first_slot, s.last_slot) for s in message.children),
     )
 
 

@@ -45,7 +45,7 @@ class SubscriptionType(Enum):
     QUEUE = 2
 
 
-class CutKind(Enum):
+class ReshardKind(Enum):
     SPLIT = 1
     MERGE = 2
 
@@ -261,22 +261,22 @@ class LayoutShard:
 
 
 @dataclass(frozen=True, slots=True)
-class CutShard:
+class ReshardedShard:
     shard_id: int
     first_slot: int
     last_slot: int
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class Reshard:
     """The transaction that sealed the parents and created the children. `mark`: random, identifies the request."""
 
     time_us: int
-    kind: CutKind
+    kind: ReshardKind
     reason: str
     mark: bytes
-    parents: tuple[CutShard, ...]
-    children: tuple[CutShard, ...]
+    parents: tuple[ReshardedShard, ...]
+    children: tuple[ReshardedShard, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,7 +304,7 @@ class ScalingPolicy:
 
 
 @dataclass(frozen=True, slots=True)
-class KeepingPolicy:
+class RetentionPolicy:
     """What a topic keeps, and for how long. A wider policy decides fields that are None. 0 = no such rule.
 
     retention_us      acknowledged messages are kept so long after they were published,
@@ -327,7 +327,7 @@ class Policy:
     """The policy of a topic, a namespace, or the cluster."""
 
     scaling: ScalingPolicy = ScalingPolicy()
-    keeping: KeepingPolicy = KeepingPolicy()
+    keeping: RetentionPolicy = RetentionPolicy()
 
 
 @dataclass(frozen=True, slots=True)
@@ -346,7 +346,7 @@ class TopicRecord:
     created_us: int = 0
     deleting: bool = False
     scaling: Scaling = Scaling()
-    cuts: tuple[Cut, ...] = ()
+    cuts: tuple[Reshard, ...] = ()
     by_use: bool = False
     policy: Policy = Policy()
     purpose: TopicPurpose | None = None

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from magnetar.etcd.etcd_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from magnetar.metadata.backends.sqlite_tables import Span, span_of_key
-from magnetar.metadata.server.errors import EtcdReason, Refusal
+from magnetar.metadata.server.errors import EtcdReason, RequestRejected
 
 REQUEST_BYTES_MAX = 1536 << 10
 TXN_OPERATIONS_MAX = 128
@@ -22,21 +22,21 @@ def span_of(key: bytes, range_end: bytes) -> Span:
 
 def check_range(request: RangeRequest) -> None:
     if not request.key:
-        raise Refusal(EtcdReason.EMPTY_KEY)
+        raise RequestRejected(EtcdReason.EMPTY_KEY)
 
 
 def check_put(request: PutRequest) -> None:
     if not request.key:
-        raise Refusal(EtcdReason.EMPTY_KEY)
+        raise RequestRejected(EtcdReason.EMPTY_KEY)
     if request.ignore_value and request.value:
-        raise Refusal(EtcdReason.VALUE_PROVIDED)
+        raise RequestRejected(EtcdReason.VALUE_PROVIDED)
     if request.ignore_lease and request.lease:
-        raise Refusal(EtcdReason.LEASE_PROVIDED)
+        raise RequestRejected(EtcdReason.LEASE_PROVIDED)
 
 
 def check_delete(request: DeleteRangeRequest) -> None:
     if not request.key:
-        raise Refusal(EtcdReason.EMPTY_KEY)
+        raise RequestRejected(EtcdReason.EMPTY_KEY)
 
 
 def check_txn(request: TxnRequest) -> None:
@@ -47,7 +47,7 @@ def check_txn(request: TxnRequest) -> None:
 
 def check_size(data: bytes) -> None:
     if len(data) > REQUEST_BYTES_MAX:
-        raise Refusal(EtcdReason.REQUEST_TOO_LARGE)
+        raise RequestRejected(EtcdReason.REQUEST_TOO_LARGE)
 
 
 def is_read_only(request: TxnRequest) -> bool:
@@ -62,9 +62,9 @@ def is_read_only(request: TxnRequest) -> bool:
 def _check_txn(request: TxnRequest, operations_max: int) -> None:
     size = max(len(request.compare), len(request.success), len(request.failure))
     if size > operations_max:
-        raise Refusal(EtcdReason.TOO_MANY_OPERATIONS)
+        raise RequestRejected(EtcdReason.TOO_MANY_OPERATIONS)
     if not all(compare.key for compare in request.compare):
-        raise Refusal(EtcdReason.EMPTY_KEY)
+        raise RequestRejected(EtcdReason.EMPTY_KEY)
     for operations in (request.success, request.failure):
         for operation in operations:
             _check_operation(operation, operations_max - size)
@@ -81,7 +81,7 @@ def _check_operation(operation: RequestOp, operations_max: int) -> None:
         case "txn":
             _check_txn(operation.txn, operations_max)
         case _:
-            raise Refusal(EtcdReason.KEY_NOT_FOUND)
+            raise RequestRejected(EtcdReason.KEY_NOT_FOUND)
 
 
 class _Spans:
@@ -135,13 +135,13 @@ def _check_overlaps(operations: Iterable[RequestOp]) -> tuple[set[bytes], _Spans
             else_puts, else_deletes = _check_overlaps(operation.txn.failure)
             # Only one of the two branches is taken: they may put the same key.
             if not puts.isdisjoint(then_puts | else_puts) or any(key in deletes for key in then_puts | else_puts):
-                raise Refusal(EtcdReason.DUPLICATE_KEY)
+                raise RequestRejected(EtcdReason.DUPLICATE_KEY)
             puts |= then_puts | else_puts
             deletes.update(then_deletes)
             deletes.update(else_deletes)
     for operation in operations:
         if operation.HasField("put"):
             if operation.put.key in puts or operation.put.key in deletes:
-                raise Refusal(EtcdReason.DUPLICATE_KEY)
+                raise RequestRejected(EtcdReason.DUPLICATE_KEY)
             puts.add(operation.put.key)
     return puts, deletes

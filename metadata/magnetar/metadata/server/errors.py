@@ -7,7 +7,7 @@ from enum import Enum
 from grpc import StatusCode
 
 from magnetar.metadata.store import MetadataError
-from magnetar.node.rpc import RefusedWithStatus
+from magnetar.node.rpc import RpcStatusError
 
 
 class EtcdReason(Enum):
@@ -22,7 +22,7 @@ class EtcdReason(Enum):
     FUTURE_REVISION = (StatusCode.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
     NO_SPACE = (StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
     TOO_MANY_REQUESTS = (StatusCode.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
-    ANSWER_TOO_LARGE = (StatusCode.RESOURCE_EXHAUSTED, "etcdserver: answer is too large: set a limit")
+    RESPONSE_TOO_LARGE = (StatusCode.RESOURCE_EXHAUSTED, "etcdserver: answer is too large: set a limit")
     LEASE_NOT_FOUND = (StatusCode.NOT_FOUND, "etcdserver: requested lease not found")
     LEASE_EXISTS = (StatusCode.FAILED_PRECONDITION, "etcdserver: lease already exists")
     LEASE_TTL_TOO_LARGE = (StatusCode.OUT_OF_RANGE, "etcdserver: too large lease TTL")
@@ -31,9 +31,9 @@ class EtcdReason(Enum):
     UNIMPLEMENTED = (StatusCode.UNIMPLEMENTED, "magnetar metadata does not implement this")
 
 
-class Refusal(MetadataError, RefusedWithStatus):
+class RequestRejected(MetadataError, RpcStatusError):
     """A request that changes nothing."""
 
     def __init__(self, reason: EtcdReason) -> None:
-        RefusedWithStatus.__init__(self, *reason.value)
+        RpcStatusError.__init__(self, *reason.value)
         self.reason = reason

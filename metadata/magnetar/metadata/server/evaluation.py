@@ -28,9 +28,9 @@ from magnetar.etcd.etcd_pb2 import (
 )
 from magnetar.metadata.backends.sqlite_tables import Tables, Version
 from magnetar.metadata.server.checks import span_of
-from magnetar.metadata.server.errors import EtcdReason, Refusal
+from magnetar.metadata.server.errors import EtcdReason, RequestRejected
 
-ANSWER_BYTES_MAX = 64 << 20
+RESPONSE_BYTES_MAX = 64 << 20
 VERSION_OVERHEAD_BYTES = 64
 """Size of a key with its value in an answer, without themselves."""
 
@@ -69,9 +69,9 @@ def run_range(tables: Tables, request: RangeRequest) -> RangeResponse:
     revision = _revision(tables)
     at = max(0, request.revision)
     if at > revision:
-        raise Refusal(EtcdReason.FUTURE_REVISION)
+        raise RequestRejected(EtcdReason.FUTURE_REVISION)
     if at and at < tables.compacted:
-        raise Refusal(EtcdReason.COMPACTED)
+        raise RequestRejected(EtcdReason.COMPACTED)
     span = span_of(request.key, request.range_end)
     response = RangeResponse(header=ResponseHeader(revision=revision))
     if request.count_only:
@@ -99,9 +99,9 @@ def run_range(tables: Tables, request: RangeRequest) -> RangeResponse:
 
 def run_put(tables: Tables, request: PutRequest) -> PutResponse:
     if request.lease and request.lease not in tables.leases:
-        raise Refusal(EtcdReason.LEASE_NOT_FOUND)
+        raise RequestRejected(EtcdReason.LEASE_NOT_FOUND)
     if (request.ignore_value or request.ignore_lease) and tables.get(request.key) is None:
-        raise Refusal(EtcdReason.KEY_NOT_FOUND)
+        raise RequestRejected(EtcdReason.KEY_NOT_FOUND)
     return _put(tables, request)
 
 
@@ -130,9 +130,9 @@ def run_txn(tables: Tables, request: TxnRequest) -> TxnResponse:
 
 def run_compact(tables: Tables, request: CompactionRequest) -> CompactionResponse:
     if request.revision <= tables.compacted:
-        raise Refusal(EtcdReason.COMPACTED)
+        raise RequestRejected(EtcdReason.COMPACTED)
     if request.revision > tables.revision:
-        raise Refusal(EtcdReason.FUTURE_REVISION)
+        raise RequestRejected(EtcdReason.FUTURE_REVISION)
     tables.compact(request.revision)
     return CompactionResponse(header=ResponseHeader(revision=tables.revision))
 
@@ -146,8 +146,8 @@ def _bounded(versions: Iterator[Version]) -> Iterator[Version]:
     size_bytes = 0
     for version in versions:
         size_bytes += len(version.key) + len(version.value) + VERSION_OVERHEAD_BYTES
-        if size_bytes > ANSWER_BYTES_MAX:
-            raise Refusal(EtcdReason.ANSWER_TOO_LARGE)
+        if size_bytes > RESPONSE_BYTES_MAX:
+            raise RequestRejected(EtcdReason.RESPONSE_TOO_LARGE)
         yield version
 
 
@@ -236,16 +236,16 @@ def _holds_for(compare: Compare, version: Version) -> bool:
 
 def _check_put(tables: Tables, request: PutRequest) -> None:
     if (request.ignore_value or request.ignore_lease) and tables.get(request.key) is None:
-        raise Refusal(EtcdReason.KEY_NOT_FOUND)
+        raise RequestRejected(EtcdReason.KEY_NOT_FOUND)
     if request.lease and request.lease not in tables.leases:
-        raise Refusal(EtcdReason.LEASE_NOT_FOUND)
+        raise RequestRejected(EtcdReason.LEASE_NOT_FOUND)
 
 
 def _check_revision(tables: Tables, revision: int) -> None:
     if revision > tables.revision:
-        raise Refusal(EtcdReason.FUTURE_REVISION)
+        raise RequestRejected(EtcdReason.FUTURE_REVISION)
     if revision and revision < tables.compacted:
-        raise Refusal(EtcdReason.COMPACTED)
+        raise RequestRejected(EtcdReason.COMPACTED)
 
 
 def _apply(tables: Tables, plan: _Plan) -> TxnResponse:

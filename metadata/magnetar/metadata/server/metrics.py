@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import grpc
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from magnetar.node.rpc import Refused, RefusedWithStatus
+from magnetar.node.rpc import RpcError, RpcStatusError
 
 LATENCY_BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
 
@@ -47,10 +47,10 @@ class ServerMetrics:
         status = "OK"
         try:
             yield
-        except RefusedWithStatus as error:
+        except RpcStatusError as error:
             status = error.status.name
             raise
-        except Refused:
+        except RpcError:
             status = grpc.StatusCode.INVALID_ARGUMENT.name
             raise
         except Exception:

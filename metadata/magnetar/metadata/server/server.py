@@ -24,14 +24,14 @@ from magnetar.etcd import etcd_pb2 as pb
 from magnetar.metadata.backends.sqlite_engine import DiskFull, SqliteEngine
 from magnetar.metadata.backends.sqlite_tables import Revision, Tables
 from magnetar.metadata.server import checks
-from magnetar.metadata.server.errors import EtcdReason, Refusal
+from magnetar.metadata.server.errors import EtcdReason, RequestRejected
 from magnetar.metadata.server.evaluation import run_compact, run_delete, run_put, run_range, run_txn
 from magnetar.metadata.server.metrics import ServerMetrics
 from magnetar.metadata.server.retention import Retention
 from magnetar.metadata.server.watch_stream import WatchStream
 from magnetar.metadata.server.watches import Watches, cut_page
 from magnetar.metadata.store import LeaseExpired, MetadataError, MetadataUnavailable
-from magnetar.node.authorization import Gate, Rule
+from magnetar.node.authorization import Authorizer, Rule
 from magnetar.node.rpc import Context, ServerStream, Service, parse
 from magnetar.node.server import InternalPort, RunningServer, check_free, serve
 
@@ -92,12 +92,12 @@ class MetadataServer:
         advertised_address: str = "",
         clock: Callable[[], float] | None = None,
         retention: Retention | None = None,
-        gate: Gate | None = None,
+        authorizer: Authorizer | None = None,
         internal: InternalPort | None = None,
     ) -> Self:
         """Opens or creates the database in `data_dir`, and serves it on `listen` (`host:port`, port 0: any free one).
 
-        `gate` judges the callers of `internal`. Either port may be missing.
+        `authorizer` judges the callers of `internal`. Either port may be missing.
 
         Raises MetadataError or rpc.ListenError, in one line, for what an operator has to change.
         """
@@ -115,7 +115,7 @@ class MetadataServer:
         watches.compacted = engine.opened.compacted
         server = cls(watches, engine, registry, retention or Retention())
         try:
-            await server._start(listen, advertised_address, gate, internal)
+            await server._start(listen, advertised_address, authorizer, internal)
         except BaseException:
             await engine.close()
             raise
@@ -151,17 +151,17 @@ class MetadataServer:
         await self.stop()
 
     async def _start(
-        self, listen: str, advertised_address: str, gate: Gate | None, internal: InternalPort | None
+        self, listen: str, advertised_address: str, authorizer: Authorizer | None, internal: InternalPort | None
     ) -> None:
         await self._measure()
         services = self._services()
         if listen:
-            self._servers.append(await serve(services, listen, options=_OPTIONS, gate=gate))
+            self._servers.append(await serve(services, listen, options=_OPTIONS, authorizer=authorizer))
             self.port = self._servers[0].port
             self.address = advertised_address or f"{listen.rpartition(':')[0]}:{self.port}"
         if internal is not None:
-            assert gate is not None, "a gate judges certificates"
-            server, self.internal_address = await internal.serve(services, gate, options=_OPTIONS)
+            assert authorizer is not None, "a gate judges certificates"
+            server, self.internal_address = await internal.serve(services, authorizer, options=_OPTIONS)
             self._servers.append(server)
             self.port, self.address = self.port or server.port, self.address or self.internal_address
         self._housekeeper = asyncio.create_task(self._keep_house(), name="metadata-housekeeping")
@@ -181,7 +181,7 @@ class MetadataServer:
             "Alarm": self._alarm,
             "Status": self._status,
         }
-        methods: dict[str, Any] = {name: self._counted(name, answer) for name, answer in unary.items()}
+        methods: dict[str, Any] = {name: self._counted(name, response) for name, response in unary.items()}
         methods |= {"Watch": self._watch, "LeaseKeepAlive": self._lease_keep_alive}
         return [
             Service(
@@ -215,14 +215,16 @@ class MetadataServer:
         """Returns the result of `run` when it is durable. Raises Refusal."""
         try:
             return await self._engine.ask(run, writes=writes, on_commit=on_commit)
-        except Refusal:
+        except RequestRejected:
             raise
         except DiskFull:
-            raise Refusal(EtcdReason.NO_SPACE) from None
+            raise RequestRejected(EtcdReason.NO_SPACE) from None
         except MetadataUnavailable:
-            raise Refusal(EtcdReason.DATABASE_FAILED if self._engine.broken else EtcdReason.TOO_MANY_REQUESTS) from None
+            raise RequestRejected(
+                EtcdReason.DATABASE_FAILED if self._engine.broken else EtcdReason.TOO_MANY_REQUESTS
+            ) from None
         except MetadataError:
-            raise Refusal(EtcdReason.STOPPED) from None
+            raise RequestRejected(EtcdReason.STOPPED) from None
 
     # KV. Answers are serialized in the engine's thread, so that a large one does not block the event loop.
 
@@ -253,14 +255,14 @@ class MetadataServer:
 
     async def _compact(self, data: bytes) -> bytes:
         request = parse(pb.CompactionRequest, data)
-        answer = await self._ask(
+        response = await self._ask(
             lambda tables: self._filled(run_compact(tables, request)),
             writes=True,
             on_commit=lambda _: self._note_compaction(request.revision),
         )
         if request.physical:
             await self._sweep()
-        return answer
+        return response
 
     def _filled(self, response: Any) -> bytes:
         header = response.header
@@ -296,15 +298,15 @@ class MetadataServer:
     async def _lease_grant(self, data: bytes) -> Message:
         request = parse(pb.LeaseGrantRequest, data)
         if request.ttl > LEASE_TTL_S_MAX:
-            raise Refusal(EtcdReason.LEASE_TTL_TOO_LARGE)
+            raise RequestRejected(EtcdReason.LEASE_TTL_TOO_LARGE)
         if len(self._engine.leases) >= LEASES_MAX:
-            raise Refusal(EtcdReason.TOO_MANY_REQUESTS)
+            raise RequestRejected(EtcdReason.TOO_MANY_REQUESTS)
         ttl_s = max(request.ttl, LEASE_TTL_S_MIN)
         lease_id = request.id or 1 + secrets.randbelow((1 << 63) - 1)
 
         def grant(tables: Tables) -> int:
             if lease_id in tables.leases:
-                raise Refusal(EtcdReason.LEASE_EXISTS)
+                raise RequestRejected(EtcdReason.LEASE_EXISTS)
             return tables.grant_lease(ttl_s, lease_id)
 
         await self._ask(grant, writes=True, on_commit=lambda granted: self._engine.add_lease(granted, ttl_s))
@@ -313,11 +315,11 @@ class MetadataServer:
     async def _lease_revoke(self, data: bytes) -> Message:
         request = parse(pb.LeaseRevokeRequest, data)
         if request.id not in self._engine.leases:
-            raise Refusal(EtcdReason.LEASE_NOT_FOUND)
+            raise RequestRejected(EtcdReason.LEASE_NOT_FOUND)
         try:
             await self._engine.revoke_lease(request.id)
         except MetadataUnavailable:
-            raise Refusal(EtcdReason.DATABASE_FAILED) from None
+            raise RequestRejected(EtcdReason.DATABASE_FAILED) from None
         return pb.LeaseRevokeResponse(header=self._header())
 
     async def _lease_keep_alive(self, stream: ServerStream) -> None:
@@ -332,7 +334,7 @@ class MetadataServer:
                     except LeaseExpired:
                         response.ttl = 0
                     except MetadataError:
-                        raise Refusal(EtcdReason.STOPPED) from None
+                        raise RequestRejected(EtcdReason.STOPPED) from None
                 await stream.write(response.SerializeToString())
 
     async def _lease_time_to_live(self, data: bytes) -> Message:
@@ -363,7 +365,7 @@ class MetadataServer:
     async def _alarm(self, data: bytes) -> Message:
         request = parse(pb.AlarmRequest, data)
         if request.action == pb.AlarmRequest.ALARM_ACTION_ACTIVATE:
-            raise Refusal(EtcdReason.UNIMPLEMENTED)
+            raise RequestRejected(EtcdReason.UNIMPLEMENTED)
         return pb.AlarmResponse(header=self._header())
 
     async def _status(self, data: bytes) -> Message:
@@ -396,7 +398,7 @@ class MetadataServer:
             try:
                 await self._measure()
                 await self._compact_history()
-            except Refusal as error:
+            except RequestRejected as error:
                 log.warning("housekeeping of the metadata database failed", error=error.message)
             except Exception:
                 log.exception("housekeeping of the metadata database failed")
@@ -431,7 +433,7 @@ class MetadataServer:
     @contextmanager
     def _counted_stream(self, kind: str) -> Iterator[None]:
         if self._stream_counts[kind] >= STREAMS_MAX:
-            raise Refusal(EtcdReason.TOO_MANY_REQUESTS)
+            raise RequestRejected(EtcdReason.TOO_MANY_REQUESTS)
         self._stream_counts[kind] += 1
         try:
             with self._metrics.stream(kind):

@@ -19,14 +19,14 @@ from magnetar.etcd.etcd_pb2 import (
     WatchResponse,
 )
 from magnetar.metadata.backends.sqlite_tables import Revision
-from magnetar.metadata.server.errors import EtcdReason, Refusal
+from magnetar.metadata.server.errors import EtcdReason, RequestRejected
 from magnetar.metadata.server.watches import WATCHES_MAX, ServedWatch, Watches, watch_of
 from magnetar.node.rpc import ServerStream, parse
 
 WATCHES_PER_STREAM_MAX = 10_000
 KEYS_BYTES_PER_STREAM_MAX = 8 << 20
 """Limit for the watched keys of a stream together."""
-WAITING_ANSWERS_MAX = 16
+WAITING_RESPONSES_MAX = 16
 """With this many unsent answers, the server stops reading requests from the client."""
 FRAGMENT_BYTES_MAX = 2 << 20
 LAST_WRITE_S = 5.0
@@ -50,8 +50,8 @@ class WatchStream:
         self._header = header
         self._watches: dict[int, ServedWatch] = {}
         self._ready: dict[ServedWatch, None] = {}
-        self._answers: deque[WatchResponse] = deque()
-        self._answers_space = asyncio.Event()
+        self._responses: deque[WatchResponse] = deque()
+        self._responses_space = asyncio.Event()
         self._progress_of: list[ServedWatch] = []
         self._progress_at: int | None = None
         """Send a progress answer when all watches have reached this revision."""
@@ -104,20 +104,20 @@ class WatchStream:
                 case "progress":
                     self._progress_at = self._all.revision
             self._wake.set()
-            while len(self._answers) >= WAITING_ANSWERS_MAX:
-                self._answers_space.clear()
-                await self._answers_space.wait()
+            while len(self._responses) >= WAITING_RESPONSES_MAX:
+                self._responses_space.clear()
+                await self._responses_space.wait()
 
     def _create(self, request: WatchCreateRequest) -> None:
         next_revision = request.start_revision or self._all.revision + 1
         watch = watch_of(request, request.watch_id or self._free_id(), next_revision, self._on_ready)
-        answer = WatchResponse(header=self._header(self._all.revision), watch_id=watch.watch_id, created=True)
+        response = WatchResponse(header=self._header(self._all.revision), watch_id=watch.watch_id, created=True)
         refusal = self._refusal(watch)
         if refusal:
-            answer.watch_id = -1
-            answer.canceled = True
-            answer.cancel_reason = refusal
-        self._answers.append(answer)
+            response.watch_id = -1
+            response.canceled = True
+            response.cancel_reason = refusal
+        self._responses.append(response)
         if not refusal:
             self._watches[watch.watch_id] = watch
             self._keys_bytes += watch.keys_bytes
@@ -143,7 +143,7 @@ class WatchStream:
         if watch is not None:
             self._forget(watch)
             header = self._header(self._all.revision)
-            self._answers.append(WatchResponse(header=header, watch_id=watch_id, canceled=True))
+            self._responses.append(WatchResponse(header=header, watch_id=watch_id, canceled=True))
 
     def _forget(self, watch: ServedWatch) -> None:
         del self._watches[watch.watch_id]
@@ -161,21 +161,21 @@ class WatchStream:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            while not self._ended and (self._answers or self._ready or self._progress_is_due()):
+            while not self._ended and (self._responses or self._ready or self._progress_is_due()):
                 await self._write_turn()
             if self._ended:
-                raise Refusal(EtcdReason.STOPPED)
+                raise RequestRejected(EtcdReason.STOPPED)
             await self._write_progress()
 
     async def _write_turn(self) -> None:
         if self._progress_is_due():
-            self._answers.append(WatchResponse(header=self._header(self._progress_at or 0), watch_id=-1))
+            self._responses.append(WatchResponse(header=self._header(self._progress_at or 0), watch_id=-1))
             self._progress_at = None
         watch = next(iter(self._ready), None)
-        for _ in range(len(self._answers)):
-            answer = self._answers.popleft()
-            self._answers_space.set()
-            await self._send(answer)
+        for _ in range(len(self._responses)):
+            response = self._responses.popleft()
+            self._responses_space.set()
+            await self._send(response)
             if self._ended:
                 return
         if watch is not None and watch in self._ready:
@@ -193,9 +193,9 @@ class WatchStream:
                     return
         if page is None:
             self._forget(watch)
-            answer = WatchResponse(header=self._header(self._all.revision), watch_id=watch.watch_id, canceled=True)
-            answer.compact_revision = self._all.compacted
-            await self._send(answer)
+            response = WatchResponse(header=self._header(self._all.revision), watch_id=watch.watch_id, canceled=True)
+            response.compact_revision = self._all.compacted
+            await self._send(response)
             return
         events = [event for revision in page for event in watch.events(revision)]
         seen = page[-1].number if page else self._all.revision
@@ -204,8 +204,8 @@ class WatchStream:
         self._all.update_state(watch)
         if events:
             watch.has_sent = True
-            for answer in self._cut(watch, events, seen):
-                await self._send(answer)
+            for response in self._cut(watch, events, seen):
+                await self._send(response)
 
     async def _write_progress(self) -> None:
         watches, self._progress_of = self._progress_of, []
@@ -223,13 +223,13 @@ class WatchStream:
         for i, event in enumerate(events):
             event_bytes = event.ByteSize()
             if watch.fragment and i > start and size_bytes + event_bytes > FRAGMENT_BYTES_MAX:
-                yield self._events_answer(watch, events[start:i], seen, fragment=True)
+                yield self._events_response(watch, events[start:i], seen, fragment=True)
                 start, size_bytes = i, 0
             size_bytes += event_bytes
-        yield self._events_answer(watch, events[start:], seen, fragment=False)
+        yield self._events_response(watch, events[start:], seen, fragment=False)
 
-    def _events_answer(self, watch: ServedWatch, events: list[Event], seen: int, *, fragment: bool) -> WatchResponse:
+    def _events_response(self, watch: ServedWatch, events: list[Event], seen: int, *, fragment: bool) -> WatchResponse:
         return WatchResponse(header=self._header(seen), watch_id=watch.watch_id, fragment=fragment, events=events)
 
-    async def _send(self, answer: WatchResponse) -> None:
-        await self._stream.write(answer.SerializeToString())
+    async def _send(self, response: WatchResponse) -> None:
+        await self._stream.write(response.SerializeToString())

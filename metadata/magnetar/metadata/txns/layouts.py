@@ -53,7 +53,7 @@ class NewShard:
         return txn
 
 
-def cut_txn(
+def reshard_txn(
     keyspace: Keyspace,
     topic_revision: int,
     topic: TopicRecord,

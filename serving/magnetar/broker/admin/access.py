@@ -23,15 +23,15 @@ from magnetar.auth.grants import (
 from magnetar.auth.static_tokens import PREFIX, new_token
 from magnetar.broker.health.plaintext import read_plain_links
 from magnetar.broker.server.limits import page_size
-from magnetar.catalog.errors import checked_name, order_refused, too_many_changes, topic_name
+from magnetar.catalog.errors import checked_name, operation_refused, too_many_changes, topic_name
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
 from magnetar.metadata import listing
-from magnetar.metadata.cluster.feature_level import feature_obstacle
+from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.access_codec import (
     action_from_message,
     decode_grant,
-    decode_known_rights,
+    decode_known_permissions,
     decode_token,
     encode_grant,
     encode_mode,
@@ -108,10 +108,8 @@ class AccessAdmin:
             changed, change = _named(request.grant, wanted, stored.values(), context), _without(wanted.actions)
         else:
             _check_may_give(wanted, context)
-            if Action.VIEW in wanted.actions and (
-                obstacle := await feature_obstacle(self._store, self._keyspace, VIEW)
-            ):
-                raise order_refused(f"view cannot be granted yet: {obstacle}")
+            if Action.VIEW in wanted.actions and (obstacle := await feature_blocker(self._store, self._keyspace, VIEW)):
+                raise operation_refused(f"view cannot be granted yet: {obstacle}")
             changed, change = [wanted], _with(wanted, context.caller.principal, self._now_us())
         operator_stays: list[Compare] = []
         if request.revoke and Action.OPERATE in (wanted.actions or Action):
@@ -217,7 +215,7 @@ class AccessAdmin:
                 raise invalid_argument(str(error)) from None
             obstacles = await self._obstacles(mode)
             if obstacles and not request.dry_run:
-                raise order_refused(f"the mode cannot be changed yet: {'; '.join(obstacles)}")
+                raise operation_refused(f"the mode cannot be changed yet: {'; '.join(obstacles)}")
             if not request.dry_run:
                 written = await self._store.txn([], [Put(key, encode_mode(mode))])
                 await self._view.applied(written.revision)
@@ -227,7 +225,7 @@ class AccessAdmin:
         """Why the mode is not possible yet, each with its remedy."""
         if mode is AccessMode.OFF:
             return []
-        obstacle = await feature_obstacle(self._store, self._keyspace, ACCESS)
+        obstacle = await feature_blocker(self._store, self._keyspace, ACCESS)
         if obstacle or mode is AccessMode.OBSERVE:
             return [obstacle] if obstacle else []
         obstacles = await read_plain_links(self._store, self._keyspace)
@@ -259,7 +257,7 @@ class AccessAdmin:
             if not is_locked_out([operator], brokers):
                 return [unchanged(record.key, record.mod_revision) for record in records]
         if left.keys() != before.keys():
-            raise order_refused(
+            raise operation_refused(
                 "no one could administer the cluster afterwards: first create another token that has a grant of "
                 f"operate on '{ALL_TOPICS}'"
             )
@@ -268,7 +266,7 @@ class AccessAdmin:
     def _records_of_operators(self, stored: Collection[KeyValue]) -> dict[str, list[KeyValue]]:
         """For each operator a grant that makes it one, and a valid token if it needs one."""
         grants_prefix, tokens_prefix = self._keyspace.grants_prefix(), self._keyspace.tokens_prefix()
-        grants = {decode_known_rights(item.value): item for item in stored if item.key.startswith(grants_prefix)}
+        grants = {decode_known_permissions(item.value): item for item in stored if item.key.startswith(grants_prefix)}
         tokens = {decode_token(item.value): item for item in stored if item.key.startswith(tokens_prefix)}
         return {
             grant.principal: [grants[grant]] if token is None else [grants[grant], tokens[token]]
@@ -323,7 +321,7 @@ class AccessAdmin:
         key = self._keyspace.token(checked_name("token's id", request.token_id.removeprefix(PREFIX)))
         found = await self._store.get(key)
         if found is None:
-            raise order_refused(
+            raise operation_refused(
                 f"there is no such token: choose an id of `magnetar access token list` token_id=`{request.token_id}`"
             )
         operator_stays = await self._check_operated(decode_token(found.value).principal, [key])
@@ -396,7 +394,7 @@ def _named(
         context.check(Rule.OPERATE, Resource())
     if message.topics and all(grant.actions.isdisjoint(taken) for grant in named):
         # One for more topics may still allow it: it must not look as if that were revoked.
-        raise order_refused(
+        raise operation_refused(
             "there is no such grant: name the topics and subscriptions as `magnetar access list "
             f"{wanted.principal}` shows them topics=`{wanted.topics}`"
         )

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
 
-from magnetar.catalog.errors import RETRY_AFTER_MS, order_refused
+from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.codec import decode_bookie, decode_cookie, encode_cookie, encode_drain
@@ -94,7 +94,7 @@ class BookieAdmin:
         registered = await self._registered()
         staying = await self._staying(registered, bookie)
         if changed and len(staying) < self._write_quorum:
-            raise order_refused(
+            raise operation_refused(
                 f"too few bookies would be left for new ledgers: start another one first bookie=`{bookie}` "
                 f"left=`{len(staying)}` needed=`{self._write_quorum}`"
             )
@@ -130,12 +130,12 @@ class BookieAdmin:
         cookie = await self._check_known(bookie)
         ledgers = await self._count_ledgers(bookie)
         if ledgers:
-            raise order_refused(
+            raise operation_refused(
                 f"the bookie still stores data: drain it first with `magnetar bookies drain {bookie}`; if it is lost, "
                 f"wait until repair has re-replicated its ledgers bookie=`{bookie}` ledgers=`{ledgers}`"
             )
         if await self._store.get(keys.bookie(bookie)) is not None:
-            raise order_refused(f"the bookie is running: stop it permanently first bookie=`{bookie}`")
+            raise operation_refused(f"the bookie is running: stop it permanently first bookie=`{bookie}`")
         if not request.dry_run:
             compares = [unchanged(keys.cookie(bookie), cookie), absent(keys.bookie(bookie))]
             deletions = [Delete(keys.cookie(bookie)), Delete(keys.bookie_drain(bookie)), Delete(keys.loss(bookie))]
@@ -151,7 +151,7 @@ class BookieAdmin:
         revision = await self._check_known(bookie)
         found = await self._store.get(keys.cookie(bookie))
         if await self._store.get(keys.bookie(bookie)) is not None:
-            raise order_refused(f"the bookie is running, so its disk is not lost: stop it first bookie=`{bookie}`")
+            raise operation_refused(f"the bookie is running, so its disk is not lost: stop it first bookie=`{bookie}`")
         if found is not None and not request.dry_run:
             abandoned = replace(decode_cookie(found.value), directory_id=REPAIRED)
             compares = [unchanged(keys.cookie(bookie), revision), absent(keys.bookie(bookie))]
@@ -168,7 +168,7 @@ class BookieAdmin:
         """The revision of its cookie."""
         found = await self._store.get(self._keyspace.cookie(bookie))
         if found is None:
-            raise order_refused(f"there is no such bookie: see `magnetar bookies list` bookie=`{bookie}`")
+            raise operation_refused(f"there is no such bookie: see `magnetar bookies list` bookie=`{bookie}`")
         return found.mod_revision
 
     async def _registered(self) -> dict[str, BookieRegistration]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Container, Mapping
 
-from magnetar.catalog.errors import RETRY_AFTER_MS, order_refused
+from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.codec import decode_broker
@@ -61,7 +61,7 @@ class BrokerAdmin:
         owner = _known(brokers, request.broker_id)
         others = [name for name in brokers if name != request.broker_id and _may_have_shards(brokers[name][1], drained)]
         if not others:
-            raise order_refused(
+            raise operation_refused(
                 f"no other broker can take over its shards: start one, or undrain one broker=`{request.broker_id}`"
             )
         shares: Counter[str] = Counter()
@@ -105,7 +105,7 @@ def _known(brokers: Mapping[str, tuple[Owner, BrokerRegistration]], broker_id: s
     """Raises Refused."""
     if broker_id not in brokers:
         known = ", ".join(sorted(brokers))
-        raise order_refused(f"there is no such broker: choose one of {known} broker=`{broker_id}`")
+        raise operation_refused(f"there is no such broker: choose one of {known} broker=`{broker_id}`")
     return brokers[broker_id][0]
 
 

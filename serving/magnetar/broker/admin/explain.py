@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from magnetar.broker.server.limits import for_each_shard
-from magnetar.broker.stats.blockers import decode_obstacle, encode_explanation
+from magnetar.broker.stats.blockers import decode_blocker, encode_explanation
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
@@ -17,11 +17,11 @@ from magnetar.metadata.model.records import Anchor, SubscriptionRecord, Subscrip
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context, UnaryHandler, parse
 from magnetar.shard.dispatch.dispatcher import WaitReason
-from magnetar.shard.subscriptions.explain import Explanation, Obstacle, explain, on_standby
+from magnetar.shard.subscriptions.explain import Blocker, Explanation, explain, on_standby
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.wire.names import REDRIVE, schedule_of
 
-Answers = Mapping[int, pb.DescribeShardResponse | None]
+Responses = Mapping[int, pb.DescribeShardResponse | None]
 """Answers by shard; None: no owner answers."""
 
 
@@ -47,7 +47,7 @@ class ExplainAdmin:
         names = [record.name for record in records]
         is_whole = not request.subscription
         shards = [shard.shard_id for shard in layout.shards]
-        answers = await for_each_shard(
+        responses = await for_each_shard(
             self._owners.describe(
                 pb.DescribeShardRequest(
                     topic=topic,
@@ -60,7 +60,7 @@ class ExplainAdmin:
             )
             for shard_id in shards
         )
-        by_shard = dict(zip(shards, answers, strict=True))
+        by_shard = dict(zip(shards, responses, strict=True))
         response = pb.ExplainSubscriptionResponse()
         if is_whole:
             is_subscribed = bool(known or await self._groups.of_topic(topic, open_only=request.open_only))
@@ -81,7 +81,7 @@ class ExplainAdmin:
             return []
         name, schedule = SCHEDULE_SUBSCRIPTION, found.record.topic
         shards = [shard.shard_id for shard in found.record.shards]
-        answers = await for_each_shard(
+        responses = await for_each_shard(
             self._owners.describe(
                 pb.DescribeShardRequest(
                     topic=schedule, shard_id=shard_id, subscriptions=[name], causes=True, open_only=open_only
@@ -91,8 +91,8 @@ class ExplainAdmin:
         )
         obstacles = [
             obstacle
-            for shard_id, answer in zip(shards, answers, strict=True)
-            for obstacle in (() if answer is None else _reported(shard_id, answer.subscriptions[0]))
+            for shard_id, response in zip(shards, responses, strict=True)
+            for obstacle in (() if response is None else _reported(shard_id, response.subscriptions[0]))
         ]
         return explain(schedule, name, [one for one in obstacles if one.reason == WaitReason.SCHEDULED.value])
 
@@ -106,24 +106,26 @@ class ExplainAdmin:
         return [record]
 
 
-def _of_publishing(topic: str, answers: Answers, *, is_subscribed: bool) -> list[Explanation]:
-    obstacles = list(_without_owner(answers))
-    for shard_id, answer in answers.items():
-        if answer is not None and answer.causes:
-            obstacles += map(decode_obstacle, answer.causes)
-        elif answer is not None and answer.shard.stalled_because:
-            obstacles.append(Obstacle(WaitReason.NOT_STORED.value, shard_id, detail=answer.shard.stalled_because))
+def _of_publishing(topic: str, responses: Responses, *, is_subscribed: bool) -> list[Explanation]:
+    obstacles = list(_without_owner(responses))
+    for shard_id, response in responses.items():
+        if response is not None and response.causes:
+            obstacles += map(decode_blocker, response.causes)
+        elif response is not None and response.shard.stalled_because:
+            obstacles.append(Blocker(WaitReason.NOT_STORED.value, shard_id, detail=response.shard.stalled_because))
     if not is_subscribed:
-        obstacles.append(Obstacle(WaitReason.NO_SUBSCRIPTION.value, 0))
+        obstacles.append(Blocker(WaitReason.NO_SUBSCRIPTION.value, 0))
     return explain(topic, "", obstacles)
 
 
 def _of_subscription(
-    record: SubscriptionRecord, number: int, answers: Answers, *, keeps_letters: bool
+    record: SubscriptionRecord, number: int, responses: Responses, *, keeps_letters: bool
 ) -> list[Explanation]:
     """`number`: its place in the answers. `keeps_letters`: it has no consumer but `magnetar topics redrive`."""
-    known = {shard_id: answer.subscriptions[number] for shard_id, answer in answers.items() if answer is not None}
-    obstacles = list(_without_owner(answers))
+    known = {
+        shard_id: response.subscriptions[number] for shard_id, response in responses.items() if response is not None
+    }
+    obstacles = list(_without_owner(responses))
     for shard_id, described in known.items():
         obstacles += _reported(shard_id, described)
     if record.type is SubscriptionType.STREAM:
@@ -135,13 +137,15 @@ def _of_subscription(
     return explain(record.topic, record.name, obstacles, begun_us)
 
 
-def _reported(shard_id: int, described: pb.SubscriptionDescription) -> Iterator[Obstacle]:
+def _reported(shard_id: int, described: pb.SubscriptionDescription) -> Iterator[Blocker]:
     """A broker of an older version reports words only."""
     if described.causes:
-        yield from map(decode_obstacle, described.causes)
+        yield from map(decode_blocker, described.causes)
     else:
-        yield from (Obstacle("other", shard_id, detail=words) for words in described.waiting_for)
+        yield from (Blocker("other", shard_id, detail=words) for words in described.waiting_for)
 
 
-def _without_owner(answers: Answers) -> Iterator[Obstacle]:
-    return (Obstacle(WaitReason.NO_OWNER.value, shard_id) for shard_id, answer in answers.items() if answer is None)
+def _without_owner(responses: Responses) -> Iterator[Blocker]:
+    return (
+        Blocker(WaitReason.NO_OWNER.value, shard_id) for shard_id, response in responses.items() if response is None
+    )

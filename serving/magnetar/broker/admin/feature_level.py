@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from magnetar.catalog.errors import order_refused
+from magnetar.catalog.errors import operation_refused
 from magnetar.metadata.cluster.feature_level import raise_level, read_versions
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import NEWEST_LEVEL
@@ -32,7 +32,7 @@ class LevelAdmin:
         possible, outdated = versions.possible_level, versions.too_old(NEWEST_LEVEL)
         if request.raise_it:
             if possible == versions.level and outdated:
-                raise order_refused(
+                raise operation_refused(
                     f"the level cannot be raised yet: upgrade these brokers first brokers=`{', '.join(outdated)}`"
                 )
             if not request.dry_run:

@@ -20,7 +20,7 @@ from magnetar.metadata.model.codec import decode_broker, decode_restored
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BrokerRegistration, Owner, ShardRecord
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.rpc import Context, Refused, UnaryHandler, parse
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
 from magnetar.node.wording import number_of
 from magnetar.v1 import admin_pb2 as pb
 
@@ -123,7 +123,7 @@ class HealthAdmin:
     async def _add_unattended(self, findings: Findings) -> None:
         reports = await self._reports.collect("ReportUnattended", pb.ReportUnattendedRequest(), self._unattended)
         for broker, report in reports.items():
-            if isinstance(report, Refused):
+            if isinstance(report, RpcError):
                 findings.silent_brokers[broker] = report.message
             else:
                 for held in report.subscriptions:

@@ -12,7 +12,7 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.records import LedgerRecord, TopicRecord
-from magnetar.node.rpc import Context, Refused, UnaryHandler, parse
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
 from magnetar.repair.verification import Verification, verify
 from magnetar.v1 import admin_pb2, common_pb2, rebalance_pb2
 
@@ -86,5 +86,5 @@ class LedgerAdmin:
         return found
 
 
-def _not_found(message: str) -> Refused:
-    return Refused(common_pb2.ERROR_REASON_LEDGER_NOT_FOUND, message)
+def _not_found(message: str) -> RpcError:
+    return RpcError(common_pb2.ERROR_REASON_LEDGER_NOT_FOUND, message)

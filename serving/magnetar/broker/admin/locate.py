@@ -15,7 +15,7 @@ from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.unacknowledged import DeliveryState
 from magnetar.v1 import admin_pb2 as pb
@@ -45,18 +45,18 @@ class LocatingAdmin:
         if not names and not context.allows(Rule.CONSUME, Resource(topic)):
             raise _no_such_shard(request.shard_id)
         asked = pb.LocateMessageRequest(topic=topic, offset=request.offset, subscriptions=names)
-        answer = await self._owners.ask_owner(
+        response = await self._owners.ask_owner(
             request.shard_id,
             "LocateMessage",
             asked,
             lambda shard: _located(shard, asked),
             pb.LocateMessageResponse,
         )
-        return answer.SerializeToString()
+        return response.SerializeToString()
 
 
-def _no_such_shard(shard_id: int) -> Refused:
-    return Refused(
+def _no_such_shard(shard_id: int) -> RpcError:
+    return RpcError(
         common_pb2.ERROR_REASON_TOPIC_NOT_FOUND,
         "no topic has a shard with this id: compare it with the program's log; a shard that was split or merged is "
         f"deleted with its last message shard=`{shard_id}`",

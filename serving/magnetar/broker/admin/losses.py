@@ -14,14 +14,14 @@ from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.managed_log.errors import LogError
 from magnetar.managed_log.losses import lost_offsets, substitutes
 from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
-from magnetar.metadata.cluster.feature_level import feature_obstacle
+from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import LOSSES
 from magnetar.metadata.model.records import NO_ENTRY, LedgerPurpose, LedgerRecord, LedgerState, Segment
 from magnetar.metadata.store import MetadataStore, unchanged
 from magnetar.metadata.txns.copies import StoredLedger
-from magnetar.node.rpc import Context, Refused, UnaryHandler, parse
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
 from magnetar.placement.idle_shards import IdleShards
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2
@@ -55,7 +55,7 @@ class LossAdmin:
             response = await self._look(record, topic)
             if request.accept_loss and response.needed:
                 _check_answered(response)
-                if obstacle := await feature_obstacle(self._store, self._keyspace, LOSSES):
+                if obstacle := await feature_blocker(self._store, self._keyspace, LOSSES):
                     raise _refused(obstacle)
                 await self._accept(record)
                 response.state = (await self._state(record.ledger_id)).value  # type: ignore[assignment]  # same numbers
@@ -66,7 +66,7 @@ class LossAdmin:
     async def _ledger(self, ledger_id: int) -> tuple[LedgerRecord, str]:
         found = await self._records.ledger(ledger_id)
         if found is None:
-            raise Refused(
+            raise RpcError(
                 common_pb2.ERROR_REASON_LEDGER_NOT_FOUND,
                 f"there is no such ledger: see `magnetar ledgers list` ledger=`{ledger_id}`",
             )
@@ -172,5 +172,5 @@ def _check_answered(response: pb.RecoverLedgerResponse) -> None:
         )
 
 
-def _refused(message: str) -> Refused:
-    return Refused(common_pb2.ERROR_REASON_REFUSED, message)
+def _refused(message: str) -> RpcError:
+    return RpcError(common_pb2.ERROR_REASON_REFUSED, message)

@@ -98,9 +98,9 @@ class MessageAdmin:
             return (await _skip(shard, name, request)).SerializeToString()
         await self._record(topic, name)
         parts = await self._parts(topic, name, request)
-        answers = await for_each_shard(self._skip_in(part) for part in parts)
-        response = pb.SkipMessagesResponse(messages=sum(answer.messages for answer in answers))
-        response.ranges.extend(found for answer in answers for found in answer.ranges)
+        responses = await for_each_shard(self._skip_in(part) for part in parts)
+        response = pb.SkipMessagesResponse(messages=sum(answer.messages for answer in responses))
+        response.ranges.extend(found for answer in responses for found in answer.ranges)
         return response.SerializeToString()
 
     async def _skip_in(self, part: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from magnetar.catalog.errors import checked_name, order_refused, topic_name
+from magnetar.catalog.errors import checked_name, operation_refused, topic_name
 from magnetar.catalog.policy import DEFAULT, InvalidPolicy, changed, check, default_of, resolved
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.metadata.cluster.feature_level import feature_obstacle
+from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.codec import (
     DamagedRecord,
-    keeping_policy_from_message,
-    keeping_policy_to_message,
+    retention_policy_from_message,
+    retention_policy_to_message,
     scaling_policy_from_message,
     scaling_policy_to_message,
 )
@@ -44,13 +44,15 @@ class PolicyAdmin:
         default = DEFAULT if record is None else default_of(record)
         scope = next(iter(scopes))
         try:
-            values = Policy(scaling_policy_from_message(request.scaling), keeping_policy_from_message(request.keeping))
+            values = Policy(
+                scaling_policy_from_message(request.scaling), retention_policy_from_message(request.keeping)
+            )
             before, scopes[scope] = scopes[scope], changed(scopes[scope], values, request.unset)
             applied, sources = resolved(scopes, default)
             if scopes[scope] != before:
                 check(applied, resolved({**scopes, scope: before}, default)[0])
                 if record is not None and record.partitions and values.scaling.auto is AutoScaling.ON:
-                    raise order_refused(f"the topic has partitions, which never split or merge topic=`{topic}`")
+                    raise operation_refused(f"the topic has partitions, which never split or merge topic=`{topic}`")
                 if before.keeping != scopes[scope].keeping:
                     await self._check_level()
                 if not request.dry_run:
@@ -59,14 +61,14 @@ class PolicyAdmin:
             raise invalid_argument(str(error)) from None
         return pb.ConfigurePolicyResponse(
             scaling=scaling_policy_to_message(applied.scaling),
-            keeping=keeping_policy_to_message(applied.keeping),
+            keeping=retention_policy_to_message(applied.keeping),
             sources=sources,
         ).SerializeToString()
 
     async def _check_level(self) -> None:
         """Older brokers would drop these fields, and then messages, too early."""
-        if obstacle := await feature_obstacle(self._store, self._keyspace, DELIVERY):
-            raise order_refused(f"it cannot be set yet what topics keep: {obstacle}")
+        if obstacle := await feature_blocker(self._store, self._keyspace, DELIVERY):
+            raise operation_refused(f"it cannot be set yet what topics keep: {obstacle}")
 
     async def _scopes(self, record: TopicRecord | None, namespace: str) -> dict[str, Policy]:
         """The narrowest first: the one that the request names."""

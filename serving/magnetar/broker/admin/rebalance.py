@@ -22,11 +22,11 @@ from magnetar.metadata.model.records import (
     ShardMove,
     ShardOperation,
 )
-from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse
-from magnetar.placement.balancing.operations import ShardOrders
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
+from magnetar.placement.balancing.operations import ShardOperations
 from magnetar.placement.balancing.planner import ShardPlan
 from magnetar.repair.rebalance.planner import Plan
-from magnetar.repair.rebalance.requests import InvalidOrder, Ordered, Orders, no_throttle
+from magnetar.repair.rebalance.requests import InvalidOperation, Ordered, RebalanceRequests, no_throttle
 from magnetar.v1 import common_pb2, metadata_pb2
 from magnetar.v1 import rebalance_pb2 as pb
 
@@ -39,12 +39,12 @@ class RebalanceAdmin:
     def __init__(
         self,
         topics: TopicCatalog,
-        orders: Orders,
-        shard_orders: ShardOrders,
+        orders: RebalanceRequests,
+        shard_operations: ShardOperations,
     ) -> None:
         self._topics = topics
         self._orders = orders
-        self._shard_orders = shard_orders
+        self._shard_operations = shard_operations
 
     def methods(self) -> Mapping[str, UnaryHandler]:
         return {
@@ -70,8 +70,8 @@ class RebalanceAdmin:
             goal = _goal(request.goal)
             return _plan(await self._orders.plan(goal, max_bytes=max_bytes, shards=shards)).SerializeToString()
         if max_bytes is not None:
-            raise InvalidOrder("shards move by hand-off, which copies no bytes: use --topic instead of --max-bytes")
-        return _shard_plan(await self._shard_orders.plan(shards)).SerializeToString()
+            raise InvalidOperation("shards move by hand-off, which copies no bytes: use --topic instead of --max-bytes")
+        return _shard_plan(await self._shard_operations.plan(shards)).SerializeToString()
 
     async def apply(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.ApplyRebalanceRequest, data)
@@ -84,7 +84,7 @@ class RebalanceAdmin:
             raise no_throttle()
         else:
             hand_offs = [_shard_move(move) for move in request.moves]
-            ordered = await self._shard_orders.apply(request.revision, hand_offs, mark, dry_run=dry_run)
+            ordered = await self._shard_operations.apply(request.revision, hand_offs, mark, dry_run=dry_run)
         response = pb.ApplyRebalanceResponse(operation=_description(ordered), notes=ordered.notes)
         return response.SerializeToString()
 
@@ -96,7 +96,7 @@ class RebalanceAdmin:
         elif rate:
             raise no_throttle()
         else:
-            ordered = await self._shard_orders.roll_back(name, mark, dry_run=request.dry_run)
+            ordered = await self._shard_operations.roll_back(name, mark, dry_run=request.dry_run)
         response = pb.RollBackRebalanceResponse(operation=_description(ordered), notes=ordered.notes)
         return response.SerializeToString()
 
@@ -133,13 +133,13 @@ class RebalanceAdmin:
 
 
 def _refusing(method: UnaryHandler) -> UnaryHandler:
-    async def answer(data: bytes, context: Context) -> bytes:
+    async def response(data: bytes, context: Context) -> bytes:
         try:
             return await method(data, context)
-        except InvalidOrder as refused:
-            raise Refused(common_pb2.ERROR_REASON_REFUSED, str(refused)) from None
+        except InvalidOperation as refused:
+            raise RpcError(common_pb2.ERROR_REASON_REFUSED, str(refused)) from None
 
-    return answer
+    return response
 
 
 # Requests.

@@ -13,23 +13,23 @@ from copy import deepcopy
 
 from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
 from magnetar.catalog import layout
-from magnetar.catalog.errors import order_refused, topic_name
-from magnetar.catalog.layout import CannotCut, CutPlan
+from magnetar.catalog.errors import operation_refused, topic_name
+from magnetar.catalog.layout import CannotReshard, ReshardPlan
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.metadata.model.records import CutKind, CutShard, ShardState, TopicRecord
-from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse
+from magnetar.metadata.model.records import ReshardedShard, ReshardKind, ShardState, TopicRecord
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
 from magnetar.placement.balancing.balance_task import measured_loads
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.peers import Peers
 from magnetar.placement.resharding.autoscale_task import CutRequest
-from magnetar.placement.resharding.reshard_task import CutDone, CutOrder, CutterTask
+from magnetar.placement.resharding.reshard_task import ReshardRequest, ReshardResult, ReshardTask
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.shard.producers.slot_sample import Division, SlotSample
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.wire.slots import slot_of
 
-CUT_S = 30.0
+RESHARD_S = 30.0
 """How long a cut is tried again while shards change hands."""
 
 OPERATOR = "an operator asked"
@@ -38,21 +38,21 @@ PARTS = 2
 UNKNOWN_TRAFFIC = "too few messages with keys were seen to know the traffic of each part"
 
 
-class CutAdmin:
+class ReshardAdmin:
     """See the module."""
 
     def __init__(
         self,
         topics: TopicCatalog,
         owners: ShardOwners,
-        cutter_task: CutterTask,
+        reshard_task: ReshardTask,
         view: ClusterView,
         peers: Peers,
         rng: random.Random,
     ) -> None:
         self._topics = topics
         self._owners = owners
-        self._cutter_task = cutter_task
+        self._reshard_task = reshard_task
         self._view = view
         self._peers = peers
         self._rng = rng
@@ -79,55 +79,55 @@ class CutAdmin:
         return pb.MergeShardsResponse(cut=await self.cut(request)).SerializeToString()
 
     async def cut(self, request: CutRequest) -> pb.CutDescription:
-        """The shard's owner cuts it. Tries again for CUT_S while the shard changes hands."""
+        """The shard's owner cuts it. Tries again for RESHARD_S while the shard changes hands."""
         order = _order(request)
         if request.passed_on:
             await self._owners.find_here(order.topic, order.shard_id)
-            return await self._cut_here(order, request)
+            return await self._reshard_here(order, request)
         request.passed_on = True
         backoff = ExponentialBackoff(self._rng.random)
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + CUT_S
+        deadline = loop.time() + RESHARD_S
         while True:
             try:
-                return await self._cut_once(order, request)
-            except Refused as refused:
+                return await self._reshard_once(order, request)
+            except RpcError as refused:
                 if refused.reason not in CHANGES_OWNER or loop.time() >= deadline:
                     raise
             await asyncio.sleep(backoff.next_s())
 
-    async def _cut_once(self, order: CutOrder, request: CutRequest) -> pb.CutDescription:
+    async def _reshard_once(self, order: ReshardRequest, request: CutRequest) -> pb.CutDescription:
         record = (await self._topics.read(order.topic)).record
-        done = layout.cut_with_mark(record, order.mark)
+        done = layout.reshard_with_mark(record, order.mark)
         if done is not None:
-            return _described(CutDone(done))
+            return _described(ReshardResult(done))
         try:
             order.plan(record, SlotSample())
-        except CannotCut as error:
-            raise order_refused(str(error)) from None
+        except CannotReshard as error:
+            raise operation_refused(str(error)) from None
         if request.dry_run and isinstance(request, pb.MergeShardsRequest):
             await self._check_at_other_owners(order, request)
-        return await self._cut_at_owner(order, request)
+        return await self._reshard_at_owner(order, request)
 
-    async def _check_at_other_owners(self, order: CutOrder, request: pb.MergeShardsRequest) -> None:
+    async def _check_at_other_owners(self, order: ReshardRequest, request: pb.MergeShardsRequest) -> None:
         """A dry run moves no shard, and only the owner of a shard knows its producers. Raises as a dry run."""
         for shard_id in set(request.shard_ids) - {order.shard_id}:
             asked = deepcopy(request)
             asked.checked_shard_id = shard_id
-            await self._cut_at_owner(_order(asked), asked)
+            await self._reshard_at_owner(_order(asked), asked)
 
-    async def _cut_at_owner(self, order: CutOrder, request: CutRequest) -> pb.CutDescription:
+    async def _reshard_at_owner(self, order: ReshardRequest, request: CutRequest) -> pb.CutDescription:
         owner = await self._owners.find(order.topic, order.shard_id)
         if isinstance(owner, ServedShard):
-            return await self._cut_here(order, request)
+            return await self._reshard_here(order, request)
         if isinstance(request, pb.SplitShardRequest):
             return (await self._owners.call(owner, "SplitShard", request, pb.SplitShardResponse)).cut
         return (await self._owners.call(owner, "MergeShards", request, pb.MergeShardsResponse)).cut
 
-    async def _cut_here(self, order: CutOrder, request: CutRequest) -> pb.CutDescription:
+    async def _reshard_here(self, order: ReshardRequest, request: CutRequest) -> pb.CutDescription:
         if request.dry_run:
-            return _described(await self._cutter_task.planned(order))
-        return _described(await self._cutter_task.cut(order))
+            return _described(await self._reshard_task.planned(order))
+        return _described(await self._reshard_task.cut(order))
 
     async def _busiest(self, topic: str) -> int:
         """The open shard with the most traffic; without any, the one with the most slots."""
@@ -138,24 +138,24 @@ class CutAdmin:
         return max(shards, key=lambda s: (loads.get(s.shard_id, 0.0), s.last_slot - s.first_slot)).shard_id
 
 
-def _order(request: CutRequest) -> CutOrder:
+def _order(request: CutRequest) -> ReshardRequest:
     topic, reason = topic_name(request.topic), request.reason or OPERATOR
     if isinstance(request, pb.SplitShardRequest):
         # Only brokers limit the parts, and only they have a reason for a merge.
         by_brokers = request.parts_max > 0
-        return CutOrder(
+        return ReshardRequest(
             topic, request.shard_id, lambda *known: _split(request, *known), request.mark, reason, by_brokers
         )
     shard_ids = sorted(request.shard_ids)
     by_brokers = bool(request.reason)
     shard_id = request.checked_shard_id if request.dry_run and request.checked_shard_id else shard_ids[0]
-    return CutOrder(
+    return ReshardRequest(
         topic, shard_id, lambda record, _: layout.merge(record, shard_ids), request.mark, reason, by_brokers
     )
 
 
-def _split(request: pb.SplitShardRequest, record: TopicRecord, sample: SlotSample) -> CutPlan:
-    """Raises CannotCut."""
+def _split(request: pb.SplitShardRequest, record: TopicRecord, sample: SlotSample) -> ReshardPlan:
+    """Raises CannotReshard."""
     shard_id, parts = request.shard_id, request.parts or PARTS
     if request.HasField("key"):
         return layout.isolate(record, shard_id, slot_of(request.key.encode()))
@@ -177,10 +177,10 @@ def _allowed(division: Division, parts_max: int) -> list[int]:
     return [first_slots[uneven.index(min(uneven))]]
 
 
-def _described(done: CutDone) -> pb.CutDescription:
+def _described(done: ReshardResult) -> pb.CutDescription:
     cut = done.cut
     shares = done.shares or (0.0,) * len(cut.children)
-    notices = [] if done.shares or cut.kind is CutKind.MERGE else [UNKNOWN_TRAFFIC]
+    notices = [] if done.shares or cut.kind is ReshardKind.MERGE else [UNKNOWN_TRAFFIC]
     return pb.CutDescription(
         parents=[_part(parent, 1.0 if done.shares else 0.0) for parent in cut.parents],
         children=[_part(child, share) for child, share in zip(cut.children, shares, strict=True)],
@@ -189,5 +189,5 @@ def _described(done: CutDone) -> pb.CutDescription:
     )
 
 
-def _part(shard: CutShard, share: float) -> pb.CutPart:
+def _part(shard: ReshardedShard, share: float) -> pb.CutPart:
     return pb.CutPart(shard_id=shard.shard_id, first_slot=shard.first_slot, last_slot=shard.last_slot, share=share)

@@ -14,7 +14,7 @@ from magnetar.metadata.model.schema_codec import (
     type_to_message,
 )
 from magnetar.metadata.model.schema_records import SchemaRecord
-from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.schema_registry.registry import SchemaRegistry
 from magnetar.v1 import common_pb2
@@ -130,7 +130,7 @@ def _translating(handler: Callable[[bytes, Context], Awaitable[bytes]]) -> Unary
         except SchemaProblem as problem:
             found = problem
         if found.code is RegistryCode.INCOMPATIBLE:
-            raise Refused(common_pb2.ERROR_REASON_SCHEMA_MISMATCH, found.message)
+            raise RpcError(common_pb2.ERROR_REASON_SCHEMA_MISMATCH, found.message)
         raise invalid_argument(found.message)
 
     return call

@@ -23,7 +23,7 @@ from magnetar.broker.admin.messages import MessageAdmin
 from magnetar.broker.admin.policies import PolicyAdmin
 from magnetar.broker.admin.rebalance import RebalanceAdmin
 from magnetar.broker.admin.repair import RepairAdmin
-from magnetar.broker.admin.reshard import CutAdmin
+from magnetar.broker.admin.reshard import ReshardAdmin
 from magnetar.broker.admin.subscriptions import SubscriptionAdmin
 from magnetar.broker.admin.topics import TopicAdmin
 from magnetar.broker.admin.traffic import TrafficAdmin
@@ -47,13 +47,13 @@ from magnetar.metadata.model.levels import ELASTIC
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.settings import BrokerSettings
 from magnetar.placement.balancing.balance_task import BalanceTask
-from magnetar.placement.balancing.operations import ShardOrders
+from magnetar.placement.balancing.operations import ShardOperations
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.idle_shards import IdleShards
 from magnetar.placement.resharding.autoscale_task import AutoscaleTask
-from magnetar.placement.resharding.reshard_task import CutterTask
+from magnetar.placement.resharding.reshard_task import ReshardTask
 from magnetar.placement.served_shards import ServedShards
-from magnetar.repair.rebalance.requests import Orders
+from magnetar.repair.rebalance.requests import RebalanceRequests
 
 
 class AdministeredBroker(OwningBroker, Protocol):
@@ -66,7 +66,7 @@ class AdministeredBroker(OwningBroker, Protocol):
     served: ServedShards
     lag_task: LagTask
     balance_task: BalanceTask
-    cutter_task: CutterTask
+    reshard_task: ReshardTask
     autoscale_task: AutoscaleTask
     idle_shards: IdleShards
     features: EnabledFeatures
@@ -87,8 +87,8 @@ def admin_parts(
     records = ClusterRecords(store, keyspace)
     owners = ShardOwners(broker, records, now_us, rng)
     topics.ask_owner = owners.ask_ancestor
-    orders = Orders(store, keyspace, now_us=now_us, rng=rng)
-    shard_orders = ShardOrders(store, keyspace, orders, broker.view, broker.peers)
+    orders = RebalanceRequests(store, keyspace, now_us=now_us, rng=rng)
+    shard_operations = ShardOperations(store, keyspace, orders, broker.view, broker.peers)
     reports = BrokerReports(settings.id, broker.view, broker.peers)
     open_ledgers = OpenLedgers(lambda: broker.served, reports)
 
@@ -97,7 +97,7 @@ def admin_parts(
 
     broker.group_reports = groups = GroupReports(topics, owners, reports)
     storage = StorageReports(lambda: broker.served, bookies, store, reports, notices)
-    cuts = CutAdmin(topics, owners, broker.cutter_task, broker.view, broker.peers, rng)
+    cuts = ReshardAdmin(topics, owners, broker.reshard_task, broker.view, broker.peers, rng)
     broker.autoscale_task.cut = cuts.cut
     return (
         owners,
@@ -125,7 +125,7 @@ def admin_parts(
         RepairAdmin(store, keyspace),
         LevelAdmin(store, keyspace),
         TrafficAdmin(reports, broker.balance_task.load_report, broker.lag_task.unattended),
-        RebalanceAdmin(topics, orders, shard_orders),
+        RebalanceAdmin(topics, orders, shard_operations),
         HealthAdmin(
             store,
             keyspace,

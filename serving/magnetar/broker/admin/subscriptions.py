@@ -14,7 +14,7 @@ from magnetar.catalog.layout import shard_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.metadata.model.records import AtOffset, ShardState, StartPosition, SubscriptionRecord, SubscriptionType
-from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.wire.names import is_name
@@ -159,7 +159,7 @@ class SubscriptionAdmin:
         """Returns even if the shard's owner does not answer: it updates the cursor when it sees the record changed."""
         try:
             await self._owners.update_cursor(topic, shard_id, name)
-        except Refused as refused:
+        except RpcError as refused:
             if refused.reason not in CHANGES_OWNER:
                 raise
 

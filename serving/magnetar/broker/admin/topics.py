@@ -17,7 +17,7 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.records import ShardState, TopicRecord
 from magnetar.node.authorization import Caller, Resource, Rule
-from magnetar.node.rpc import Context, Refused, UnaryHandler, invalid_argument, parse, unavailable
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse, unavailable
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, metadata_pb2
 
@@ -85,7 +85,7 @@ class TopicAdmin:
         """The second one if the topic exists."""
         try:
             return await create(topic, shards)
-        except Refused as refused:
+        except RpcError as refused:
             if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
                 raise
         return await create_unused(topic, shards)

@@ -10,7 +10,7 @@ from heapq import nlargest
 
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.catalog.internal_topics import is_internal
-from magnetar.node.rpc import Context, Refused, UnaryHandler, parse
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
 from magnetar.v1 import admin_pb2 as pb
 
 SHOWN_DEFAULT = 20
@@ -41,7 +41,7 @@ class TrafficAdmin:
             (lag for one in reports if isinstance(one, pb.ReportUnattendedResponse) for lag in one.behind),
             limit,
         )
-        silent = [broker for found in (loads, lags) for broker, one in found.items() if isinstance(one, Refused)]
+        silent = [broker for found in (loads, lags) for broker, one in found.items() if isinstance(one, RpcError)]
         response.silent_brokers.extend(sorted(set(silent)))
         return response.SerializeToString()
 

@@ -22,7 +22,7 @@ from magnetar.catalog.layout import open_shards, splits_towards
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.records import TopicRecord
-from magnetar.node.rpc import Refused, unavailable
+from magnetar.node.rpc import RpcError, unavailable
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2
 
@@ -65,11 +65,11 @@ class UnusedTopics:
                 )
                 try:
                     await self._split(request)
-                except Refused as refused:
+                except RpcError as refused:
                     if refused.reason != common_pb2.ERROR_REASON_REFUSED:
                         raise
                     why = f"the topic exists already, and cannot be split: {refused.message}"
-                    raise Refused(common_pb2.ERROR_REASON_ALREADY_EXISTS, why) from None
+                    raise RpcError(common_pb2.ERROR_REASON_ALREADY_EXISTS, why) from None
         return await self._topics.chosen(topic)
 
     async def _is_empty(self, topic: str, shard_id: int) -> bool:

@@ -123,7 +123,7 @@ class Findings:
     """Bookie and broker: the bookie has a session, and does not answer this broker."""
     restored: Restored | None = None
     """The metadata comes from a backup, and bookies keep what it does not know."""
-    metadata_refusal: str = ""
+    metadata_error: str = ""
     """Why the metadata store accepts no changes; empty if it does."""
     _racks: dict[str, str] = field(init=False)
 
@@ -172,7 +172,7 @@ class Findings:
         """Each problem with its remedy; empty if the cluster is healthy."""
         explained = {*self.halted, *self.undecided}
         return [
-            *([_refusing(self.metadata_refusal)] if self.metadata_refusal else []),
+            *([_refusing(self.metadata_error)] if self.metadata_error else []),
             *self._bookie_problems(ensemble_size),
             *_limited([_cut_off(*names, why) for names, why in sorted(self.cut_off.items())], "bookie"),
             *([Finding(REPAIR_IS_OFF)] if self.under_replicated and not self.repairs else []),

@@ -14,7 +14,7 @@ from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.ledger.transport.probe import why_silent
 from magnetar.metadata.backends.leases import TTL_S_MIN
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
-from magnetar.node.rpc import Context, Refused, UnaryHandler, parse
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 
@@ -66,12 +66,12 @@ class StorageReports:
 
     async def add_to(self, findings: Findings) -> None:
         """Asks all brokers, and the metadata store whether it accepts changes."""
-        findings.metadata_refusal, reports = await asyncio.gather(
-            self._metadata_refusal(),
+        findings.metadata_error, reports = await asyncio.gather(
+            self._metadata_error(),
             self._reports.collect("ReportStorage", pb.ReportStorageRequest(), self._report, REPORT_S),
         )
         for broker, report in reports.items():
-            if isinstance(report, Refused):
+            if isinstance(report, RpcError):
                 findings.silent_brokers[broker] = report.message
                 continue
             findings.overloads += report.overloads
@@ -80,7 +80,7 @@ class StorageReports:
             for bookie, reason in report.silent_bookies.items():
                 findings.cut_off[bookie, broker] = reason
 
-    async def _metadata_refusal(self) -> str:
+    async def _metadata_error(self) -> str:
         """A full store still answers reads, and accepts deletions. A lease is a small write that leaves nothing."""
         try:
             async with asyncio.timeout(METADATA_S):

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import common_pb2
 
@@ -37,7 +37,7 @@ class BackgroundTasks:
         try:
             await work()
         except Exception as error:
-            if refusal_of(error) is not None:
+            if rpc_error_of(error) is not None:
                 log.warning("background work failed", work=name, problem=str(error))
             else:
                 log.exception("background work failed", work=name)
@@ -49,7 +49,7 @@ class BackgroundTasks:
             try:
                 return await work()
             except Exception as error:
-                refused = refusal_of(error)
+                refused = rpc_error_of(error)
                 if refused is None or refused.reason != common_pb2.ERROR_REASON_UNAVAILABLE:
                     raise
                 log.warning("background work is retried", problem=str(error))

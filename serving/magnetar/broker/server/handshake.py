@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.rpc.channel import MESSAGE_BYTES_MAX
 from magnetar.rpc.version import too_old
 from magnetar.v1 import common_pb2
@@ -13,7 +13,7 @@ PROTOCOL_MIN = 2
 PROTOCOL_MAX = 2
 
 
-def greet(
+def handshake(
     hello: common_pb2.Hello,
     *,
     node_id: str,
@@ -29,7 +29,7 @@ def greet(
     offered = (hello.protocol_min, hello.protocol_max)
     problem = too_old("client", offered, "broker", (PROTOCOL_MIN, PROTOCOL_MAX))
     if problem:
-        raise Refused(common_pb2.ERROR_REASON_UNSUPPORTED_VERSION, problem)
+        raise RpcError(common_pb2.ERROR_REASON_UNSUPPORTED_VERSION, problem)
     return common_pb2.HelloReply(
         protocol=min(hello.protocol_max, PROTOCOL_MAX),
         features=features,

@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from typing import Protocol
 
 from magnetar.broker.server.similar_names import SimilarNames
-from magnetar.catalog.errors import RETRY_AFTER_MS, NameNotFound, refusal_of
+from magnetar.catalog.errors import RETRY_AFTER_MS, NameNotFound, rpc_error_of
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import GONE, Context, Refused, ServerStream, UnaryHandler, unavailable
+from magnetar.node.rpc import GONE, Context, RpcError, ServerStream, UnaryHandler, unavailable
 from magnetar.placement.ownership import Ownership
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.v1 import common_pb2
@@ -21,7 +21,7 @@ from magnetar.v1 import common_pb2
 StreamHandler = Callable[[ServerStream], Awaitable[None]]
 """Handles a stream in both directions."""
 
-AnswerHandler = Callable[[bytes, ServerStream], Awaitable[None]]
+ResponseHandler = Callable[[bytes, ServerStream], Awaitable[None]]
 """Handles one request that is answered by a stream."""
 
 
@@ -70,7 +70,7 @@ class CallGuard:
 
         return self.unary(call)
 
-    def answer(self, kind: str, handler: AnswerHandler) -> AnswerHandler:
+    def response(self, kind: str, handler: ResponseHandler) -> ResponseHandler:
         async def call(data: bytes, stream: ServerStream) -> None:
             with self._translating(), self._metrics.stream(kind):
                 await handler(data, stream)
@@ -90,12 +90,12 @@ class CallGuard:
             if not self._is_serving():
                 raise unavailable("the broker is starting or stopping: use another one", retry_after_ms=RETRY_AFTER_MS)
             yield
-        except Refused as refused:
+        except RpcError as refused:
             # Raised from itself it would be a cycle, which keeps the request in memory until the collector runs.
             self._metrics.refused(refused.reason)
             raise
         except Exception as error:
-            translated = refusal_of(error)
+            translated = rpc_error_of(error)
             if translated is None:
                 if not isinstance(error, GONE):
                     self._metrics.refused(common_pb2.ERROR_REASON_INTERNAL)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from magnetar.metadata.model.access_records import AccessMode
-from magnetar.node.authorization import Gate, PortKind
+from magnetar.node.authorization import Authorizer, PortKind
 from magnetar.node.rpc import AddressFor, Serve, Server, Service, as_registered
 from magnetar.node.server import PortCertificate
 from magnetar.node.settings import BrokerSettings, is_every_interface
@@ -16,7 +16,7 @@ from magnetar.placement.cluster_view import ClusterView, address_at, is_at
 from magnetar.rpc.address import split_address
 
 
-class Ports:
+class Listeners:
     """See `cluster_view.Reachable` for the addresses. They are known when the ports are open.
 
     port       the number of the first port
@@ -38,23 +38,23 @@ class Ports:
         tls = certificate.channel_tls if certificate is not None and settings.internal_listen else None
         self.links = BrokerLinks(view, self, tls)
 
-    async def open(self, services: Sequence[Service], gate: Gate) -> None:
+    async def open(self, services: Sequence[Service], authorizer: Authorizer) -> None:
         """Raises ListenError."""
         settings = self._settings
         if settings.listen:
             address_for = partial(self._address_for, PortKind.PLAIN) if settings.internal_listen else as_registered
-            plain = await self._listen(services, settings.listen, gate, PortKind.PLAIN, address_for)
+            plain = await self._listen(services, settings.listen, authorizer, PortKind.PLAIN, address_for)
             self.address = self.address or _address_for_others(settings.listen, plain.port)
             self.links.here = _address_here(settings.listen, plain.port)
         if settings.internal_listen:
             address_for = partial(self._address_for, PortKind.SERVERS)
-            internal = await self._listen(services, settings.internal_listen, gate, PortKind.SERVERS, address_for)
+            internal = await self._listen(services, settings.internal_listen, authorizer, PortKind.SERVERS, address_for)
             self.internal_address = f"{settings.internal_host}:{internal.port}"
             self.address = self.address or self.internal_address
             self.links.here = _address_here(settings.internal_listen, internal.port)
         if settings.tls_listen and self._certificate is not None:
             address_for = partial(self._address_for, PortKind.CLIENTS)
-            clients = await self._listen(services, settings.tls_listen, gate, PortKind.CLIENTS, address_for)
+            clients = await self._listen(services, settings.tls_listen, authorizer, PortKind.CLIENTS, address_for)
             self.tls_port = clients.port
             self.tls_address = settings.tls_advertised_address or f"{settings.tls_host}:{clients.port}"
 
@@ -74,14 +74,14 @@ class Ports:
         await asyncio.gather(*(server.stop(grace_s) for server in self._servers))
 
     async def _listen(
-        self, services: Sequence[Service], listen: str, gate: Gate, kind: PortKind, address_for: AddressFor
+        self, services: Sequence[Service], listen: str, authorizer: Authorizer, kind: PortKind, address_for: AddressFor
     ) -> Server:
         credentials = None
         if kind is not PortKind.PLAIN:
             assert self._certificate is not None, "this port needs a certificate"
             credentials = self._certificate.credentials(for_servers=kind is PortKind.SERVERS)
         server = await self._serve(
-            services, listen, gate=gate, port_kind=kind, credentials=credentials, address_for=address_for
+            services, listen, authorizer=authorizer, port_kind=kind, credentials=credentials, address_for=address_for
         )
         self._servers.append(server)
         self.port = self.port or server.port

@@ -7,37 +7,37 @@ from collections.abc import Sequence
 from magnetar.managed_log.errors import ReadFailed
 from magnetar.shard.dispatch.dispatcher import WaitReason
 from magnetar.shard.shard import ServedShard
-from magnetar.shard.subscriptions.explain import Explanation, Obstacle
+from magnetar.shard.subscriptions.explain import Blocker, Explanation
 from magnetar.v1 import admin_pb2 as pb
 
 
-async def causes_in_shard(subscription: str, shard: ServedShard, obstacles: Sequence[Obstacle]) -> list[pb.Cause]:
+async def causes_in_shard(subscription: str, shard: ServedShard, obstacles: Sequence[Blocker]) -> list[pb.Cause]:
     """The obstacles of a subscription in the shard that this broker serves, or that all is acknowledged there."""
     cursor = shard.log.cursors.get(subscription)
     if cursor is not None and not cursor.backlog(shard.log.end_offset):
         obstacles = [await _idle(shard)]
     if lost := shard.expiry.lost.get(subscription):
-        obstacles = [*obstacles, Obstacle(WaitReason.EXPIRED.value, shard.shard_id, messages=lost)]
-    return [encode_obstacle(obstacle) for obstacle in obstacles]
+        obstacles = [*obstacles, Blocker(WaitReason.EXPIRED.value, shard.shard_id, messages=lost)]
+    return [encode_blocker(obstacle) for obstacle in obstacles]
 
 
 def quota_in_shard(shard: ServedShard) -> list[pb.Cause]:
     """Why producers have to wait, unless their messages cannot be stored at all."""
     if not shard.quota.is_reached or shard.log.stalled_because():
         return []
-    return [encode_obstacle(Obstacle(WaitReason.QUOTA.value, shard.shard_id, detail=shard.quota.slowest))]
+    return [encode_blocker(Blocker(WaitReason.QUOTA.value, shard.shard_id, detail=shard.quota.slowest))]
 
 
-async def _idle(shard: ServedShard) -> Obstacle:
+async def _idle(shard: ServedShard) -> Blocker:
     try:
         last_us = await shard.log.last_time_us()
     except ReadFailed:
         last_us = 0
     stored = shard.log.end_offset - shard.log.start_offset
-    return Obstacle(WaitReason.ALL_ACKNOWLEDGED.value, shard.shard_id, messages=stored, last_us=last_us)
+    return Blocker(WaitReason.ALL_ACKNOWLEDGED.value, shard.shard_id, messages=stored, last_us=last_us)
 
 
-def encode_obstacle(obstacle: Obstacle) -> pb.Cause:
+def encode_blocker(obstacle: Blocker) -> pb.Cause:
     return pb.Cause(
         code=obstacle.reason,
         text=obstacle.detail,
@@ -49,8 +49,8 @@ def encode_obstacle(obstacle: Obstacle) -> pb.Cause:
     )
 
 
-def decode_obstacle(cause: pb.Cause) -> Obstacle:
-    return Obstacle(
+def decode_blocker(cause: pb.Cause) -> Blocker:
+    return Blocker(
         cause.code,
         cause.shard_id,
         cause.consumer,

@@ -10,10 +10,10 @@ from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.cluster.cluster_records import segments
 from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.codec import encode_ledger
-from magnetar.metadata.model.records import Cut, CutShard, LedgerRecord, LedgerState, Segment
+from magnetar.metadata.model.records import LedgerRecord, LedgerState, Reshard, ReshardedShard, Segment
 from magnetar.shard.dispatch.dispatcher import WaitReason
 from magnetar.shard.shard import ServedShard
-from magnetar.shard.subscriptions.explain import Obstacle, sentence
+from magnetar.shard.subscriptions.explain import Blocker, sentence
 from magnetar.v1 import admin_pb2, metadata_pb2
 
 
@@ -43,8 +43,8 @@ async def describe_shard(metadata: ShardMetadata, served: ServedShard | None) ->
     )
 
 
-def past_cut(cut: Cut) -> admin_pb2.PastCut:
-    def parts(shards: Sequence[CutShard]) -> list[admin_pb2.CutPart]:
+def past_cut(cut: Reshard) -> admin_pb2.PastCut:
+    def parts(shards: Sequence[ReshardedShard]) -> list[admin_pb2.CutPart]:
         return [admin_pb2.CutPart(shard_id=s.shard_id, first_slot=s.first_slot, last_slot=s.last_slot) for s in shards]
 
     return admin_pb2.PastCut(
@@ -77,7 +77,7 @@ def _segment(segment: Segment, ledger: LedgerRecord | None, served: ServedShard 
     )
 
 
-def describe_subscription(description: admin_pb2.SubscriptionDescription, shard: ServedShard) -> Sequence[Obstacle]:
+def describe_subscription(description: admin_pb2.SubscriptionDescription, shard: ServedShard) -> Sequence[Blocker]:
     """Adds the state of the subscription in this shard. Returns why nothing is delivered there."""
     name = description.subscription
     cursor = shard.log.cursors.get(name)
@@ -87,7 +87,7 @@ def describe_subscription(description: admin_pb2.SubscriptionDescription, shard:
     shown.acked_above_floor = cursor.acked_above
     shown.backlog_messages = cursor.backlog(shown.end_offset)
     served = shard.subscriptions.get(name)
-    obstacles: Sequence[Obstacle] = ()
+    obstacles: Sequence[Blocker] = ()
     if served is not None:
         facts = served.facts()
         shown.unacked_messages = facts.unacked_messages
@@ -95,7 +95,7 @@ def describe_subscription(description: admin_pb2.SubscriptionDescription, shard:
         obstacles = facts.obstacles
     elif shown.backlog_messages:
         reason = WaitReason.NO_CONSUMER if shard.schedule is None else WaitReason.SCHEDULED
-        obstacles = [Obstacle(reason.value, shard.shard_id, messages=shown.backlog_messages)]
+        obstacles = [Blocker(reason.value, shard.shard_id, messages=shown.backlog_messages)]
     description.waiting_for.extend(f"shard {shard.shard_id}: {sentence(obstacle)}" for obstacle in obstacles)
     description.shards.append(shown)
     return obstacles

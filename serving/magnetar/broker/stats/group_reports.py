@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from magnetar.broker.server.limits import for_each_shard
 from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
-from magnetar.catalog.errors import order_refused, subscription_not_found, topic_name
+from magnetar.catalog.errors import operation_refused, subscription_not_found, topic_name
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.node.rpc import Context, Refused, UnaryHandler, parse, unavailable
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse, unavailable
 from magnetar.v1 import admin_pb2 as pb
 
 OwnGroups = Callable[[str, str], Awaitable[Sequence[pb.SubscriptionDescription]]]
@@ -53,18 +53,18 @@ class GroupReports:
             raise unavailable(f"a broker does not report its consumer groups: try again cause=`{problem.message}`")
         return None
 
-    async def no_subscription(self, topic: str, name: str) -> Refused:
+    async def no_subscription(self, topic: str, name: str) -> RpcError:
         """What an order for a subscription is answered if there is none: it may be a group."""
         if await self.find(topic, name) is None:
             return subscription_not_found(topic, name)
-        return order_refused(
+        return operation_refused(
             f"this is a consumer group of Kafka clients: `magnetar subscriptions describe {topic} {name}` shows it, "
             f"and Kafka's tools change it, as kafka-consumer-groups topic=`{topic}` group=`{name}`"
         )
 
     async def _ask(
         self, topic: str, group: str = "", *, ages: bool = False, open_only: bool = False
-    ) -> tuple[list[pb.SubscriptionDescription], Refused | None]:
+    ) -> tuple[list[pb.SubscriptionDescription], RpcError | None]:
         if await self._topics.find(KAFKA_GROUPS) is None:
             return [], None  # No Kafka client has used the cluster.
         await self._topics.get(topic)
@@ -73,7 +73,7 @@ class GroupReports:
         groups: list[pb.SubscriptionDescription] = []
         problem = None
         for report in reports.values():
-            if isinstance(report, Refused):
+            if isinstance(report, RpcError):
                 problem = report
             else:
                 groups += report.groups
@@ -88,7 +88,7 @@ class GroupReports:
         for group in groups:
             for cursor in group.shards:
                 positions[cursor.shard_id].append((group, cursor))
-        answers = await for_each_shard(
+        responses = await for_each_shard(
             self._owners.describe(
                 pb.DescribeShardRequest(
                     topic=topic,
@@ -100,16 +100,16 @@ class GroupReports:
             )
             for shard_id, asked in positions.items()
         )
-        for (shard_id, asked), answer in zip(positions.items(), answers, strict=True):
+        for (shard_id, asked), response in zip(positions.items(), responses, strict=True):
             for number, (group, cursor) in enumerate(asked):
-                if answer is None or number >= len(answer.positions):
+                if response is None or number >= len(response.positions):
                     missing = f"shard {shard_id}: its owner does not answer, so its messages are not counted"
                     group.waiting_for.append(missing)
                     continue
-                cursor.CopyFrom(answer.positions[number])
+                cursor.CopyFrom(response.positions[number])
                 group.backlog_messages += cursor.backlog_messages
                 group.backlog_bytes += cursor.backlog_bytes
-                group.oldest_age_s = max(group.oldest_age_s, answer.ages_s[number])
+                group.oldest_age_s = max(group.oldest_age_s, response.ages_s[number])
 
 
 async def _none(_topic: str, _group: str) -> Sequence[pb.SubscriptionDescription]:

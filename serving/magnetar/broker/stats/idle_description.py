@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from magnetar.broker.stats.blockers import encode_obstacle
+from magnetar.broker.stats.blockers import encode_blocker
 from magnetar.broker.stats.describe import describe_shard
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.managed_log.cursors.codec import DamagedCursorEntry, replay_entry
@@ -17,7 +17,7 @@ from magnetar.metadata.cluster.cluster_records import segments
 from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.records import Segment
 from magnetar.shard.dispatch.dispatcher import WaitReason
-from magnetar.shard.subscriptions.explain import Obstacle, sentence
+from magnetar.shard.subscriptions.explain import Blocker, sentence
 from magnetar.v1 import admin_pb2 as pb
 
 
@@ -65,13 +65,13 @@ def _add(
     if shown.backlog_messages:
         is_schedule = described.subscription == SCHEDULE_SUBSCRIPTION
         reason = WaitReason.SCHEDULED if is_schedule else WaitReason.NO_CONSUMER
-        obstacle = Obstacle(reason.value, shard.shard_id, messages=shown.backlog_messages)
+        obstacle = Blocker(reason.value, shard.shard_id, messages=shown.backlog_messages)
         described.waiting_for.append(f"shard {shard.shard_id}: {sentence(obstacle)}")
-        described.causes.append(encode_obstacle(obstacle))
+        described.causes.append(encode_blocker(obstacle))
     else:
         stored = shard.end_offset - shard.start_offset
         described.causes.append(
-            encode_obstacle(Obstacle(WaitReason.ALL_ACKNOWLEDGED.value, shard.shard_id, messages=stored))
+            encode_blocker(Blocker(WaitReason.ALL_ACKNOWLEDGED.value, shard.shard_id, messages=stored))
         )
 
 

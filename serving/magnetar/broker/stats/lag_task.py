@@ -17,9 +17,9 @@ from magnetar.v1 import admin_pb2 as pb
 MEASURE_S = 5.0
 """Between two measurements."""
 
-TURN_S = 0.002
+TIME_SLICE_S = 0.002
 PAUSE_S = 0.04
-"""After each TURN_S of a measurement: it takes at most a twentieth of the broker's time."""
+"""After each TIME_SLICE_S of a measurement: it takes at most a twentieth of the broker's time."""
 
 IDLE_MAX = 10_000
 """Idle shards with a lag that count. Beyond it, those that were closed first are left out."""
@@ -68,11 +68,11 @@ class LagTask:
         for shard_id in [shard_id for shard_id in self._idle if self._served.state(shard_id) not in CLOSED]:
             del self._idle[shard_id]
         measurement = LagMeasurement(self._now_us())
-        pause_at = time() + TURN_S
+        pause_at = time() + TIME_SLICE_S
         for _ in measurement.steps(self._served, {**self._idle, NO_SHARD: self.groups}):
             if time() >= pause_at:
                 await asyncio.sleep(PAUSE_S)
-                pause_at = time() + TURN_S
+                pause_at = time() + TIME_SLICE_S
         self._latest = measurement
         self._metrics.lag.show(
             {

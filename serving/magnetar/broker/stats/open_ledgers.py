@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 import structlog
 
 from magnetar.broker.stats.reports import BrokerReports
-from magnetar.node.rpc import Context, Refused, UnaryHandler, parse
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 
@@ -47,7 +47,7 @@ class OpenLedgers:
         held = Counter[str]()
         reports = await self._reports.collect("ReportOpenLedgers", pb.ReportOpenLedgersRequest(), self._report)
         for broker, report in reports.items():
-            if isinstance(report, Refused):
+            if isinstance(report, RpcError):
                 log.warning("open ledgers are not counted", owner=broker, problem=report.message)
             else:
                 held.update(report.bytes)

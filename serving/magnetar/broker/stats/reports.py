@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import ClusterView, LiveBroker
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
 
@@ -28,18 +28,18 @@ class BrokerReports:
 
     async def collect(
         self, method: str, request: Message, own: Callable[[], Awaitable[ReportT]], report_s: float = REPORT_S
-    ) -> dict[str, ReportT | Refused]:
+    ) -> dict[str, ReportT | RpcError]:
         """The report of each broker, or why there is none. Brokers that are stopping are not asked."""
         own_report = await own()
 
-        async def one(broker: LiveBroker) -> ReportT | Refused:
+        async def one(broker: LiveBroker) -> ReportT | RpcError:
             if broker.owner.broker_id == self._broker_id:
                 return own_report
             try:
                 return await self._peers.call(
                     broker.address, ADMIN_SERVICE + method, request, type(own_report), report_s
                 )
-            except Refused as refused:
+            except RpcError as refused:
                 return refused
 
         brokers = [broker for broker in self._view.brokers() if not broker.leaving]

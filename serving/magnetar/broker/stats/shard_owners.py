@@ -19,9 +19,9 @@ from magnetar.broker.stats.blockers import causes_in_shard, quota_in_shard
 from magnetar.broker.stats.describe import describe_position, describe_shard, describe_subscription, oldest_age_s
 from magnetar.broker.stats.idle_description import describe_idle
 from magnetar.catalog.drained_records import AncestorState
-from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, refusal_of, topic_name, topic_of_shard
+from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, rpc_error_of, topic_name, topic_of_shard
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.node.rpc import Context, Refused, UnaryHandler, parse, unavailable
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse, unavailable
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
@@ -40,7 +40,7 @@ CONFIRM_S = 10.0
 CHANGES_OWNER = (common_pb2.ERROR_REASON_NOT_OWNER, common_pb2.ERROR_REASON_UNAVAILABLE)
 """Refusals while a shard moves to another broker."""
 
-AnswerT = TypeVar("AnswerT", bound=Message)
+ResponseT = TypeVar("ResponseT", bound=Message)
 OwnerRequest = pb.PeekSubscriptionRequest | pb.SkipMessagesRequest | pb.LocateMessageRequest
 
 
@@ -124,7 +124,7 @@ class ShardOwners:
                 if isinstance(owner, ServedShard):
                     return await self._describe_here(owner, request)
                 return await self.call(owner, "DescribeShard", request, pb.DescribeShardResponse)
-            except Refused as refused:
+            except RpcError as refused:
                 if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
                     return None
                 if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER:
@@ -142,20 +142,20 @@ class ShardOwners:
         living = None if owner is None else self._broker.view.living(owner)
         if living is not None and living.owner != self._broker.ownership.session:
             try:
-                answer = await self.call(living.address, "DescribeShard", request, pb.DescribeShardResponse)
-            except Refused as refused:
+                response = await self.call(living.address, "DescribeShard", request, pb.DescribeShardResponse)
+            except RpcError as refused:
                 if refused.reason not in CHANGES_OWNER:
                     raise
                 return None
-            if not answer.idle:
-                return answer
+            if not response.idle:
+                return response
         return await describe_idle(metadata, request)
 
     async def find(self, topic: str, shard_id: int) -> ServedShard | str:
         """The shard if this broker serves it or can open it, else its owner's address. Raises Refused without one."""
         try:
             return await self._broker.shard(topic, shard_id)
-        except Refused as refused:
+        except RpcError as refused:
             if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER or not refused.owner:
                 raise
             return refused.owner
@@ -164,17 +164,17 @@ class ShardOwners:
         """Raises Refused(NOT_OWNER) if another broker serves the shard."""
         return await self._broker.shard(topic, shard_id)
 
-    async def call(self, address: str, method: str, request: Message, answer: type[AnswerT]) -> AnswerT:
-        return await self._broker.peers.call(address, ADMIN_SERVICE + method, request, answer)
+    async def call(self, address: str, method: str, request: Message, response: type[ResponseT]) -> ResponseT:
+        return await self._broker.peers.call(address, ADMIN_SERVICE + method, request, response)
 
     async def ask_owner(
         self,
         shard_id: int,
         method: str,
         request: OwnerRequest,
-        here: Callable[[ServedShard], Awaitable[AnswerT]],
-        answer: type[AnswerT],
-    ) -> AnswerT:
+        here: Callable[[ServedShard], Awaitable[ResponseT]],
+        response: type[ResponseT],
+    ) -> ResponseT:
         """The answer for one shard: by `here` if this broker serves it, else the request is passed on to its owner.
 
         The owner may change meanwhile, so the request must be one that can be repeated. Raises Refused.
@@ -185,9 +185,9 @@ class ShardOwners:
                 owner = await self.find(request.topic, shard_id)
                 if isinstance(owner, ServedShard):
                     return await here(owner)
-                return await self.call(owner, method, request, answer)
+                return await self.call(owner, method, request, response)
             except Exception as error:
-                refused = refusal_of(error)
+                refused = rpc_error_of(error)
                 if refused is None:
                     raise
                 if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER or attempt == DESCRIBE_ATTEMPTS - 1:
@@ -211,8 +211,8 @@ class ShardOwners:
         request = pb.SettleSubscriptionRequest(
             topic=topic, shard_id=shard_id, subscription=subscription, consumer=consumer
         )
-        answer = await self.call(owner, "SettleSubscription", request, pb.SettleSubscriptionResponse)
-        return AncestorState(answer.consumer, answer.backlog_messages)
+        response = await self.call(owner, "SettleSubscription", request, pb.SettleSubscriptionResponse)
+        return AncestorState(response.consumer, response.backlog_messages)
 
     async def update_cursor_in_time(self, topic: str, shard_id: int, subscription: str) -> None:
         """Tries again while the shard changes its owner. Raises Refused(UNAVAILABLE) after CONFIRM_S."""
@@ -222,7 +222,7 @@ class ShardOwners:
         while True:
             try:
                 return await self.update_cursor(topic, shard_id, subscription)
-            except Refused as refused:
+            except RpcError as refused:
                 if refused.reason not in CHANGES_OWNER:
                     raise
                 if loop.time() >= deadline:
@@ -237,4 +237,4 @@ class ShardOwners:
 async def _update_cursor_here(shard: ServedShard, subscription: str, consumer: str) -> AncestorState:
     if not shard.is_sealed:
         await shard.subscription_changed(subscription)
-    return await shard.answer_descendant(subscription, consumer) if shard.is_sealed else AncestorState("", 0)
+    return await shard.respond_to_descendant(subscription, consumer) if shard.is_sealed else AncestorState("", 0)

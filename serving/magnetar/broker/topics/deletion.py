@@ -20,7 +20,7 @@ from contextlib import contextmanager
 
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import TopicRecord
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.placement.served_shards import ServedShards
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import common_pb2
@@ -52,7 +52,7 @@ class TopicDeletions:
         while True:
             try:
                 return await self._delete_marked(record)
-            except Refused as refused:
+            except RpcError as refused:
                 if refused.reason != common_pb2.ERROR_REASON_UNAVAILABLE:
                     raise
                 if asyncio.get_running_loop().time() >= deadline:
@@ -90,6 +90,6 @@ class TopicDeletions:
 def _suppressed(reason: common_pb2.ErrorReason) -> Iterator[None]:
     try:
         yield
-    except Refused as refused:
+    except RpcError as refused:
         if refused.reason != reason:
             raise

@@ -12,7 +12,7 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, topic_name
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import Anchor, SubscriptionType, TopicPurpose, TopicRecord
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import AddressFor, Context, Refused, ServerStream, invalid_argument, parse, unavailable
+from magnetar.node.rpc import AddressFor, Context, RpcError, ServerStream, invalid_argument, parse, unavailable
 from magnetar.placement.ownership import Ownership
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.framing import message_field
@@ -74,7 +74,7 @@ class Resolver:
             record = await self._topics.get(topic)
         if creates and role is not None and role.purpose is TopicPurpose.DEAD_LETTERS:
             await self._keep_dead_letters(topic, context)
-        return self._answer(record, context)
+        return self._response(record, context)
 
     async def _keep_dead_letters(self, topic: str, context: Context) -> None:
         """Those who may also consume there create the subscription themselves. Others may publish, and no more."""
@@ -83,7 +83,7 @@ class Resolver:
         if await self._topics.subscriptions.get(topic, REDRIVE) is None:
             try:
                 await self._topics.subscriptions.create(topic, REDRIVE, SubscriptionType.STREAM, Anchor.EARLIEST)
-            except Refused as refused:
+            except RpcError as refused:
                 if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
                     raise
 
@@ -149,10 +149,10 @@ class Resolver:
 
     async def _send_new(self, record: TopicRecord, stream: ServerStream, sent: int) -> int:
         """`sent`: the hash of the last answer. Returns that of this one: a copy for each client would take much."""
-        answer = self._answer(record, stream)
-        if hash(answer) != sent:
-            await stream.write(answer)
-        return hash(answer)
+        response = self._response(record, stream)
+        if hash(response) != sent:
+            await stream.write(response)
+        return hash(response)
 
     def _watch_shards(self, record: TopicRecord) -> None:
         """Changes of their owners concern all who watch the topic."""
@@ -168,7 +168,7 @@ class Resolver:
         for shard in () if record is None else record.shards:
             del self._topic_of[shard.shard_id]
 
-    def _answer(self, record: TopicRecord, context: Context) -> bytes:
+    def _response(self, record: TopicRecord, context: Context) -> bytes:
         """A ResolveResponse, and a WatchLayoutResponse too: they have the same fields."""
         brokers = broker_pb2.ResolveResponse(brokers=self._some_brokers(context)).SerializeToString()
         layout = message_field(broker_pb2.ResolveResponse.LAYOUT_FIELD_NUMBER, [self._layout(record, context)])

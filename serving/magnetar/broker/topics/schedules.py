@@ -16,7 +16,7 @@ from contextlib import suppress
 from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.metadata.store import MetadataUnavailable
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.served_shards import ServedShards
@@ -60,7 +60,7 @@ class Schedules:
         """Opens the shards of schedules that no broker owns, and this one should. The next sweep repeats what fails."""
 
         async def one(shard_id: int) -> None:
-            with suppress(Refused, ShardNotFound, MetadataUnavailable):
+            with suppress(RpcError, ShardNotFound, MetadataUnavailable):
                 await self._served.open(shard_id)
 
         known = [shard_id for shards in self._shards.values() for shard_id in shards]

@@ -49,11 +49,11 @@ class _WatchedTopics:
             self.is_listed = False
         self.wake.set()
 
-    def rights_changed(self) -> None:
+    def permissions_changed(self) -> None:
         self.is_listed = False
         self.wake.set()
 
-    def check_rights(self) -> None:
+    def check_permissions(self) -> None:
         """Raises Refused if the client has no right on any topic."""
         self._stream.check(Rule.TOPIC, None)
 
@@ -80,16 +80,16 @@ class TopicWatches:
                 f"this broker has {WATCHES_MAX} watches of topics: use another one", retry_after_ms=RETRY_AFTER_MS
             )
         self._watches[watch] = None
-        stream.on_rights_changed = watch.rights_changed
+        stream.on_permissions_changed = watch.permissions_changed
         try:
             await self._update(watch)
             news = watch.topics.take_news() or News({}, [], 0)
             oldest = await self._oldest(subscription, list(watch.topics.chosen)) if subscription else 0
-            await stream.write(_answer(news, oldest))
+            await stream.write(_response(news, oldest))
             while True:
                 await self._update(watch)
                 if (more := watch.topics.take_news()) is not None:
-                    await stream.write(_answer(more))
+                    await stream.write(_response(more))
                 try:
                     async with asyncio.timeout(LISTED_AGAIN_S):
                         await watch.wake.wait()
@@ -108,7 +108,7 @@ class TopicWatches:
         watch.wake.clear()
         self._ownership.require_session()
         if not watch.is_listed:
-            watch.check_rights()
+            watch.check_permissions()
             # Changes that come meanwhile are applied after it: the listing may be older.
             watch.is_listed = True
             watch.changes.clear()
@@ -159,7 +159,7 @@ def _patterns(request: broker_pb2.WatchTopicsRequest) -> TopicPatterns:
         raise invalid_argument(str(error)) from None
 
 
-def _answer(news: News, oldest_subscription: int = 0) -> bytes:
+def _response(news: News, oldest_subscription: int = 0) -> bytes:
     assert len(news.created) <= TOPICS_MAX
     return broker_pb2.WatchTopicsResponse(
         topics=[broker_pb2.MatchingTopic(topic=name, created_revision=at) for name, at in news.created.items()],

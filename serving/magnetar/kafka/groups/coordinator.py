@@ -15,10 +15,10 @@ from magnetar.broker.broker import system_time_us
 from magnetar.catalog.errors import RETRY_AFTER_MS
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.kafka.groups.group_shard import GroupShard
-from magnetar.kafka.groups.member_budget import MemberRoom
+from magnetar.kafka.groups.member_budget import MemberBudget
 from magnetar.managed_log.errors import LogError
 from magnetar.metadata.model.records import TopicRecord
-from magnetar.node.rpc import Refused, unavailable
+from magnetar.node.rpc import RpcError, unavailable
 from magnetar.v1 import common_pb2
 from magnetar.wire.slots import slot_of
 
@@ -32,7 +32,7 @@ LOAD_S = 5.0
 """How long a request waits for a shard to be opened, and then for its groups to be read."""
 
 
-class GroupsLoading(Refused):
+class GroupsLoading(RpcError):
     """They are being read: the client asks again."""
 
     def __init__(self, shard_id: int) -> None:
@@ -50,7 +50,7 @@ class Coordinator:
         self._broker = broker
         self.namespace = broker.settings.kafka_namespace
         self.now_us = now_us
-        self._room = MemberRoom()
+        self._capacity = MemberBudget()
         self._shards: dict[int, GroupShard] = {}
         """The shards that this broker owns, as far as clients have used them."""
 
@@ -67,7 +67,7 @@ class Coordinator:
         """Every shard that this broker owns, or would open at the first request."""
         try:
             record = await self._broker.topics.get(KAFKA_GROUPS)
-        except Refused:
+        except RpcError:
             return []  # No client ever asked for a coordinator.
         found = []
         for shard in record.shards:
@@ -75,7 +75,7 @@ class Coordinator:
                 found.append(await self._opened(shard.shard_id))
             except GroupsLoading:
                 raise
-            except Refused:
+            except RpcError:
                 continue
         return found
 
@@ -97,7 +97,7 @@ class Coordinator:
             known.end()
         if known is None or known.has_failed:
             known = self._shards[shard_id] = GroupShard(
-                served, self._broker.next_opening, self._room, self._broker.topics
+                served, self._broker.next_opening, self._capacity, self._broker.topics
             )
         try:
             async with asyncio.timeout(LOAD_S):

@@ -72,7 +72,7 @@ class JoinRequest(NamedTuple):
     confirms_id: bool = True
 
 
-class JoinAnswer(NamedTuple):
+class JoinResult(NamedTuple):
     """`members`: id, instance id and metadata of each; for the leader only."""
 
     caller: int
@@ -85,7 +85,7 @@ class JoinAnswer(NamedTuple):
     members: tuple[tuple[str, str | None, bytes], ...] = ()
 
 
-class SyncAnswer(NamedTuple):
+class SyncResult(NamedTuple):
     caller: int
     error: ErrorCode
     protocol_type: str = ""
@@ -100,4 +100,4 @@ class StoreGroup(NamedTuple):
     record: GroupRecord
 
 
-GroupEffect = JoinAnswer | SyncAnswer | StoreGroup
+GroupEffect = JoinResult | SyncResult | StoreGroup

@@ -8,19 +8,19 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def crowded_out(size: int, others: Mapping[T, int], room: int) -> list[T] | None:
+def crowded_out(size: int, others: Mapping[T, int], capacity: int) -> list[T] | None:
     """Which of the others leave, so that one of this size fits; None if it takes as much as those that remain.
 
     So one that takes no more than an equal part of the room always fits.
     """
     leaving, total = [], size + sum(others.values())
-    if total <= room:
+    if total <= capacity:
         return []
     for other, other_size in sorted(others.items(), key=lambda one: one[1], reverse=True):
         if other_size <= size:
             return None
         leaving.append(other)
         total -= other_size
-        if total <= room:
+        if total <= capacity:
             return leaving
     return None

@@ -24,15 +24,15 @@ from magnetar.kafka.groups.events import (
     GroupEffect,
     GroupRecord,
     GroupState,
-    JoinAnswer,
     JoinRequest,
+    JoinResult,
     MemberRecord,
     StoreGroup,
-    SyncAnswer,
+    SyncResult,
 )
 from magnetar.kafka.groups.eviction import crowded_out
 from magnetar.kafka.groups.member import MEMBER_BYTES, GroupMember, common_protocols, new_member, offered_bytes
-from magnetar.kafka.groups.member_budget import MemberRoom
+from magnetar.kafka.groups.member_budget import MemberBudget
 from magnetar.kafka.protocol.errors import ErrorCode
 
 FIRST_JOIN_S = 0.5
@@ -63,8 +63,10 @@ class ConsumerGroup:
     room     of all groups; give back what this one has with `close`
     """
 
-    def __init__(self, record: GroupRecord = GroupRecord(), now_s: float = 0.0, room: MemberRoom | None = None) -> None:
-        self._room = room or MemberRoom()
+    def __init__(
+        self, record: GroupRecord = GroupRecord(), now_s: float = 0.0, capacity: MemberBudget | None = None
+    ) -> None:
+        self._capacity = capacity or MemberBudget()
         self.state = GroupState.STABLE if record.members else GroupState.EMPTY
         self.generation = record.generation
         self.protocol_type = record.protocol_type
@@ -86,7 +88,7 @@ class ConsumerGroup:
         self._numbers = 0
         self._assigned_by = 0
         """The number of the record with this generation's assignment; 0 = the leader has not sent it."""
-        self._replaced: list[tuple[int, JoinAnswer]] = []
+        self._replaced: list[tuple[int, JoinResult]] = []
         """Answers to static members that came back; each is due when this record was stored."""
         self._effects: list[GroupEffect] = []
         for stored in record.members:
@@ -123,7 +125,7 @@ class ConsumerGroup:
         error = self._problem_of_join(request)
         member = self.members.get(request.member_id)
         if error is not ErrorCode.NONE:
-            self._effects.append(JoinAnswer(request.caller, error, request.member_id))
+            self._effects.append(JoinResult(request.caller, error, request.member_id))
         elif not request.member_id and request.instance_id is None and request.confirms_id:
             self._invite(request)
         else:
@@ -134,7 +136,7 @@ class ConsumerGroup:
         if len(self.members) + len(self._invited) >= MEMBERS_MAX:
             del self._invited[next(iter(self._invited))]
         self._invited[request.new_id] = self._now_s + INVITED_S
-        self._effects.append(JoinAnswer(request.caller, ErrorCode.MEMBER_ID_REQUIRED, request.new_id))
+        self._effects.append(JoinResult(request.caller, ErrorCode.MEMBER_ID_REQUIRED, request.new_id))
 
     def _admit(self, member: GroupMember | None, request: JoinRequest) -> None:
         leaving = self._crowded_out(request) or ()
@@ -163,7 +165,7 @@ class ConsumerGroup:
             return ErrorCode.GROUP_MAX_SIZE_REACHED
         if len(request.protocols) > PROTOCOLS_MAX:
             return ErrorCode.INCONSISTENT_GROUP_PROTOCOL
-        if self._crowded_out(request) is None or not self._has_room(request):
+        if self._crowded_out(request) is None or not self._has_capacity(request):
             return ErrorCode.GROUP_MAX_SIZE_REACHED
         others = self._others(request)
         offers = [request.protocols, *(other.protocols for other in others)]
@@ -182,20 +184,20 @@ class ConsumerGroup:
         others = {member.member_id: member.offered_bytes for member in self._others(request)}
         return crowded_out(offered_bytes(request), others, METADATA_BYTES_MAX)
 
-    def _has_room(self, request: JoinRequest) -> bool:
+    def _has_capacity(self, request: JoinRequest) -> bool:
         before = self.members.get(self._instances.get(request.instance_id or "", request.member_id))
         counted_bytes = 0 if before is None else before.counted[1]
-        return self._room.allows(request.client_host, offered_bytes(request) + MEMBER_BYTES - counted_bytes)
+        return self._capacity.allows(request.client_host, offered_bytes(request) + MEMBER_BYTES - counted_bytes)
 
     def _count(self, member: GroupMember) -> None:
         """After each change of what the member takes."""
         self._uncount(member)
         member.counted = member.client_host, member.offered_bytes + len(member.assignment) + MEMBER_BYTES
-        self._room.change(*member.counted)
+        self._capacity.change(*member.counted)
 
     def _uncount(self, member: GroupMember) -> None:
         host, size_bytes = member.counted
-        self._room.change(host, -size_bytes)
+        self._capacity.change(host, -size_bytes)
         member.counted = "", 0
 
     def _join_first(self, member_id: str, request: JoinRequest) -> None:
@@ -218,11 +220,11 @@ class ConsumerGroup:
             # The leader of a stable group joins because the topics have changed.
             self._rebalance()
         else:
-            self._answer_join(member)
+            self._respond_to_join(member)
 
     def _update(self, member: GroupMember, request: JoinRequest) -> None:
         if member.joins is not None:
-            self._effects.append(JoinAnswer(member.joins, ErrorCode.REBALANCE_IN_PROGRESS, member.member_id))
+            self._effects.append(JoinResult(member.joins, ErrorCode.REBALANCE_IN_PROGRESS, member.member_id))
         member.join_again(request, self._now_s)
         self._count(member)
 
@@ -254,7 +256,7 @@ class ConsumerGroup:
             self._rebalance()
             return
         member.joins = None
-        answer = JoinAnswer(
+        response = JoinResult(
             request.caller,
             ErrorCode.NONE,
             member.member_id,
@@ -263,7 +265,7 @@ class ConsumerGroup:
             self.protocol,
             leader,
         )
-        self._replaced.append((self._store(), answer))
+        self._replaced.append((self._store(), response))
 
     # --- a rebalance ---
 
@@ -306,7 +308,7 @@ class ConsumerGroup:
             member.assignment = b""
             self._count(member)
             member.seen(self._now_s)
-            self._answer_join(member)
+            self._respond_to_join(member)
 
     def _chosen_protocol(self) -> str:
         """That most members prefer among those that all support."""
@@ -315,14 +317,14 @@ class ConsumerGroup:
         votes = [next(name for name, _ in offer if name in common) for offer in offers]
         return max(common, key=votes.count)
 
-    def _answer_join(self, member: GroupMember) -> None:
+    def _respond_to_join(self, member: GroupMember) -> None:
         assert member.joins is not None
         members: tuple[tuple[str, str | None, bytes], ...] = ()
         if member.member_id == self.leader:
             members = tuple(
                 (one.member_id, one.instance_id, one.metadata(self.protocol)) for one in self.members.values()
             )
-        answer = JoinAnswer(
+        response = JoinResult(
             member.joins,
             ErrorCode.NONE,
             member.member_id,
@@ -333,7 +335,7 @@ class ConsumerGroup:
             members,
         )
         member.joins = None
-        self._effects.append(answer)
+        self._effects.append(response)
 
     def sync(
         self,
@@ -352,7 +354,7 @@ class ConsumerGroup:
         if error is ErrorCode.NONE:
             error = self._problem_of_size(self.members[member_id], sum(map(len, assignments.values())))
         if error is not ErrorCode.NONE:
-            self._effects.append(SyncAnswer(caller, error))
+            self._effects.append(SyncResult(caller, error))
             return
         member = self.members[member_id]
         self._end_sync(member, ErrorCode.REBALANCE_IN_PROGRESS)
@@ -360,7 +362,7 @@ class ConsumerGroup:
         member.must_sync = False
         member.syncs = caller
         if self.state is GroupState.STABLE:
-            self._answer_sync(member)
+            self._respond_to_sync(member)
         elif member_id == self.leader and not self._assigned_by:
             for one in self.members.values():
                 one.assignment = assignments.get(one.member_id, b"")
@@ -369,26 +371,30 @@ class ConsumerGroup:
 
     def _problem_of_size(self, member: GroupMember, assigned_bytes: int) -> ErrorCode:
         """The error if the assignments that a member sends are too large."""
-        has_room = self.state is not GroupState.SYNCING or self._room.allows(member.client_host, assigned_bytes)
-        return ErrorCode.NONE if has_room and assigned_bytes <= METADATA_BYTES_MAX else ErrorCode.GROUP_MAX_SIZE_REACHED
+        has_capacity = self.state is not GroupState.SYNCING or self._capacity.allows(member.client_host, assigned_bytes)
+        return (
+            ErrorCode.NONE
+            if has_capacity and assigned_bytes <= METADATA_BYTES_MAX
+            else ErrorCode.GROUP_MAX_SIZE_REACHED
+        )
 
     def stored(self, number: int, now_s: float) -> None:
         """The record with this number, and so all earlier ones, will be there for the next coordinator."""
         self._now_s = now_s
-        self._effects += [answer for due, answer in self._replaced if due <= number]
-        self._replaced = [(due, answer) for due, answer in self._replaced if due > number]
+        self._effects += [response for due, response in self._replaced if due <= number]
+        self._replaced = [(due, response) for due, response in self._replaced if due > number]
         if self.state is GroupState.SYNCING and 0 < self._assigned_by <= number:
             self.state = GroupState.STABLE
             for member in self.members.values():
                 if member.syncs is not None:
-                    self._answer_sync(member)
+                    self._respond_to_sync(member)
 
-    def _answer_sync(self, member: GroupMember) -> None:
+    def _respond_to_sync(self, member: GroupMember) -> None:
         assert member.syncs is not None
-        answer = SyncAnswer(member.syncs, ErrorCode.NONE, self.protocol_type, self.protocol, member.assignment)
+        response = SyncResult(member.syncs, ErrorCode.NONE, self.protocol_type, self.protocol, member.assignment)
         member.syncs = None
         member.seen(self._now_s)
-        self._effects.append(answer)
+        self._effects.append(response)
 
     def _store(self) -> int:
         self._numbers += 1
@@ -471,8 +477,8 @@ class ConsumerGroup:
         for member in self.members.values():
             if caller in (member.joins, member.syncs):
                 member.joins = member.syncs = None
-                away_s = member.session_s if member.instance_id is not None else min(LOST_S, member.session_s)
-                member.expires_at = self._now_s + away_s
+                unavailable_s = member.session_s if member.instance_id is not None else min(LOST_S, member.session_s)
+                member.expires_at = self._now_s + unavailable_s
 
     def due_at(self) -> float | None:
         """When `tick` has something to do."""
@@ -534,12 +540,12 @@ class ConsumerGroup:
 
     def _end_waiting(self, member: GroupMember, error: ErrorCode) -> None:
         if member.joins is not None:
-            self._effects.append(JoinAnswer(member.joins, error, member.member_id))
+            self._effects.append(JoinResult(member.joins, error, member.member_id))
             member.joins = None
         self._end_sync(member, error)
 
     def _end_sync(self, member: GroupMember, error: ErrorCode) -> None:
         if member.syncs is not None:
-            self._effects.append(SyncAnswer(member.syncs, error))
+            self._effects.append(SyncResult(member.syncs, error))
             member.syncs = None
             member.seen(self._now_s)

@@ -34,14 +34,14 @@ from magnetar.kafka.groups.codec import (
 )
 from magnetar.kafka.groups.consumer_protocol import consumed_topics
 from magnetar.kafka.groups.deleted_shards import deleted_shards
-from magnetar.kafka.groups.events import GroupOffset, GroupRecord, JoinAnswer, JoinRequest, StoreGroup, SyncAnswer
+from magnetar.kafka.groups.events import GroupOffset, GroupRecord, JoinRequest, JoinResult, StoreGroup, SyncResult
 from magnetar.kafka.groups.group import ConsumerGroup
-from magnetar.kafka.groups.member_budget import MemberRoom
+from magnetar.kafka.groups.member_budget import MemberBudget
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.ledger.client import LedgerOwnership
 from magnetar.metadata.store import MetadataError
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.state_table import StateLog
 
@@ -77,12 +77,12 @@ class ServedGroup:
 
 
 class GroupShard:
-    """See the module. `room`: for the members of all groups of this broker."""
+    """See the module. `capacity`: for the members of all groups of this broker."""
 
     def __init__(
-        self, shard: ServedShard, next_opening: Callable[[], int], room: MemberRoom, topics: TopicCatalog
+        self, shard: ServedShard, next_opening: Callable[[], int], capacity: MemberBudget, topics: TopicCatalog
     ) -> None:
-        self._room = room
+        self._capacity = capacity
         self._topics = topics
         self.shard = shard
         self.groups: dict[str, ServedGroup] = {}
@@ -154,7 +154,7 @@ class GroupShard:
                 group.timer.cancel()
 
     def _new_core(self, now_s: float, record: GroupRecord = GroupRecord()) -> ConsumerGroup:
-        return ConsumerGroup(record, now_s, self._room)
+        return ConsumerGroup(record, now_s, self._capacity)
 
     def _known(self, group: str) -> ServedGroup:
         found = self.groups.get(group)
@@ -168,27 +168,27 @@ class GroupShard:
         self._last_caller += 1
         return self._last_caller
 
-    async def join(self, group: str, request: JoinRequest) -> JoinAnswer:
+    async def join(self, group: str, request: JoinRequest) -> JoinResult:
         """Waits until the rebalance is complete. Raises Refused if the shard moves meanwhile."""
         known = self._known(group)
         known.core.join(request, self._loop.time())
-        answer: JoinAnswer = await self._answer(group, known, request.caller)
-        return answer
+        response: JoinResult = await self._response(group, known, request.caller)
+        return response
 
     async def sync(
         self, group: str, member_id: str, instance_id: str | None, generation: int, assignments: Mapping[str, bytes]
-    ) -> SyncAnswer:
+    ) -> SyncResult:
         """Waits until the leader has sent the assignment, and it is durable. Raises as `join`."""
         caller, known = self.new_caller(), self._known(group)
         known.core.sync(caller, member_id, instance_id, generation, assignments, self._loop.time())
-        answer: SyncAnswer = await self._answer(group, known, caller)
-        return answer
+        response: SyncResult = await self._response(group, known, caller)
+        return response
 
-    async def _answer(self, group: str, known: ServedGroup, caller: int) -> Any:
-        answer = known.callers[caller] = self._loop.create_future()
+    async def _response(self, group: str, known: ServedGroup, caller: int) -> Any:
+        response = known.callers[caller] = self._loop.create_future()
         self._follow(group)
         try:
-            return await answer
+            return await response
         finally:
             if known.callers.pop(caller, None) is not None and self.groups.get(group) is known:
                 known.core.gone(caller, self._loop.time())
@@ -237,7 +237,7 @@ class GroupShard:
         known.used_us = self._now_us()
         try:
             stored = self._state.put({group_key(group): encode_group(effect.record, known.used_us)})
-        except Refused as refused:
+        except RpcError as refused:
             self._loop.call_soon(self._not_stored, group, known, refused)
         else:
             core = known.core
@@ -250,7 +250,7 @@ class GroupShard:
             core.stored(number, self._loop.time())
             self._follow(group)
 
-    def _not_stored(self, group: str, known: ServedGroup, refused: Refused) -> None:
+    def _not_stored(self, group: str, known: ServedGroup, refused: RpcError) -> None:
         """The group goes on from its last complete rebalance, as at a new owner."""
         _refuse(known, refused)
         if self.groups.get(group) is not known:
@@ -371,7 +371,7 @@ class GroupShard:
     def _forget(self) -> None:
         """Console tools leave a group behind each time they run, and members stop to consume topics."""
         until_us = self._now_us() - KEEP_US
-        with suppress(Refused):  # The next owner does it.
+        with suppress(RpcError):  # The next owner does it.
             for name, group in list(self.groups.items()):
                 if not group.core.members:
                     if group.used_us < until_us:
@@ -384,7 +384,7 @@ class GroupShard:
 
     def _count_time(self) -> None:
         if self.groups:
-            with suppress(Refused):
+            with suppress(RpcError):
                 self._state.put({SERVED_TIME_KEY: encode_served_time(self._now_us())})
         self._forget()
         self._forgets_deleted = asyncio.create_task(self._forget_deleted(), name="forget offsets in deleted topics")
@@ -394,7 +394,7 @@ class GroupShard:
         async for group in in_slices(list(self.groups.values()), LOADED_AT_ONCE):
             for shard_id, offset in group.offsets.items():
                 named[offset.topic].add(shard_id)
-        with suppress(Refused, MetadataError):  # The next time does it.
+        with suppress(RpcError, MetadataError):  # The next time does it.
             deleted = await deleted_shards(self._topics, named)
             async for name in in_slices(list(self.groups) if deleted else (), LOADED_AT_ONCE):
                 known = self.groups.get(name)
@@ -411,7 +411,7 @@ def _not_consumed(group: ServedGroup, until_us: int) -> list[int]:
     return [shard_id for shard_id, topic in old.items() if topic.rpartition("/")[2] not in consumed]
 
 
-def _refuse(group: ServedGroup, refused: Refused) -> None:
+def _refuse(group: ServedGroup, refused: RpcError) -> None:
     callers, group.callers = group.callers, {}
     for caller in callers.values():
         if not caller.done():

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 import structlog
 
 from magnetar.broker.stats.lag import SubscriptionKey, SubscriptionLag
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.groups.consumer_protocol import assigned_partitions
 from magnetar.kafka.groups.coordinator import Coordinator
 from magnetar.kafka.groups.events import MemberRecord
 from magnetar.kafka.groups.group_shard import ServedGroup
 from magnetar.kafka.protocol.slices import in_slices
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, metadata_pb2
 
@@ -58,7 +58,7 @@ class GroupLag:
         """
         try:
             shards = [await self._coordinator.groups(name)] if name else await self._coordinator.all_here()
-        except Refused as refused:
+        except RpcError as refused:
             if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER:
                 raise
             return ()  # Every broker is asked, and so the group's coordinator.
@@ -77,7 +77,7 @@ class GroupLag:
             try:
                 await self.measure()
             except Exception as error:
-                if (refused := refusal_of(error)) is None:
+                if (refused := rpc_error_of(error)) is None:
                     raise
                 log.warning("the lag of consumer groups is not known", problem=refused.message)
 
@@ -94,7 +94,7 @@ class GroupLag:
         for topic, groups in by_topic.items():
             try:
                 layout = partition_shards(await self._broker.topics.get(topic))
-            except Refused:
+            except RpcError:
                 continue  # The topic was deleted.
             reports = [described(group, topic, layout) for group in groups]
             await self._broker.group_reports.measure(topic, reports)

@@ -34,7 +34,7 @@ class GroupMember:
     syncs: int | None = None
     must_sync: bool = False
     counted: tuple[str, int] = ("", 0)
-    """The host and the bytes that `MemberRoom` has of it."""
+    """The host and the bytes that `MemberBudget` has of it."""
 
     @property
     def offered_bytes(self) -> int:

@@ -11,7 +11,7 @@ from collections import Counter
 MEMBERS_BYTES_MAX = 128 << 20
 
 
-class MemberRoom:
+class MemberBudget:
     """See the module."""
 
     def __init__(self, size_bytes_max: int = MEMBERS_BYTES_MAX) -> None:

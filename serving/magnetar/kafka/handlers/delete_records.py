@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 from magnetar.kafka.partitions.configs import is_compacted
 from magnetar.kafka.partitions.lookup import ReadablePartitions
-from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaRequest, Message
+from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.kafka.protocol.slices import answers_for, in_slices
+from magnetar.kafka.protocol.slices import in_slices, responses_for
 from magnetar.managed_log.errors import LogReleased
 from magnetar.shard.shard import ServedShard
 
@@ -37,7 +37,7 @@ class RecordDeletions:
     def handlers(self) -> Handlers:
         return {ApiKey.DELETE_RECORDS: self._delete_records}
 
-    async def _delete_records(self, request: KafkaRequest) -> Answer:
+    async def _delete_records(self, request: KafkaRequest) -> Response:
         due_s, topics = request.due_s(DELETE_S), []
         async for topic in in_slices(request.body["topics"]):
             asked = {one["partition_index"]: one["offset"] for one in topic["partitions"]}
@@ -54,7 +54,7 @@ class RecordDeletions:
         async def delete(number: int) -> Message:
             return await self._delete(number, shards[number], asked[number], due_s)
 
-        return await answers_for(list(asked), delete)
+        return await responses_for(list(asked), delete)
 
     async def _delete(self, number: int, shard: ServedShard | ErrorCode, offset: int, due_s: float) -> Message:
         """The answer for one partition."""

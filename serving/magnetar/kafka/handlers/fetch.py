@@ -19,11 +19,11 @@ from math import inf
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
-from magnetar.kafka.network.response_memory import UnreadAnswers
+from magnetar.kafka.network.response_memory import UnreadResponses
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.partitions.reader import PartitionRead
-from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaConnection, KafkaRequest
+from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
 
@@ -54,7 +54,7 @@ class FetchRequests:
     """See the module's rules."""
 
     def __init__(
-        self, broker: Broker, partitions: ReadablePartitions, converted: ConvertedBatches, unread: UnreadAnswers
+        self, broker: Broker, partitions: ReadablePartitions, converted: ConvertedBatches, unread: UnreadResponses
     ) -> None:
         self._broker = broker
         self._partitions = partitions
@@ -66,7 +66,7 @@ class FetchRequests:
     def handlers(self) -> Handlers:
         return {ApiKey.FETCH: self._fetch}
 
-    async def _fetch(self, request: KafkaRequest) -> Answer:
+    async def _fetch(self, request: KafkaRequest) -> Response:
         body = request.body
         if body.get("session_id", 0):
             return {"error_code": ErrorCode.FETCH_SESSION_ID_NOT_FOUND, "responses": []}
@@ -78,14 +78,14 @@ class FetchRequests:
             async for topic in in_slices(body["topics"], SLICE)
         ]
         reads = [read for _, partitions in topics for read in partitions]
-        room_bytes = min(max(body["max_bytes"], 1), self._unread.next_bytes_max)
+        capacity_bytes = min(max(body["max_bytes"], 1), self._unread.next_bytes_max)
         errors_from_s = self._failed_s.get(connection, -inf) + ERROR_PAUSE_S
         while True:
-            await self._read(reads, room_bytes)
+            await self._read(reads, capacity_bytes)
             size_bytes = sum(read.size_bytes for read in reads)
             has_errors = any(read.error is not ErrorCode.NONE for read in reads)
             is_ready = (
-                size_bytes >= min(body["min_bytes"], room_bytes)
+                size_bytes >= min(body["min_bytes"], capacity_bytes)
                 or any(read.is_full for read in reads)
                 or (has_errors and loop.time() >= errors_from_s)
             )
@@ -93,18 +93,18 @@ class FetchRequests:
                 break
             if body["min_bytes"] > 1:
                 await asyncio.sleep(GATHER_S)
-            self._check_rights(request, topics)
+            self._check_permissions(request, topics)
         if has_errors and not size_bytes:
             self._failed_s[connection] = loop.time()
         self._count(reads)
         return {
             "responses": [
-                {"topic": name, "partitions": [read.answer() async for read in in_slices(partitions, SLICE)]}
+                {"topic": name, "partitions": [read.response() async for read in in_slices(partitions, SLICE)]}
                 for name, partitions in topics
             ]
         }
 
-    def _check_rights(self, request: KafkaRequest, topics: list[tuple[str, list[PartitionRead]]]) -> None:
+    def _check_permissions(self, request: KafkaRequest, topics: list[tuple[str, list[PartitionRead]]]) -> None:
         """They may have changed during the wait."""
         for name, partitions in topics:
             if not request.allows(f"{self._broker.settings.kafka_namespace}/{name}"):
@@ -122,15 +122,15 @@ class FetchRequests:
             async for one in in_slices(asked, SLICE)
         ]
 
-    async def _read(self, reads: list[PartitionRead], room_bytes: int) -> None:
+    async def _read(self, reads: list[PartitionRead], capacity_bytes: int) -> None:
         waiting = [read for read in reads if read.has_more]
-        left_bytes = room_bytes - sum(read.size_bytes for read in reads)
+        left_bytes = capacity_bytes - sum(read.size_bytes for read in reads)
         loop = asyncio.get_running_loop()
         until_s = loop.time() + READ_ALL_S
         for start in range(0, len(waiting), READ_AT_ONCE):
             if left_bytes <= 0 or (start and loop.time() >= until_s):
                 return
-            needs_one = left_bytes == room_bytes
+            needs_one = left_bytes == capacity_bytes
             together = waiting[start : start + READ_AT_ONCE]
             before_bytes = sum(read.size_bytes for read in together)
             first, *others = together
@@ -142,10 +142,10 @@ class FetchRequests:
                 await reading
             left_bytes -= sum(read.size_bytes for read in together) - before_bytes
 
-    async def _read_one(self, read: PartitionRead, room_bytes: int, needs_one: bool) -> None:
+    async def _read_one(self, read: PartitionRead, capacity_bytes: int, needs_one: bool) -> None:
         try:
             async with asyncio.timeout(READ_S):
-                await read.read(room_bytes, self._converted, needs_one=needs_one)
+                await read.read(capacity_bytes, self._converted, needs_one=needs_one)
         except TimeoutError:
             read.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER)
 

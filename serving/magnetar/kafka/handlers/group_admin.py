@@ -8,7 +8,7 @@ from magnetar.kafka.groups.authorization import own_offsets
 from magnetar.kafka.groups.coordinator import Coordinator
 from magnetar.kafka.groups.events import GroupState
 from magnetar.kafka.handlers.groups import code_of, is_hidden, problem_of_group
-from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaRequest, Message
+from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
 
@@ -29,7 +29,7 @@ class GroupList:
             ApiKey.DELETE_GROUPS: self._delete,
         }
 
-    async def _list(self, request: KafkaRequest) -> Answer:
+    async def _list(self, request: KafkaRequest) -> Response:
         """Lists the groups that this broker coordinates: clients ask all brokers."""
         states = {state.lower() for state in request.body.get("states_filter", ())}
         groups = []
@@ -48,12 +48,12 @@ class GroupList:
                     groups.append({"group_id": name, "protocol_type": group.core.protocol_type, "group_state": state})
         return {"groups": groups}
 
-    async def _describe(self, request: KafkaRequest) -> Answer:
+    async def _describe(self, request: KafkaRequest) -> Response:
         groups = dict.fromkeys(request.body["groups"])
         return {"groups": [await self._description(request, group) async for group in in_slices(groups)]}
 
     async def _description(self, request: KafkaRequest, group: str) -> Message:
-        answer = {
+        response = {
             "group_id": group,
             "group_state": UNKNOWN_STATE,
             "protocol_type": "",
@@ -62,16 +62,16 @@ class GroupList:
         }
         error = problem_of_group(request, group)
         if error is not ErrorCode.NONE:
-            return answer | {"error_code": error}
+            return response | {"error_code": error}
         try:
             groups = await self._coordinator.groups(group)
             if is_hidden(request, group, groups, self._coordinator.namespace):
-                return answer | {"error_code": ErrorCode.GROUP_AUTHORIZATION_FAILED}
+                return response | {"error_code": ErrorCode.GROUP_AUTHORIZATION_FAILED}
             known = groups.groups.get(group)
         except Exception as problem:
-            return answer | {"error_code": code_of(problem)}
+            return response | {"error_code": code_of(problem)}
         if known is None:
-            return answer
+            return response
         record, is_stable = known.core.record(), known.core.state is GroupState.STABLE
         members = [
             {
@@ -92,7 +92,7 @@ class GroupList:
             "members": members,
         }
 
-    async def _delete(self, request: KafkaRequest) -> Answer:
+    async def _delete(self, request: KafkaRequest) -> Response:
         results = [
             {"group_id": group, "error_code": await self._deleted(request, group)}
             async for group in in_slices(request.body["groups_names"])

@@ -8,18 +8,18 @@ from uuid import uuid4
 
 import structlog
 
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.kafka.groups.authorization import is_foreign
 from magnetar.kafka.groups.coordinator import Coordinator, GroupsLoading
 from magnetar.kafka.groups.events import JoinRequest
 from magnetar.kafka.groups.group_shard import GroupShard
-from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaRequest, Message
+from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.rpc.address import split_address
 from magnetar.v1 import common_pb2
 
 if TYPE_CHECKING:
-    from magnetar.kafka.handlers.metadata import ClusterAnswers
+    from magnetar.kafka.handlers.metadata import MetadataHandler
 
 CONFIRMS_ID_FROM = 4
 """The version of JoinGroup from which on a client joins again with the id that it is given."""
@@ -35,10 +35,10 @@ log = structlog.get_logger("magnetar.kafka")
 NO_NODE = {"node_id": -1, "host": "", "port": -1}
 
 
-class GroupAnswers:
+class GroupHandler:
     """See the module."""
 
-    def __init__(self, coordinator: Coordinator, cluster: ClusterAnswers) -> None:
+    def __init__(self, coordinator: Coordinator, cluster: MetadataHandler) -> None:
         self._coordinator = coordinator
         self._cluster = cluster
         self._has_warned = False
@@ -52,14 +52,14 @@ class GroupAnswers:
             ApiKey.LEAVE_GROUP: self._leave,
         }
 
-    async def _find_coordinator(self, request: KafkaRequest) -> Answer:
+    async def _find_coordinator(self, request: KafkaRequest) -> Response:
         if request.body.get("key_type", 0) != 0:
             problem = "transactions are not supported: use a producer without a transactional id"
             return {"error_code": _no_transactions(request.version), "error_message": problem, **NO_NODE}
         try:
             shard_id = await self._coordinator.shard_id(request.body["key"])
         except Exception as error:
-            refused = refusal_of(error)
+            refused = rpc_error_of(error)
             if refused is None:
                 raise
             if refused.reason == common_pb2.ERROR_REASON_REFUSED and not self._has_warned:
@@ -74,19 +74,19 @@ class GroupAnswers:
         problem = "Kafka clients cannot reach the group's coordinator now: it is starting, or has no kafka_listen"
         return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE, "error_message": problem, **NO_NODE}
 
-    async def _join(self, request: KafkaRequest) -> Answer:
+    async def _join(self, request: KafkaRequest) -> Response:
         body, group = request.body, request.body["group_id"]
         error = problem_of_group(request, group)
-        answer = {"error_code": error, "leader": "", "member_id": body["member_id"], "members": []}
+        response = {"error_code": error, "leader": "", "member_id": body["member_id"], "members": []}
         if error is not ErrorCode.NONE:
-            return answer
+            return response
         try:
             groups = await self._coordinator.groups(group)
             if is_hidden(request, group, groups, self._coordinator.namespace):
-                return answer | {"error_code": ErrorCode.GROUP_AUTHORIZATION_FAILED}
+                return response | {"error_code": ErrorCode.GROUP_AUTHORIZATION_FAILED}
             joined = await groups.join(group, _join_request(request, groups.new_caller()))
         except Exception as problem:
-            return answer | {"error_code": code_of(problem)}
+            return response | {"error_code": code_of(problem)}
         members = [
             {"member_id": member_id, "group_instance_id": instance_id, "metadata": metadata}
             for member_id, instance_id, metadata in joined.members
@@ -101,7 +101,7 @@ class GroupAnswers:
             "members": members,
         }
 
-    async def _sync(self, request: KafkaRequest) -> Answer:
+    async def _sync(self, request: KafkaRequest) -> Response:
         """While groups are being read, the rebalance is lost: the member joins again. Some clients stop at any other
         error that Kafka has for that."""
         body, group = request.body, request.body["group_id"]
@@ -125,7 +125,7 @@ class GroupAnswers:
             "assignment": synced.assignment,
         }
 
-    async def _heartbeat(self, request: KafkaRequest) -> Answer:
+    async def _heartbeat(self, request: KafkaRequest) -> Response:
         """While groups are being read, each is taken for a member. Its session begins afterwards."""
         body, group = request.body, request.body["group_id"]
         error = problem_of_group(request, group)
@@ -139,7 +139,7 @@ class GroupAnswers:
                 error = code_of(problem)
         return {"error_code": error}
 
-    async def _leave(self, request: KafkaRequest) -> Answer:
+    async def _leave(self, request: KafkaRequest) -> Response:
         """Old clients leave alone, and expect one error."""
         body, group = request.body, request.body["group_id"]
         is_alone = "members" not in body
@@ -179,7 +179,7 @@ def code_of(error: Exception) -> ErrorCode:
     """
     if isinstance(error, GroupsLoading):
         return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
-    refused = refusal_of(error)
+    refused = rpc_error_of(error)
     if refused is None:
         raise error
     if refused.reason == common_pb2.ERROR_REASON_MESSAGE_TOO_LARGE:

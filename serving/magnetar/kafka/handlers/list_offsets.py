@@ -15,13 +15,13 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from magnetar.kafka.partitions.lookup import ReadablePartitions
-from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaRequest, Message
+from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.kafka.protocol.slices import answers_for
+from magnetar.kafka.protocol.slices import responses_for
 from magnetar.managed_log.errors import LogError
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.metadata.model.records import Anchor
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.batch import BatchBody, MalformedBatch, kafka_records_of, parse_header
 from magnetar.wire.entry import EntryBatch
@@ -53,26 +53,26 @@ class OffsetRequests:
     def handlers(self) -> Handlers:
         return {ApiKey.LIST_OFFSETS: self._list_offsets}
 
-    async def _list_offsets(self, request: KafkaRequest) -> Answer:
+    async def _list_offsets(self, request: KafkaRequest) -> Response:
         slots, due_s = asyncio.Semaphore(SEARCHES_AT_ONCE), asyncio.get_running_loop().time() + SEARCH_S
 
         async def of_topic(topic: Message) -> Message:
             return await self._of_topic(request, topic, slots, due_s)
 
-        return {"topics": await answers_for(request.body["topics"], of_topic)}
+        return {"topics": await responses_for(request.body["topics"], of_topic)}
 
     async def _of_topic(self, request: KafkaRequest, topic: Message, slots: asyncio.Semaphore, due_s: float) -> Message:
         asked = topic["partitions"]
         numbers = [one["partition_index"] for one in asked]
         shards = await self._partitions.open(request, topic["name"], numbers, uses=False, due_s=due_s)
 
-        async def answer(one: Message) -> Message:
-            return await _answer(one, shards[one["partition_index"]], slots, due_s)
+        async def response(one: Message) -> Message:
+            return await _response(one, shards[one["partition_index"]], slots, due_s)
 
-        return {"name": topic["name"], "partitions": await answers_for(asked, answer)}
+        return {"name": topic["name"], "partitions": await responses_for(asked, response)}
 
 
-async def _answer(
+async def _response(
     asked: Message, shard: ServedShard | ErrorCode, slots: asyncio.Semaphore, due_s: float
 ) -> dict[str, Any]:
     number = asked["partition_index"]
@@ -83,7 +83,7 @@ async def _answer(
     try:
         async with asyncio.timeout_at(due_s), slots:
             found = await _find(shard, asked["timestamp"])
-    except (LogError, Refused, TimeoutError):
+    except (LogError, RpcError, TimeoutError):
         return {"partition_index": number, "error_code": ErrorCode.NOT_LEADER_OR_FOLLOWER}
     return {"partition_index": number, "offset": found.offset, "timestamp": found.timestamp}
 
@@ -113,7 +113,7 @@ async def _from_clock_ahead(shard: ServedShard, timestamp: int, end: int) -> Fou
     for ahead_ms in AHEAD_MS:
         begin = await _published_at(shard, timestamp - ahead_ms)
         found = await search.first(begin, end) or found
-        if search.room_bytes <= 0:
+        if search.capacity_bytes <= 0:
             break
         end = begin
     return found
@@ -127,7 +127,7 @@ class TimeSearch:
     """Looks for the first message with this time or a later one, in so many bytes. `reached`: how far it came."""
 
     def __init__(self, shard: ServedShard, timestamp: int, size_bytes_max: int) -> None:
-        self.room_bytes = size_bytes_max
+        self.capacity_bytes = size_bytes_max
         self.reached = 0
         self._shard = shard
         self._timestamp = timestamp
@@ -135,13 +135,13 @@ class TimeSearch:
     async def first(self, begin: int, end: int) -> FoundOffset | None:
         """Among the messages from `begin` to `end`."""
         self.reached = begin
-        while self.reached < end and self.room_bytes > 0:
+        while self.reached < end and self.capacity_bytes > 0:
             entries = [entry for entry in await self._shard.log.read(self.reached) if entry.first_offset < end]
             found = await asyncio.to_thread(_first_of, entries, self.reached, self._timestamp)
             if found is not None:
                 return found if found.offset < end else None
             self.reached = entries[-1].end_offset
-            self.room_bytes -= sum(entry.size for entry in entries)
+            self.capacity_bytes -= sum(entry.size for entry in entries)
         return None
 
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 from magnetar.broker.server.limits import for_each_shard
 from magnetar.catalog.partitions import partition_shards
-from magnetar.kafka.handlers.metadata import ClusterAnswers
-from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaRequest, Message
+from magnetar.kafka.handlers.metadata import MetadataHandler
+from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ LOG_DIR = "bookies"
 class LogDirs:
     """`node`: by which Kafka clients know this broker."""
 
-    def __init__(self, broker: Broker, cluster: ClusterAnswers, records: ClusterRecords, node: int) -> None:
+    def __init__(self, broker: Broker, cluster: MetadataHandler, records: ClusterRecords, node: int) -> None:
         self._broker = broker
         self._cluster = cluster
         self._records = records
@@ -31,7 +31,7 @@ class LogDirs:
     def handlers(self) -> Handlers:
         return {ApiKey.DESCRIBE_LOG_DIRS: self._describe}
 
-    async def _describe(self, request: KafkaRequest) -> Answer:
+    async def _describe(self, request: KafkaRequest) -> Response:
         asked = request.body["topics"]
         wanted = None if asked is None else {topic["topic"]: frozenset(topic["partitions"]) for topic in asked}
         nodes = self._cluster.nodes(request.connection.local)

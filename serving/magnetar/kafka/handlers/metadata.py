@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.partitions import Partitions, partition_shards
-from magnetar.kafka.protocol.apis import Answer, ApiKey, Handler, Handlers, KafkaRequest, Message
+from magnetar.kafka.protocol.apis import ApiKey, Handler, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.cluster.instance import cluster_instance
@@ -21,7 +21,7 @@ from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 from magnetar.node.authorization import Rule
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.node.settings import is_every_interface
 from magnetar.rpc.address import split_address
 from magnetar.v1 import common_pb2
@@ -56,7 +56,7 @@ class KafkaNode:
     port: int
 
 
-class ClusterAnswers:
+class MetadataHandler:
     """`handlers`: all that the door has; ApiVersions offers these."""
 
     def __init__(
@@ -86,14 +86,14 @@ class ClusterAnswers:
             ApiKey.LIST_PARTITION_REASSIGNMENTS: self._list_reassignments,
         }
 
-    async def _api_versions(self, _request: KafkaRequest) -> Answer:
+    async def _api_versions(self, _request: KafkaRequest) -> Response:
         offered = [
             {"api_key": key, "min_version": MESSAGES[key].lowest, "max_version": MESSAGES[key].highest}
             for key in sorted(self._all)
         ]
         return {"api_keys": offered}
 
-    async def _describe_cluster(self, request: KafkaRequest) -> Answer:
+    async def _describe_cluster(self, request: KafkaRequest) -> Response:
         nodes = self.nodes(request.connection.local)
         if request.body.get("endpoint_type", BROKERS) != BROKERS:
             problem = "this is a broker: name it in bootstrap.servers, not in bootstrap.controllers"
@@ -107,16 +107,16 @@ class ClusterAnswers:
             "cluster_authorized_operations": NOT_COMPUTED,
         }
 
-    async def _describe_acls(self, _request: KafkaRequest) -> Answer:
+    async def _describe_acls(self, _request: KafkaRequest) -> Response:
         """As a Kafka without an authorizer: some user interfaces understand no other error."""
         problem = "there are no ACLs of Kafka: `magnetar access list` shows who may do what"
         return {"error_code": ErrorCode.SECURITY_DISABLED, "error_message": problem, "resources": []}
 
-    async def _list_reassignments(self, _request: KafkaRequest) -> Answer:
+    async def _list_reassignments(self, _request: KafkaRequest) -> Response:
         """A partition moves at once, so there are never any."""
         return {"topics": []}
 
-    async def _metadata(self, request: KafkaRequest) -> Answer:
+    async def _metadata(self, request: KafkaRequest) -> Response:
         cluster_id, nodes = await self._cluster_id(), self.nodes(request.connection.local)
         asked = request.body["topics"]
         if asked is None or (not asked and request.version == 0):
@@ -195,7 +195,7 @@ class ClusterAnswers:
         try:
             record = await self._find(request, topic)
         except Exception as error:
-            refused = refusal_of(error)
+            refused = rpc_error_of(error)
             if refused is None:
                 raise
             return _absent(name, _NOT_FOUND.get(refused.reason, ErrorCode.LEADER_NOT_AVAILABLE))
@@ -207,12 +207,12 @@ class ClusterAnswers:
         """Raises Refused."""
         try:
             return await self._broker.topics.get(topic)
-        except Refused as refused:
+        except RpcError as refused:
             if refused.reason != common_pb2.ERROR_REASON_TOPIC_NOT_FOUND or not self._may_create(request, topic):
                 raise
         try:
             return await self._broker.topics.create(topic, self._broker.settings.kafka_partitions, Partitions())
-        except Refused as refused:
+        except RpcError as refused:
             if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
                 raise
         # Another client was faster, or it is still being deleted.

@@ -17,10 +17,10 @@ from magnetar.kafka.groups.consumer_protocol import consumed_topics
 from magnetar.kafka.groups.coordinator import Coordinator
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.handlers.groups import code_of, problem_of_group
-from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaRequest, Message
+from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ ASK_AGAIN = {
 looks for that broker, but does not ask it, and never reads the partitions. Other clients stop at the first error."""
 
 
-class OffsetAnswers:
+class OffsetHandler:
     """See the module."""
 
     def __init__(self, broker: Broker, coordinator: Coordinator) -> None:
@@ -55,7 +55,7 @@ class OffsetAnswers:
 
     # --- committing ---
 
-    async def _commit(self, request: KafkaRequest) -> Answer:
+    async def _commit(self, request: KafkaRequest) -> Response:
         """What can be committed is, whatever else the request names."""
         body, group = request.body, request.body["group_id"]
         error = problem_of_group(request, group)
@@ -96,7 +96,7 @@ class OffsetAnswers:
             if not request.allows(full_name, request.body["group_id"]):
                 return [ErrorCode.TOPIC_AUTHORIZATION_FAILED] * len(partitions)
             shards = partition_shards(await self._broker.topics.with_partitions(full_name))
-        except Refused as refused:
+        except RpcError as refused:
             if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
                 raise
             is_absent = refused.reason == common_pb2.ERROR_REASON_TOPIC_NOT_FOUND
@@ -116,7 +116,7 @@ class OffsetAnswers:
 
     # --- fetching ---
 
-    async def _fetch(self, request: KafkaRequest) -> Answer:
+    async def _fetch(self, request: KafkaRequest) -> Response:
         """A partition without an offset has none and no error, also one that does not exist: some consumers would stop
         for good. Of a topic that the client may not consume, it gets an error: without one it would begin at the end
         when it has the right, and pass messages."""
@@ -154,7 +154,7 @@ class OffsetAnswers:
         name = topic["name"]
         try:
             shards = partition_shards(await self._broker.topics.get(topic_name(f"{self._namespace}/{name}")))
-        except Refused as refused:
+        except RpcError as refused:
             if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
                 raise
             shards = ()
@@ -172,7 +172,7 @@ class OffsetAnswers:
 
     # --- deleting ---
 
-    async def _delete(self, request: KafkaRequest) -> Answer:
+    async def _delete(self, request: KafkaRequest) -> Response:
         """Offsets of topics that no member consumes."""
         group = request.body["group_id"]
         error = problem_of_group(request, group)
@@ -205,7 +205,7 @@ class OffsetAnswers:
         }
         shards = [shard_id for shard_id, one in known.offsets.items() if (one.topic, one.partition) in named]
         await groups.delete_offsets(group, shards)
-        return {"topics": [_answer_to_deletion(topic, errors[topic["name"]]) for topic in topics]}
+        return {"topics": [_response_to_deletion(topic, errors[topic["name"]]) for topic in topics]}
 
 
 def _problem_of_deletion(topic: str, own: Collection[str], consumed: Collection[str]) -> ErrorCode:
@@ -235,6 +235,6 @@ def _without_offsets(topic: Message, error: ErrorCode) -> Message:
     return {"name": topic["name"], "partitions": partitions}
 
 
-def _answer_to_deletion(topic: Message, error: ErrorCode) -> Message:
+def _response_to_deletion(topic: Message, error: ErrorCode) -> Message:
     partitions = [{"partition_index": one["partition_index"], "error_code": error} for one in topic["partitions"]]
     return {"name": topic["name"], "partitions": partitions}

@@ -4,8 +4,8 @@
    those before it are being stored.
 2. Stored means on the disks of a quorum, whatever `acks` says; with `acks=0` the client gets no answer at all.
 3. A shard that stores nothing, or cannot be opened, must not hold up the others, whose answers wait for its own. So
-   after `ANSWER_S` its batches are answered "perhaps stored", and new ones at once until it stores again. A shard whose
-   opening takes long and fails, again and again, holds up each connection once.
+   after `RESPONSE_S` its batches are answered "perhaps stored", and new ones at once until it stores again. A shard
+   whose opening takes long and fails, again and again, holds up each connection once.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from weakref import WeakKeyDictionary
 
 import structlog
 
-from magnetar.catalog.errors import refusal_of, topic_name, topic_not_found
+from magnetar.catalog.errors import rpc_error_of, topic_name, topic_not_found
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.partitions.configs import RECORDS_OVERHEAD_BYTES
 from magnetar.kafka.partitions.connection_producers import PRODUCERS_MAX, ConnectionProducers, UnnamedProducers
 from magnetar.kafka.partitions.producer import PartitionProducer, ProducedBatch
-from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaConnection, KafkaRequest, Message
+from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.metadata.model.keyspace import COUNTER_KAFKA_PRODUCER
 from magnetar.node.authorization import Rule
@@ -41,9 +41,9 @@ from magnetar.wire.kafka_records import (
 if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
 
-ANSWER_S = 10.0
+RESPONSE_S = 10.0
 """How long a batch may take to be stored; half of the client's own limit if that is shorter."""
-ANSWER_LEAST_S = 0.5
+RESPONSE_LEAST_S = 0.5
 UNANSWERED_S = 60.0
 """The same with `acks=0`. The client sends each batch once, and waits for nothing but room in its connection."""
 OPEN_LATE_S = 1.0
@@ -67,14 +67,14 @@ Problem = tuple[ErrorCode, str | None]
 log = structlog.get_logger("magnetar.kafka")
 
 
-class ProduceAnswer:
+class PendingProduce:
     """The answer to one request: complete when each of its batches is stored or refused."""
 
     def __init__(self) -> None:
         self.message: Message = {"responses": []}
         self.batches: list[tuple[PartitionProducer, ProducedBatch]] = []
         self._unanswered = 0
-        self._complete: asyncio.Future[Answer] | None = None
+        self._complete: asyncio.Future[Response] | None = None
 
     def add(self, producer: PartitionProducer, batch: ProducedBatch) -> None:
         self._unanswered += 1
@@ -98,7 +98,7 @@ class ProduceAnswer:
             for partition in topic["partition_responses"]
         )
 
-    def later(self) -> asyncio.Future[Answer]:
+    def later(self) -> asyncio.Future[Response]:
         self._complete = asyncio.get_running_loop().create_future()
         return self._complete
 
@@ -118,55 +118,55 @@ class ProduceRequests:
     def handlers(self) -> Handlers:
         return {ApiKey.PRODUCE: self._produce, ApiKey.INIT_PRODUCER_ID: self._init_producer_id}
 
-    async def _init_producer_id(self, request: KafkaRequest) -> Answer:
+    async def _init_producer_id(self, request: KafkaRequest) -> Response:
         """An id that no producer has had. A client that lost track of its sequences asks for another one, too."""
         if request.body["transactional_id"] is not None:
             return {"error_code": ErrorCode.INVALID_REQUEST, "producer_epoch": NO_PRODUCER}
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_S):
                 producer_id = await self._broker.ids.next_id(COUNTER_KAFKA_PRODUCER)
         except TimeoutError:
             return {"error_code": ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, "producer_epoch": NO_PRODUCER}
         return {"producer_id": producer_id, "producer_epoch": 0}
 
-    async def _produce(self, request: KafkaRequest) -> Answer | asyncio.Future[Answer]:
+    async def _produce(self, request: KafkaRequest) -> Response | asyncio.Future[Response]:
         connection, loop = request.connection, asyncio.get_running_loop()
-        answer = ProduceAnswer()
-        if not self._read(request, answer):
+        response = PendingProduce()
+        if not self._read(request, response):
             connection.cut("a newer connection uses its producer, or it uses too many")
             return None
         is_answered = request.body["acks"] != 0
-        limit_s = min(ANSWER_S, max(request.body["timeout_ms"] / 2_000, ANSWER_LEAST_S))
+        limit_s = min(RESPONSE_S, max(request.body["timeout_ms"] / 2_000, RESPONSE_LEAST_S))
         due_s = loop.time() + (limit_s if is_answered else UNANSWERED_S)
-        problems = await self._open_producers(connection, answer, due_s)
-        await self._wait_for_room(answer, due_s)
-        for producer, batch in answer.batches:
+        problems = await self._open_producers(connection, response, due_s)
+        await self._wait_for_capacity(response, due_s)
+        for producer, batch in response.batches:
             if problem := problems.get(producer):
                 producer.refuse(batch, *problem)
             elif not batch.is_answered and not self._take(producer, batch):
                 connection.cut("a newer connection uses its producer")
                 return None
         if not is_answered:
-            if problems or answer.has_errors:
+            if problems or response.has_errors:
                 connection.cut("a batch was refused, and the client expects no answer that could say so")
             return None
-        if answer.is_complete:
-            return answer.message
-        later = answer.later()
-        timer = loop.call_at(due_s, self._give_up, answer)
+        if response.is_complete:
+            return response.message
+        later = response.later()
+        timer = loop.call_at(due_s, self._give_up, response)
         later.add_done_callback(lambda _: timer.cancel())
         return later
 
     # --- reading ---
 
-    def _read(self, request: KafkaRequest, answer: ProduceAnswer) -> bool:
+    def _read(self, request: KafkaRequest, response: PendingProduce) -> bool:
         """Adds the batches, and errors in place of those that are none. False: the connection has to end."""
         if sum(1 + len(topic["partition_data"]) for topic in request.body["topic_data"]) > 2 * PRODUCERS_MAX:
             return False
         producers = self._producers_of(request.connection)
         for topic in request.body["topic_data"]:
             partitions: list[Message] = []
-            answer.message["responses"].append({"name": topic["name"], "partition_responses": partitions})
+            response.message["responses"].append({"name": topic["name"], "partition_responses": partitions})
             for data in topic["partition_data"]:
                 index, records = data["index"], data["records"] or b""
                 try:
@@ -180,28 +180,28 @@ class ProduceRequests:
                 producer = producers.get(topic["name"], index, header.producer_id)
                 if producer is None:
                     return False
-                batch = ProducedBatch(index, records, header, answer.batch_answered)
-                partitions.append(batch.answer)
-                answer.add(producer, batch)
+                batch = ProducedBatch(index, records, header, response.batch_answered)
+                partitions.append(batch.response)
+                response.add(producer, batch)
         return True
 
     def _producers_of(self, connection: KafkaConnection) -> ConnectionProducers:
         producers = self._connections.get(connection)
         if producers is None:
             producers = self._connections[connection] = ConnectionProducers(connection, self._newest, self._unnamed)
-            connection.on_rights_changed = producers.check_rights
+            connection.on_permissions_changed = producers.check_permissions
             connection.on_end(lambda: self._connections.pop(connection).close())
         return producers
 
     # --- opening producers at their shards ---
 
     async def _open_producers(
-        self, connection: KafkaConnection, answer: ProduceAnswer, due_s: float
+        self, connection: KafkaConnection, response: PendingProduce, due_s: float
     ) -> dict[PartitionProducer, Problem]:
         """Returns why some are not open. An opening that takes too long goes on, and later requests do not wait."""
         closed = {
             producer: batch.header.producer_epoch
-            for producer, batch in answer.batches
+            for producer, batch in response.batches
             if not batch.is_answered and not producer.is_open(batch.header.producer_epoch)
         }
         if not closed:
@@ -242,7 +242,7 @@ class ProduceRequests:
                 producer.close_opening()
                 return ErrorCode.TOPIC_AUTHORIZATION_FAILED, problem
         except Exception as error:
-            refused = refusal_of(error)
+            refused = rpc_error_of(error)
             if refused is None:
                 raise
             if refused.reason == common_pb2.ERROR_REASON_REFUSED:
@@ -263,14 +263,14 @@ class ProduceRequests:
 
     # --- storing ---
 
-    async def _wait_for_room(self, answer: ProduceAnswer, due_s: float) -> None:
+    async def _wait_for_capacity(self, response: PendingProduce, due_s: float) -> None:
         """What finds no room is refused by `_take`."""
         budget = self._broker.budget
         with suppress(TimeoutError):
             if budget.exhausted:
                 async with asyncio.timeout_at(due_s):
-                    await budget.room()
-            openings = [producer.opening for producer, _ in answer.batches if producer.opening is not None]
+                    await budget.capacity()
+            openings = [producer.opening for producer, _ in response.batches if producer.opening is not None]
             crowded = [
                 opening.shard.pending
                 for opening in openings
@@ -279,7 +279,7 @@ class ProduceRequests:
             if crowded:
                 async with asyncio.timeout(CROWDED_S):
                     for pending in crowded:
-                        await pending.room()
+                        await pending.capacity()
 
     def _take(self, producer: PartitionProducer, batch: ProducedBatch) -> bool:
         """False: a newer connection has opened the producer."""
@@ -292,9 +292,11 @@ class ProduceRequests:
         if topic is not None:
             producer.follow(topic.kafka_settings)
         append_time_ms = time.time_ns() // 1_000_000 if producer.rules.has_append_time else None
-        has_room = not (shard.pending.exhausted or self._broker.budget.exhausted or self._is_stalled(shard))
+        has_capacity = not (shard.pending.exhausted or self._broker.budget.exhausted or self._is_stalled(shard))
         size_bytes_max = min(producer.rules.size_bytes_max, self._broker.max_message_bytes + RECORDS_OVERHEAD_BYTES)
-        verdict = producer.take(batch, has_room=has_room, append_time_ms=append_time_ms, size_bytes_max=size_bytes_max)
+        verdict = producer.take(
+            batch, has_capacity=has_capacity, append_time_ms=append_time_ms, size_bytes_max=size_bytes_max
+        )
         if verdict is Verdict.DUPLICATE or verdict is Verdict.PENDING:
             self._broker.metrics.duplicate_batches.inc()
         return verdict is not Verdict.SUPERSEDED
@@ -302,9 +304,9 @@ class ProduceRequests:
     def _is_stalled(self, shard: ServedShard) -> bool:
         return self._stalled.get(shard) == shard.published_batches
 
-    def _give_up(self, answer: ProduceAnswer) -> None:
+    def _give_up(self, response: PendingProduce) -> None:
         """What is not stored by now may still be: it stays in its log's queue."""
-        for producer, batch in answer.batches:
+        for producer, batch in response.batches:
             if not batch.is_answered:
                 if producer.opening is not None:
                     shard = producer.opening.shard

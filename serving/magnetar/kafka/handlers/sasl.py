@@ -12,12 +12,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
-from magnetar.kafka.protocol.apis import Answer, ApiKey, Handlers, KafkaConnection, KafkaRequest
+from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Response
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.kafka.protocol.sasl import Mechanism, SaslRefused, ScramServer, offered, token_in
+from magnetar.kafka.protocol.sasl import Mechanism, SaslError, ScramServer, offered, token_in
 from magnetar.metadata.model.access_records import TokenRecord
 from magnetar.node.authorization import Caller, PortKind, Rule
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.node.settings import is_loopback
 from magnetar.rpc.address import split_address
 from magnetar.v1 import common_pb2
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 NONCE_BYTES = 18
 
 
-class SaslAnswers:
+class SaslHandler:
     """`exchanges`: the mechanism that a client has named, or the SCRAM that it has begun."""
 
     def __init__(self, access: AccessView) -> None:
@@ -40,7 +40,7 @@ class SaslAnswers:
     def handlers(self) -> Handlers:
         return {ApiKey.SASL_HANDSHAKE: self._handshake, ApiKey.SASL_AUTHENTICATE: self._authenticate}
 
-    async def _handshake(self, request: KafkaRequest) -> Answer:
+    async def _handshake(self, request: KafkaRequest) -> Response:
         mechanisms = offered(_is_private(request.connection))
         mechanism = mechanisms.get(request.body["mechanism"])
         if mechanism is None:
@@ -48,7 +48,7 @@ class SaslAnswers:
         self._exchanges[request.connection] = mechanism
         return {"mechanisms": list(mechanisms)}
 
-    async def _authenticate(self, request: KafkaRequest) -> Answer:
+    async def _authenticate(self, request: KafkaRequest) -> Response:
         connection = request.connection
         exchange = self._exchanges.pop(connection, None)
         if exchange is None:
@@ -57,43 +57,43 @@ class SaslAnswers:
         try:
             if isinstance(exchange, tuple):
                 scram, token = exchange
-                answer = scram.last(message)
-                return self._admitted(connection, self._access.proven(token, connection.caller), answer)
+                response = scram.last(message)
+                return self._admitted(connection, self._access.proven(token, connection.caller), response)
             if exchange.sends_token:
                 # What comes from this host cannot be read by others, so it counts as encrypted.
                 caller = replace(connection.caller, port=PortKind.CLIENTS)
                 caller = await self._access.authenticate(token_in(exchange, message), caller)
                 return self._admitted(connection, caller, b"")
             return await self._begin_scram(connection, ScramServer(exchange, message, secrets.token_hex(NONCE_BYTES)))
-        except SaslRefused as refused:
-            self._access.gate.decided(connection.caller, Rule.ANYONE, None, str(refused))  # For the audit log.
+        except SaslError as refused:
+            self._access.authorizer.decided(connection.caller, Rule.ANYONE, None, str(refused))  # For the audit log.
             return _refused(ErrorCode.SASL_AUTHENTICATION_FAILED, str(refused))
-        except Refused as refused:
+        except RpcError as refused:
             if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
                 # Clients give up when a token is called wrong. After a lost connection they try again.
                 connection.cut(refused.message)
                 return None
             return _refused(ErrorCode.SASL_AUTHENTICATION_FAILED, refused.message)
 
-    async def _begin_scram(self, connection: KafkaConnection, scram: ScramServer) -> Answer:
-        """Raises SaslRefused, Refused."""
+    async def _begin_scram(self, connection: KafkaConnection, scram: ScramServer) -> Response:
+        """Raises SaslError, Refused."""
         token = await self._access.token(scram.token_id)
         if token is None:
-            raise SaslRefused("the user name is not the id of a token: it is the part mgt_... before the second _")
+            raise SaslError("the user name is not the id of a token: it is the part mgt_... before the second _")
         self._exchanges[connection] = (scram, token)
         keys = token.scram_sha_256 if scram.mechanism is Mechanism.SCRAM_SHA_256 else token.scram_sha_512
         return {"error_message": None, "auth_bytes": scram.first(keys)}
 
-    def _admitted(self, connection: KafkaConnection, caller: Caller, answer: bytes) -> Answer:
+    def _admitted(self, connection: KafkaConnection, caller: Caller, response: bytes) -> Response:
         connection.caller = caller
-        connection.on_rights_changed()
+        connection.on_permissions_changed()
         # The client authenticates again before that.
-        return {"error_message": None, "auth_bytes": answer, "session_lifetime_ms": self._access.left_ms(caller)}
+        return {"error_message": None, "auth_bytes": response, "session_lifetime_ms": self._access.left_ms(caller)}
 
 
 def _is_private(connection: KafkaConnection) -> bool:
     return connection.caller.port is PortKind.CLIENTS or is_loopback(split_address(connection.peer)[0])
 
 
-def _refused(error: ErrorCode, message: str) -> Answer:
+def _refused(error: ErrorCode, message: str) -> Response:
     return {"error_code": error, "error_message": message, "auth_bytes": b""}

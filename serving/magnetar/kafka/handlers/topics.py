@@ -11,11 +11,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from magnetar.catalog.errors import refusal_of, topic_not_found
+from magnetar.catalog.errors import rpc_error_of, topic_not_found
 from magnetar.catalog.layout import SHARDS_MAX
 from magnetar.catalog.partitions import Partitions, partition_shards, with_partitions
 from magnetar.catalog.policy import policy_of
-from magnetar.kafka.handlers.metadata import ClusterAnswers
+from magnetar.kafka.handlers.metadata import MetadataHandler
 from magnetar.kafka.partitions.configs import (
     InvalidSetting,
     SettingChange,
@@ -23,12 +23,12 @@ from magnetar.kafka.partitions.configs import (
     altered,
     check_batch_size,
     checked,
-    keeping_after,
-    keeping_of,
+    retention_after,
+    retention_of,
     shown_broker,
     shown_topic,
 )
-from magnetar.kafka.protocol.apis import RULES, Answer, ApiKey, Handlers, KafkaRequest, Message
+from magnetar.kafka.protocol.apis import RULES, ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
@@ -47,7 +47,7 @@ DEFAULT = -1
 """What clients send in place of a number of partitions or replicas."""
 NO_ID = bytes(16)
 
-ANSWER_S = 30.0
+RESPONSE_S = 30.0
 """At most; less if the client says so."""
 
 _ERRORS = {
@@ -71,7 +71,7 @@ class TopicProblem(Exception):
 class TopicRequests:
     """`node`: by which Kafka clients know this broker."""
 
-    def __init__(self, broker: Broker, cluster: ClusterAnswers, node: int) -> None:
+    def __init__(self, broker: Broker, cluster: MetadataHandler, node: int) -> None:
         self._broker = broker
         self._topics = broker.topics
         self._settings = broker.settings
@@ -90,7 +90,7 @@ class TopicRequests:
 
     # --- creating ---
 
-    async def _create_topics(self, request: KafkaRequest) -> Answer:
+    async def _create_topics(self, request: KafkaRequest) -> Response:
         names = Counter(topic["name"] for topic in request.body["topics"])
 
         async def create(asked: Message) -> Message:
@@ -107,7 +107,7 @@ class TopicRequests:
         count = _partition_count(asked, self._settings.kafka_partitions)
         settings = checked((one["name"], one["value"]) for one in asked["configs"])
         check_batch_size(settings, self._broker.max_message_bytes)
-        partitions = Partitions(keeping_of(settings), tuple(sorted(settings.items())))
+        partitions = Partitions(retention_of(settings), tuple(sorted(settings.items())))
         if request.body["validate_only"]:
             await self._topics.check_creatable(topic, count, partitions)
             record, topic_id = with_partitions(TopicRecord(topic, 0, ()), partitions), NO_ID
@@ -117,7 +117,7 @@ class TopicRequests:
         shown = [_setting(one) for one in self._shown_topic(record)]
         return {"topic_id": topic_id, "num_partitions": count, "replication_factor": 1, "configs": shown}
 
-    async def _create_partitions(self, request: KafkaRequest) -> Answer:
+    async def _create_partitions(self, request: KafkaRequest) -> Response:
         async def refuse(asked: Message) -> Message:
             record, count = await self._visible(self._named(request, asked["name"])), asked["count"]
             now = len(partition_shards(record))
@@ -134,7 +134,7 @@ class TopicRequests:
 
     # --- deleting ---
 
-    async def _delete_topics(self, request: KafkaRequest) -> Answer:
+    async def _delete_topics(self, request: KafkaRequest) -> Response:
         async def delete(asked: Message) -> Message:
             name = await self._name_of(asked["topic_id"]) if asked["name"] is None else asked["name"]
             await self._broker.delete_topic((await self._visible(self._named(request, name))).topic)
@@ -154,7 +154,7 @@ class TopicRequests:
 
     # --- settings ---
 
-    async def _describe_configs(self, request: KafkaRequest) -> Answer:
+    async def _describe_configs(self, request: KafkaRequest) -> Response:
         async def describe(asked: Message) -> Message:
             shown, names = await self._shown(request, asked), asked["configuration_keys"]
             return {"configs": [_setting(one, request.body) for one in shown if not names or one.name in names]}
@@ -189,7 +189,7 @@ class TopicRequests:
         applied = policy_of(record, self._topics.policies.known).keeping
         return shown_topic(dict(record.kafka_settings), applied, self._broker.max_message_bytes)
 
-    async def _alter_configs(self, request: KafkaRequest) -> Answer:
+    async def _alter_configs(self, request: KafkaRequest) -> Response:
         async def alter(asked: Message) -> Message:
             if asked["resource_type"] != TOPIC_RESOURCE:
                 problem = "only settings of topics can be changed here: a broker has its own in broker.toml"
@@ -227,14 +227,17 @@ class TopicRequests:
 
 
 async def _each(
-    request: KafkaRequest, asked: list[Message], answer: Callable[[Message], Awaitable[Message]], named: tuple[str, ...]
+    request: KafkaRequest,
+    asked: list[Message],
+    response: Callable[[Message], Awaitable[Message]],
+    named: tuple[str, ...],
 ) -> list[Message]:
     """The answer for each topic of the request. An error is that of one topic alone. `named`: fields that come back."""
-    due_s, found = request.due_s(ANSWER_S), []
+    due_s, found = request.due_s(RESPONSE_S), []
     async for one in in_slices(asked):
         try:
             async with asyncio.timeout_at(due_s):
-                outcome = await answer(one)
+                outcome = await response(one)
             if RULES[request.key] is Rule.ADMIN and not request.body.get("validate_only"):
                 request.changed(one)
         except Exception as error:
@@ -254,7 +257,7 @@ def _problem_of(error: Exception) -> TopicProblem | None:
         return TopicProblem(ErrorCode.INVALID_CONFIG, str(error))
     if isinstance(error, TimeoutError):
         return TopicProblem(ErrorCode.REQUEST_TIMED_OUT, "it took too long, and may have been done: look, or try again")
-    refused = refusal_of(error)
+    refused = rpc_error_of(error)
     if refused is None:
         return None
     return TopicProblem(_ERRORS.get(refused.reason, ErrorCode.REQUEST_TIMED_OUT), refused.message)
@@ -293,7 +296,7 @@ def _altered(record: TopicRecord, changes: Sequence[tuple[str, int, str | None]]
     before, names = dict(record.kafka_settings), [name for name, _, _ in changes]
     settings = altered(before, changes)
     after = replace(record, kafka_settings=tuple(sorted(settings.items())))
-    keeping = keeping_after(record.policy.keeping, before, settings, names)
+    keeping = retention_after(record.policy.keeping, before, settings, names)
     if keeping == record.policy.keeping:
         return after
     return replace(after, policy=replace(record.policy, keeping=keeping), exact_retention=True)

@@ -19,8 +19,8 @@ import structlog
 
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.kafka.network.request_memory import RequestMemory
-from magnetar.kafka.network.request_queue import SMALL_BYTES, RequestInbox
-from magnetar.kafka.protocol.apis import OPEN, Answer, ApiKey, Handler, KafkaConnection, KafkaRequest, Message
+from magnetar.kafka.network.request_queue import SMALL_BYTES, RequestQueue
+from magnetar.kafka.protocol.apis import OPEN, ApiKey, Handler, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.requests import (
     FRAME_BYTES_MAX,
     Frame,
@@ -29,12 +29,12 @@ from magnetar.kafka.protocol.requests import (
     read_body,
     read_header,
     unsupported_version,
-    written_answer,
+    written_response,
 )
-from magnetar.node.authorization import Caller, Gate, PortKind
+from magnetar.node.authorization import Authorizer, Caller, PortKind
 from magnetar.wire.kafka.codec import MalformedMessage
 
-ANSWERS_WAITING_MAX = 100
+RESPONSES_WAITING_MAX = 100
 """Requests of a connection that were begun and not answered."""
 STOP_S = 0.5
 STRANGER_S = 10.0
@@ -54,26 +54,26 @@ Written: TypeAlias = list[Any]
 log = structlog.get_logger("magnetar.kafka")
 
 
-class KafkaLink(asyncio.Protocol):
+class ConnectionProtocol(asyncio.Protocol):
     """`links` has those that are open. `memory`: for large requests of all of them."""
 
     def __init__(
         self,
         handlers: Mapping[int, Handler],
-        links: set[KafkaLink],
+        links: set[ConnectionProtocol],
         memory: RequestMemory,
         metrics: KafkaMetrics,
-        gate: Gate = OPEN,
+        authorizer: Authorizer = OPEN,
         port: PortKind = PortKind.PLAIN,
     ) -> None:
         self._handlers = handlers
         self._links = links
         self._memory = memory
         self._metrics = metrics
-        self._gate = gate
+        self._authorizer = authorizer
         self._port = port
-        self._answers: deque[tuple[RequestHeader, asyncio.Future[Any]]] = deque()
-        self._writable, self._room, self._closed = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._responses: deque[tuple[RequestHeader, asyncio.Future[Any]]] = deque()
+        self._writable, self._capacity, self._closed = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._writable.set()
         self._lost, self._handled = False, -1
         self._unread_bytes = 0
@@ -81,7 +81,7 @@ class KafkaLink(asyncio.Protocol):
         self._gives_up = False
         """The task was cancelled for the request that it handles, and goes on with the next one."""
         self._transport: asyncio.Transport
-        self._inbox: RequestInbox
+        self._request_queue: RequestQueue
         self._connection: KafkaConnection
         self._task: asyncio.Task[None]
         self._stranger: asyncio.TimerHandle | None = None
@@ -91,12 +91,12 @@ class KafkaLink(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's are none by their type
         peer, local = (_address(transport.get_extra_info(name)) for name in ("peername", "sockname"))
-        self._inbox = RequestInbox(self._transport, self._memory, self.cut, _host(peer), self._is_slow)
-        self._connection = KafkaConnection(peer, local, self.cut, self._gate, self._port)
+        self._request_queue = RequestQueue(self._transport, self._memory, self.cut, _host(peer), self._is_slow)
+        self._connection = KafkaConnection(peer, local, self.cut, self._authorizer, self._port)
         self._links.add(self)
-        self._gate.streams.add(self)
+        self._authorizer.streams.add(self)
         if self._connection.is_stranger:
-            self._inbox.frames.frame_bytes_max = SMALL_BYTES
+            self._request_queue.frames.frame_bytes_max = SMALL_BYTES
             loop = asyncio.get_running_loop()
             self._stranger = loop.call_later(STRANGER_S, self.cut, "it did not authenticate in time")
         self._task = asyncio.create_task(self._run(), name=f"Kafka client {peer}")
@@ -107,7 +107,7 @@ class KafkaLink(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         try:
-            self._inbox.received(data)
+            self._request_queue.received(data)
         except MalformedMessage as malformed:
             self.cut(str(malformed))
 
@@ -121,7 +121,7 @@ class KafkaLink(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         """What was published before the client left is still stored: some clients wait for no answer."""
         self._lost = True
-        for event in (self._writable, self._room, self._inbox.arrived, self._closed):
+        for event in (self._writable, self._capacity, self._request_queue.arrived, self._closed):
             event.set()
         self._count_unread()
         if self._handled not in (-1, ApiKey.PRODUCE):
@@ -130,17 +130,17 @@ class KafkaLink(asyncio.Protocol):
     def cut(self, why: str) -> None:
         self._metrics.cut.inc()
         log.info("the connection of a Kafka client is closed", client=self._connection.peer, reason=why)
-        self._inbox.close()
+        self._request_queue.close()
         self._transport.abort()
 
     async def stop(self) -> None:
         """Sends answers that are due within `STOP_S`: without them clients would publish again what is stored."""
-        self._inbox.stop_reading()
+        self._request_queue.stop_reading()
         with suppress(TimeoutError):
             async with asyncio.timeout(STOP_S):
-                while (self._answers or self._handled == ApiKey.PRODUCE) and not self._lost:
-                    self._room.clear()
-                    await self._room.wait()
+                while (self._responses or self._handled == ApiKey.PRODUCE) and not self._lost:
+                    self._capacity.clear()
+                    await self._capacity.wait()
                 if not self._transport.is_closing():  # With TLS, Python 3.11 cannot abort after a second close.
                     self._transport.close()
                 await self._closed.wait()
@@ -158,16 +158,16 @@ class KafkaLink(asyncio.Protocol):
     def end(self, why: str) -> None:
         self.cut(why)
 
-    def check_rights(self) -> None:
+    def check_permissions(self) -> None:
         """Each request asks for them, except for producers, which are opened once."""
-        self._connection.on_rights_changed()
+        self._connection.on_permissions_changed()
 
     # --- its task ---
 
     async def _run(self) -> None:
         try:
             while await self._next():
-                frame = self._inbox.next()
+                frame = self._request_queue.next()
                 try:
                     await self._handle(frame)
                 except asyncio.CancelledError:
@@ -176,10 +176,10 @@ class KafkaLink(asyncio.Protocol):
                     self._gives_up = False
                     self._task.uncancel()
                 finally:
-                    self._inbox.handled(frame)
+                    self._request_queue.handled(frame)
                     del frame  # Else its bytes stay until the next request comes.
                     self._handled = -1
-                    self._room.set()
+                    self._capacity.set()
         except MalformedMessage as malformed:
             self.cut(str(malformed))
         except Exception:
@@ -191,9 +191,9 @@ class KafkaLink(asyncio.Protocol):
     def _end(self) -> None:
         if self._stranger is not None:
             self._stranger.cancel()
-        self._inbox.close()
+        self._request_queue.close()
         self._links.discard(self)
-        self._gate.streams.discard(self)
+        self._authorizer.streams.discard(self)
         self._connection.end()
         self._transport.abort()  # Without this task no request would be answered, and the client would wait.
 
@@ -202,14 +202,14 @@ class KafkaLink(asyncio.Protocol):
         while not self._lost:
             if not self._writable.is_set():
                 await self._writable.wait()
-            elif len(self._answers) >= ANSWERS_WAITING_MAX:
-                self._room.clear()
-                await self._room.wait()
-            elif self._inbox.waiting:
+            elif len(self._responses) >= RESPONSES_WAITING_MAX:
+                self._capacity.clear()
+                await self._capacity.wait()
+            elif self._request_queue.waiting:
                 return True
             else:
-                await self._inbox.arrived.wait()
-        return bool(self._inbox.waiting)
+                await self._request_queue.arrived.wait()
+        return bool(self._request_queue.waiting)
 
     async def _handle(self, frame: Frame) -> None:
         header = read_header(frame)
@@ -230,7 +230,7 @@ class KafkaLink(asyncio.Protocol):
             return
         self._handled = header.key
         self._metrics.requests[header.key].inc()
-        answer: Any
+        response: Any
         is_large = frame.size_bytes > SMALL_BYTES
         if not is_large or header.key in MAY_WAIT:
             if is_large and (header.key != ApiKey.PRODUCE or frame.size_bytes > MAY_WAIT_BYTES_MAX):
@@ -238,19 +238,19 @@ class KafkaLink(asyncio.Protocol):
                 body = await asyncio.to_thread(read_body, frame, header)
             else:
                 body = read_body(frame, header)
-            answer = await handler(self._request(header, body, is_large))
+            response = await handler(self._request(header, body, is_large))
         else:
-            answer = await self._long(frame, header, handler)
+            response = await self._long(frame, header, handler)
         self._admit()  # Before the answer: the next request may be a large one.
-        if not isinstance(answer, asyncio.Future):
-            if not self._answers:
-                self._send(header, answer)
+        if not isinstance(response, asyncio.Future):
+            if not self._responses:
+                self._send(header, response)
                 return
             done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-            done.set_result(answer)
-            answer = done
-        self._answers.append((header, answer))
-        answer.add_done_callback(self._answered)
+            done.set_result(response)
+            response = done
+        self._responses.append((header, response))
+        response.add_done_callback(self._answered)
 
     def _request(self, header: RequestHeader, body: Message, is_large: bool) -> KafkaRequest:
         return KafkaRequest(header.key, header.version, header.client_id, body, self._connection, is_large)
@@ -263,37 +263,37 @@ class KafkaLink(asyncio.Protocol):
             body = await asyncio.to_thread(read_body, frame, header)
             try:
                 async with asyncio.timeout(LONG_REQUEST_S) as limit:
-                    answer = await handler(self._request(header, body, True))
+                    response = await handler(self._request(header, body, True))
             except TimeoutError:
                 if not limit.expired():
                     raise
                 self.cut("a long request took too long: name fewer topics, partitions or groups at once")
                 return []
-            assert isinstance(answer, dict)
-            return await asyncio.to_thread(written_answer, header, answer)
+            assert isinstance(response, dict)
+            return await asyncio.to_thread(written_response, header, response)
 
     def _admit(self) -> None:
         """Ends the limits of a client that came as a stranger and has authenticated."""
         if self._stranger is not None and not self._connection.is_stranger:
             self._stranger.cancel()
             self._stranger = None
-            self._inbox.frames.frame_bytes_max = FRAME_BYTES_MAX
+            self._request_queue.frames.frame_bytes_max = FRAME_BYTES_MAX
 
-    def _answered(self, _answer: asyncio.Future[Any]) -> None:
-        while self._answers and self._answers[0][1].done():
-            header, answer = self._answers.popleft()
-            if answer.cancelled() or answer.exception() is not None:
-                self._answers.clear()
-                log.error("an answer to a Kafka client failed", client=self._connection.peer, cause=repr(answer))
+    def _answered(self, _response: asyncio.Future[Any]) -> None:
+        while self._responses and self._responses[0][1].done():
+            header, response = self._responses.popleft()
+            if response.cancelled() or response.exception() is not None:
+                self._responses.clear()
+                log.error("an answer to a Kafka client failed", client=self._connection.peer, cause=repr(response))
                 self.cut("the request failed")
                 return
-            self._send(header, answer.result())
-        self._room.set()
+            self._send(header, response.result())
+        self._capacity.set()
 
-    def _send(self, header: RequestHeader, answer: Answer | Written) -> None:
-        if answer is None or self._transport.is_closing():
+    def _send(self, header: RequestHeader, response: Response | Written) -> None:
+        if response is None or self._transport.is_closing():
             return
-        buffers = answer if isinstance(answer, list) else written_answer(header, answer)
+        buffers = response if isinstance(response, list) else written_response(header, response)
         if self._port is PortKind.PLAIN:
             self._transport.writelines(buffers)
         else:
@@ -305,7 +305,7 @@ class KafkaLink(asyncio.Protocol):
 
     def _count_unread(self) -> None:
         size_bytes = 0 if self._writable.is_set() else self._transport.get_write_buffer_size()
-        self._memory.unread_answers.size_bytes += size_bytes - self._unread_bytes
+        self._memory.unread_responses.size_bytes += size_bytes - self._unread_bytes
         self._unread_bytes = size_bytes
 
 

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 
-class FairTurns:
+class FairSemaphore:
     """See the module. `turns_max`: at once."""
 
     def __init__(self, turns_max: int) -> None:

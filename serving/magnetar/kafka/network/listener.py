@@ -14,7 +14,7 @@ from contextlib import suppress
 
 import structlog
 
-from magnetar.kafka.network.connection import KafkaLink
+from magnetar.kafka.network.connection import ConnectionProtocol
 from magnetar.node.authorization import PortKind
 from magnetar.node.rpc import ListenError
 from magnetar.rpc.address import split_address
@@ -49,8 +49,8 @@ class KafkaPort:
     def __init__(
         self,
         listen: str,
-        links: set[KafkaLink],
-        new_link: Callable[[PortKind], KafkaLink],
+        links: set[ConnectionProtocol],
+        new_link: Callable[[PortKind], ConnectionProtocol],
         context: Callable[[], ssl.SSLContext] | None,
     ) -> None:
         """Takes the port, which refuses connections until `serve`. Raises ListenError."""

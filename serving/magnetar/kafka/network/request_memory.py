@@ -18,8 +18,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TypeAlias
 
-from magnetar.kafka.network.fair_semaphore import FairTurns
-from magnetar.kafka.network.response_memory import UnreadAnswers
+from magnetar.kafka.network.fair_semaphore import FairSemaphore
+from magnetar.kafka.network.response_memory import UnreadResponses
 from magnetar.shard.producers.budget import ByteBudget
 
 PROMPT_BYTES_MAX = 64 << 20
@@ -28,7 +28,7 @@ SLOW_BYTES_MAX = 64 << 20
 PROMPT_S = 1.0
 LONG_REQUESTS_MAX = 4
 
-Cut: TypeAlias = Callable[[str], None]
+Disconnect: TypeAlias = Callable[[str], None]
 """Closes a connection, for this reason."""
 
 
@@ -37,14 +37,14 @@ class RequestMemory:
 
     def __init__(self, prompt_bytes_max: int = PROMPT_BYTES_MAX, slow_bytes_max: int = SLOW_BYTES_MAX) -> None:
         self.prompt = ByteBudget(prompt_bytes_max)
-        self.long_requests = FairTurns(LONG_REQUESTS_MAX)
-        self.unread_answers = UnreadAnswers()
+        self.long_requests = FairSemaphore(LONG_REQUESTS_MAX)
+        self.unread_responses = UnreadResponses()
         self.slow_bytes = 0
         self._slow_bytes_max = slow_bytes_max
-        self._slow: dict[Cut, tuple[str, int]] = {}
+        self._slow: dict[Disconnect, tuple[str, int]] = {}
         """The host and the bytes of each connection."""
 
-    def keep_slowly(self, connection: Cut, host: str, size_bytes: int) -> None:
+    def keep_slowly(self, connection: Disconnect, host: str, size_bytes: int) -> None:
         """The slow requests of a connection have so many bytes by now."""
         _, before_bytes = self._slow.pop(connection, ("", 0))
         self.slow_bytes += size_bytes - before_bytes
@@ -55,7 +55,7 @@ class RequestMemory:
             self.slow_bytes -= self._slow.pop(most)[1]
             most("its requests are slow, and others need their memory")
 
-    def _largest(self) -> Cut:
+    def _largest(self) -> Disconnect:
         """The largest connection of the host that keeps the most: others may have larger ones, and fewer."""
         hosts: Counter[str] = Counter()
         for host, size_bytes in self._slow.values():

@@ -11,7 +11,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from magnetar.kafka.network.request_memory import PROMPT_S, Cut, RequestMemory
+from magnetar.kafka.network.request_memory import PROMPT_S, Disconnect, RequestMemory
 from magnetar.kafka.protocol.requests import Frame, Frames
 
 WAITING_MAX = 16
@@ -19,7 +19,7 @@ SMALL_BYTES = 64 << 10
 """Requests up to this size take no shared memory."""
 
 
-class RequestInbox:
+class RequestQueue:
     """`arrived` is set when a request waits. `cut` closes the connection.
 
     host      the client's
@@ -27,7 +27,12 @@ class RequestInbox:
     """
 
     def __init__(
-        self, transport: asyncio.Transport, memory: RequestMemory, cut: Cut, host: str, is_slow: Callable[[], bool]
+        self,
+        transport: asyncio.Transport,
+        memory: RequestMemory,
+        cut: Disconnect,
+        host: str,
+        is_slow: Callable[[], bool],
     ) -> None:
         self.frames = Frames()
         self.waiting: deque[Frame] = deque()
@@ -49,7 +54,7 @@ class RequestInbox:
         """The loop's time when a request was handled."""
         self._looks: asyncio.TimerHandle | None = None
         """While there are such requests: whether one was handled."""
-        self._room: asyncio.Task[None] | None = None
+        self._capacity: asyncio.Task[None] | None = None
         self._paused = self._stopped = self._closed = False
 
     def received(self, data: bytes) -> None:
@@ -67,9 +72,9 @@ class RequestInbox:
         if self._slow_from is not None:
             if not self._taken_bytes:
                 self._count_slow()
-        elif missing > SMALL_BYTES and self._room is None and not self._closed:
+        elif missing > SMALL_BYTES and self._capacity is None and not self._closed:
             if self._memory.prompt.exhausted:
-                self._room = asyncio.create_task(self._wait_for_room(missing), name="wait for memory")
+                self._capacity = asyncio.create_task(self._wait_for_capacity(missing), name="wait for memory")
             else:
                 self._take(missing)
         self._read_or_pause()
@@ -97,8 +102,8 @@ class RequestInbox:
         """Forgets what waits."""
         self._closed = True
         self._arriving_is_whole()
-        if self._room is not None:
-            self._room.cancel()
+        if self._capacity is not None:
+            self._capacity.cancel()
         if self._looks is not None:
             self._looks.cancel()
         self._return(self._kept_bytes)
@@ -164,15 +169,15 @@ class RequestInbox:
             self._release_taken()
             self._count_slow()
 
-    async def _wait_for_room(self, size_bytes: int) -> None:
+    async def _wait_for_capacity(self, size_bytes: int) -> None:
         while self._memory.prompt.exhausted:  # Others that waited may have taken it.
-            await self._memory.prompt.room()
-        self._room = None
+            await self._memory.prompt.capacity()
+        self._capacity = None
         self._take(size_bytes)
         self._read_or_pause()
 
     def _read_or_pause(self) -> None:
-        pause = self._stopped or self._room is not None or len(self.waiting) > WAITING_MAX
+        pause = self._stopped or self._capacity is not None or len(self.waiting) > WAITING_MAX
         if pause != self._paused and not self._transport.is_closing():
             self._paused = pause
             (self._transport.pause_reading if pause else self._transport.resume_reading)()

@@ -7,11 +7,11 @@ left, and at least one batch: many such clients have small ones, and few clients
 from __future__ import annotations
 
 UNREAD_BYTES_MAX = 64 << 20
-ANSWER_BYTES_MAX = 8 << 20
-ANSWER_BYTES_LEAST = 64 << 10
+RESPONSE_BYTES_MAX = 8 << 20
+RESPONSE_BYTES_LEAST = 64 << 10
 
 
-class UnreadAnswers:
+class UnreadResponses:
     """`size_bytes`: those of all connections."""
 
     def __init__(self) -> None:
@@ -21,4 +21,4 @@ class UnreadAnswers:
     def next_bytes_max(self) -> int:
         """How large the next answer may be. One batch may be larger."""
         left_bytes = UNREAD_BYTES_MAX - self.size_bytes
-        return max(left_bytes * ANSWER_BYTES_MAX // UNREAD_BYTES_MAX, ANSWER_BYTES_LEAST)
+        return max(left_bytes * RESPONSE_BYTES_MAX // UNREAD_BYTES_MAX, RESPONSE_BYTES_LEAST)

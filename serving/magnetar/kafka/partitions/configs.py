@@ -16,7 +16,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from magnetar.catalog.policy import KAFKA_RETENTION_US, TIME_MAX_US
-from magnetar.metadata.model.records import KeepingPolicy
+from magnetar.metadata.model.records import RetentionPolicy
 
 CLEANUP = "cleanup.policy"
 MESSAGE_BYTES = "max.message.bytes"
@@ -144,22 +144,22 @@ def altered(settings: Mapping[str, str], changes: Iterable[tuple[str, int, str |
     return after
 
 
-def keeping_of(settings: Mapping[str, str]) -> KeepingPolicy:
+def retention_of(settings: Mapping[str, str]) -> RetentionPolicy:
     """What the settings mean for old messages. None: the client has set nothing."""
     if is_compacted(settings):
-        return KeepingPolicy(TIME_MAX_US, 0)
+        return RetentionPolicy(TIME_MAX_US, 0)
     kept_ms, kept_bytes = settings.get(RETENTION_MS), settings.get(RETENTION_BYTES)
-    return KeepingPolicy(
+    return RetentionPolicy(
         None if kept_ms is None else _kept_us(int(kept_ms)),
         None if kept_bytes is None else max(int(kept_bytes), 1) if int(kept_bytes) >= 0 else 0,
     )
 
 
-def keeping_after(
-    keeping: KeepingPolicy, before: Mapping[str, str], after: Mapping[str, str], changed: Collection[str]
-) -> KeepingPolicy:
+def retention_after(
+    keeping: RetentionPolicy, before: Mapping[str, str], after: Mapping[str, str], changed: Collection[str]
+) -> RetentionPolicy:
     """The topic's policy after a client has changed these settings. All else stays as operators have set it."""
-    was, wanted = keeping_of(before), keeping_of(after)
+    was, wanted = retention_of(before), retention_of(after)
     if RETENTION_MS in changed or was.retention_us != wanted.retention_us:
         keeping = replace(keeping, retention_us=wanted.retention_us)
     if RETENTION_BYTES in changed or was.retention_bytes != wanted.retention_bytes:
@@ -256,9 +256,9 @@ _IS_VALID: Mapping[ValueType, Callable[[str, Sequence[int | str]], bool]] = {
 # --- what clients see ---
 
 
-def shown_topic(settings: Mapping[str, str], applied: KeepingPolicy, message_bytes_max: int) -> list[ShownSetting]:
+def shown_topic(settings: Mapping[str, str], applied: RetentionPolicy, message_bytes_max: int) -> list[ShownSetting]:
     """All settings of a topic. `applied`: what its policy says about old messages."""
-    policy = _decided_by_policy(keeping_of(settings), applied)
+    policy = _decided_by_policy(retention_of(settings), applied)
     if int(settings.get(MESSAGE_BYTES, 0)) > message_bytes_max + RECORDS_OVERHEAD_BYTES:  # Brokers allow less by now.
         policy[MESSAGE_BYTES] = str(message_bytes_max)
 
@@ -271,7 +271,7 @@ def shown_topic(settings: Mapping[str, str], applied: KeepingPolicy, message_byt
     return [shown(name, known) for name, known in TOPIC_SETTINGS.items()]
 
 
-def _decided_by_policy(wanted: KeepingPolicy, applied: KeepingPolicy) -> dict[str, str]:
+def _decided_by_policy(wanted: RetentionPolicy, applied: RetentionPolicy) -> dict[str, str]:
     """Settings whose values are not those that clients have set, nor the defaults."""
     found = {}
     kept_us, kept_bytes = applied.retention_us or KAFKA_RETENTION_US, applied.retention_bytes or 0

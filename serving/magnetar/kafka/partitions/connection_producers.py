@@ -37,7 +37,7 @@ class UnnamedProducers:
         self._taken += 1
         return heappop(self._free) if self._free else self._taken - 1
 
-    def give_back(self, number: int) -> None:
+    def release(self, number: int) -> None:
         self._taken -= 1
         heappush(self._free, number)
 
@@ -80,9 +80,9 @@ class ConnectionProducers:
         """What was given to the logs is still stored."""
         self._idle_check.cancel()
         self._drop(list(self._producers))
-        self._unnamed.give_back(self._number)
+        self._unnamed.release(self._number)
 
-    def check_rights(self) -> None:
+    def check_permissions(self) -> None:
         """Closes those with which the client may publish no more: its next batches are refused."""
         for producer in self._producers.values():
             opening = producer.opening

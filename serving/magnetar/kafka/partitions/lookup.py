@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from magnetar.catalog.errors import refusal_of, topic_name
+from magnetar.catalog.errors import rpc_error_of, topic_name
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.protocol.apis import KafkaRequest
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -118,7 +118,7 @@ class ReadablePartitions:
             return self._error(error, topic)
 
     def _error(self, error: Exception, topic: str) -> ErrorCode:
-        refused = refusal_of(error)
+        refused = rpc_error_of(error)
         if refused is None:
             raise error
         if refused.reason == common_pb2.ERROR_REASON_REFUSED and topic not in self._warned:

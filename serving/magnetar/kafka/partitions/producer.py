@@ -17,7 +17,7 @@ from magnetar.kafka.partitions.configs import BatchRules, batch_rules
 from magnetar.kafka.partitions.sequences import SEQUENCES, ChainedBatch, KafkaSequences, ProducerOrder
 from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.shard.producers.dedup import NO_OFFSET, LastStored, Verdict
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.batch import COUNT_MAX, wrap_kafka_records
@@ -31,14 +31,14 @@ ResultT = TypeVar("ResultT")
 class ProducedBatch:
     """A record batch of a request, and its part of the answer. `answered` is called once, when that part is final."""
 
-    __slots__ = ("_answered", "answer", "header", "is_answered", "records")
+    __slots__ = ("_answered", "header", "is_answered", "records", "response")
 
     def __init__(
         self, index: int, records: memoryview | bytes, header: RecordsHeader, answered: Callable[[], None]
     ) -> None:
         self.records = records
         self.header = header
-        self.answer: Message = {
+        self.response: Message = {
             "index": index,
             "error_code": ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
             "base_offset": NO_OFFSET,
@@ -48,15 +48,15 @@ class ProducedBatch:
 
     def stored(self, first_offset: int) -> None:
         if not self.is_answered:
-            self.answer["base_offset"] = first_offset
+            self.response["base_offset"] = first_offset
             self.fail(ErrorCode.NONE)
 
     def fail(self, error: ErrorCode, why: str | None = None) -> None:
         if not self.is_answered:
             self.is_answered = True
             self.records = b""  # So that the request is freed before the answers to its other batches.
-            self.answer["error_code"] = error
-            self.answer["error_message"] = why
+            self.response["error_code"] = error
+            self.response["error_message"] = why
             self._answered()
 
 
@@ -72,7 +72,7 @@ class KafkaOpening:
         self.epoch = epoch
         self.opening = opening
         self.accepts = True
-        self.ended: Refused | None = None
+        self.ended: RpcError | None = None
         self.in_flight: dict[int, list[ProducedBatch]] = {}
         """Batches and their repetitions, by their last sequences."""
         self._opened = asyncio.Event()
@@ -100,10 +100,10 @@ class KafkaOpening:
     def pause(self) -> None:
         self.accepts = False
 
-    def fail(self, _refused: Refused) -> None:
+    def fail(self, _refused: RpcError) -> None:
         self.accepts = False
 
-    def end(self, refused: Refused) -> None:
+    def end(self, refused: RpcError) -> None:
         self.accepts = False
         self.ended = refused
         self._opened.set()
@@ -180,37 +180,39 @@ class PartitionProducer:
             self._order.refuse(_sequences(batch.header))
         batch.fail(error, why)
 
-    def take(self, batch: ProducedBatch, *, has_room: bool, append_time_ms: int | None, size_bytes_max: int) -> Verdict:
+    def take(
+        self, batch: ProducedBatch, *, has_capacity: bool, append_time_ms: int | None, size_bytes_max: int
+    ) -> Verdict:
         """Gives the batch to the log, or answers it. Not if it is SUPERSEDED: a newer connection uses the producer.
 
-        `has_room`: the log takes new batches. `append_time_ms`: in place of the producer's times.
+        `has_capacity`: the log takes new batches. `append_time_ms`: in place of the producer's times.
         """
         opening = self.opening
         assert opening is not None
         shard, header = opening.shard, batch.header
         sequences = _sequences(header) if self._has_sequences else self._next(shard, header.count)
-        judged = self._order.judge(shard.producers, opening.opening, sequences, self.used_s, shard.taken_at)
-        verdict = judged.verdict
+        checked = self._order.check(shard.producers, opening.opening, sequences, self.used_s, shard.taken_at)
+        verdict = checked.verdict
         if verdict is _APPEND and (len(batch.records) > size_bytes_max or header.count > COUNT_MAX):
             # Not before: a client divides a refused batch, so one that is stored would be stored again.
             self.refuse(batch, ErrorCode.MESSAGE_TOO_LARGE, _too_large(batch, size_bytes_max))
         elif verdict is _APPEND:
-            problem = shard.quota.problem if has_room else "the shard cannot store messages: try again later"
+            problem = shard.quota.problem if has_capacity else "the shard cannot store messages: try again later"
             if problem:
                 self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, problem)
             else:
-                _append(opening, batch, judged.batch, append_time_ms)
+                _append(opening, batch, checked.batch, append_time_ms)
         elif verdict is Verdict.DUPLICATE:
-            batch.stored(judged.offset)
-        elif verdict is Verdict.PENDING and has_room:
+            batch.stored(checked.offset)
+        elif verdict is Verdict.PENDING and has_capacity:
             batch.records = b""
-            opening.in_flight.setdefault(judged.batch.last, []).append(batch)
+            opening.in_flight.setdefault(checked.batch.last, []).append(batch)
         elif verdict is Verdict.PENDING:
             batch.fail(ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND)
         elif verdict is Verdict.FENCED:
             batch.fail(ErrorCode.INVALID_PRODUCER_EPOCH)
         elif verdict is Verdict.OUT_OF_ORDER:
-            too_early = judged.too_early
+            too_early = checked.too_early
             batch.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER if too_early else ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER)
         elif verdict is Verdict.MUST_OPEN:
             self.close()
@@ -237,7 +239,7 @@ def _append(opening: KafkaOpening, batch: ProducedBatch, place: ChainedBatch, ap
     records: memoryview | bytes = batch.records
     if append_time_ms is not None:
         records = with_append_time(records, append_time_ms)
-        batch.answer["log_append_time_ms"] = append_time_ms
+        batch.response["log_append_time_ms"] = append_time_ms
     data = wrap_kafka_records(
         records,
         count=place.count,
@@ -247,7 +249,7 @@ def _append(opening: KafkaOpening, batch: ProducedBatch, place: ChainedBatch, ap
         last=place.last,
         slot=opening.shard.first_slot,
     )
-    batch.answer["log_start_offset"] = opening.shard.log.start_offset
+    batch.response["log_start_offset"] = opening.shard.log.start_offset
     batch.records = b""  # So that the request is freed before its answer is sent.
     opening.in_flight[place.last] = [batch]
     opening.shard.push(opening, place, data)

@@ -12,7 +12,7 @@ from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.errors import LogError, OffsetTrimmed
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.metadata.store import MetadataError
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.batch import MalformedBatch, kafka_records_of
 from magnetar.wire.kafka_records import no_records, placed
@@ -52,7 +52,7 @@ class PartitionRead:
             return False
         return self.shard.released.is_set() or self.next_offset != self.shard.log.end_offset
 
-    async def read(self, room_bytes: int, converted: ConvertedBatches, *, needs_one: bool) -> None:
+    async def read(self, capacity_bytes: int, converted: ConvertedBatches, *, needs_one: bool) -> None:
         """Adds what is there, up to so many bytes. `needs_one`: at least one batch, whatever its size."""
         shard = self.shard
         assert shard is not None
@@ -66,9 +66,9 @@ class PartitionRead:
             if self.next_offset < shard.log.kept_from:
                 self.fail(ErrorCode.OFFSET_OUT_OF_RANGE)
                 return
-            room_bytes = min(room_bytes, self._size_bytes_max - self.size_bytes)
-            self._limit_bytes, self._needs_one = self.size_bytes + room_bytes, needs_one
-            for entry in await shard.log.read(self.next_offset, max_bytes=max(room_bytes, 1)):
+            capacity_bytes = min(capacity_bytes, self._size_bytes_max - self.size_bytes)
+            self._limit_bytes, self._needs_one = self.size_bytes + capacity_bytes, needs_one
+            for entry in await shard.log.read(self.next_offset, max_bytes=max(capacity_bytes, 1)):
                 if not await self._add_entry(shard, entry, converted):
                     self.is_full = True
                     return
@@ -88,7 +88,7 @@ class PartitionRead:
         here: then it has to ask there."""
         try:
             await shard.check_owned()
-        except (Refused, MetadataError):
+        except (RpcError, MetadataError):
             self.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER)
         else:
             if self.next_offset > shard.log.end_offset:
@@ -136,7 +136,7 @@ class PartitionRead:
         else:
             self.error = error
 
-    def answer(self) -> Message:
+    def response(self) -> Message:
         if self.error is not ErrorCode.NONE or self.shard is None:
             # No records at all instead of none, and some clients drop the whole answer.
             return {

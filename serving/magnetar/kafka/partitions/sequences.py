@@ -6,7 +6,7 @@
 
 n is the value nearest to the last one that fits, so Kafka's step from 2^31 - 1 to 0 leaves no gap. Sequences grow with
 the epoch, so a batch of a new epoch is never taken for a duplicate. Kafka's clients do not name the batch before, so
-`judge` links the chain: to the last batch pushed, if this one follows it.
+`check` links the chain: to the last batch pushed, if this one follows it.
 
 Rules:
 
@@ -66,7 +66,7 @@ class ChainedBatch(NamedTuple):
         return self.last - self.count + 1
 
 
-class JudgedBatch(NamedTuple):
+class CheckedBatch(NamedTuple):
     """`offset`: of a duplicate, that of its first record. `too_early`: out of order, until an earlier batch comes."""
 
     verdict: Verdict
@@ -90,9 +90,9 @@ class ProducerOrder:
         if self._after_refused(sequences) <= 0:
             self._refused, self._gap_since_s = sequences, None
 
-    def judge(
+    def check(
         self, table: ProducerTable, opening: int, sequences: KafkaSequences, now_s: float, taken_s: float = -inf
-    ) -> JudgedBatch:
+    ) -> CheckedBatch:
         """What to do with a batch that came by this opening. The shard pushes what is appended directly afterwards.
 
         `taken_s`: when this owner took the shard.
@@ -102,20 +102,20 @@ class ProducerOrder:
         verdict = table.decide(batch, sequences.epoch, opening)
         if verdict is Verdict.DUPLICATE:
             offset = table.first_offset(self.producer_id, batch.first_sequence, batch.last)
-            return JudgedBatch(verdict if offset != NO_OFFSET else Verdict.OUT_OF_ORDER, batch, offset)
+            return CheckedBatch(verdict if offset != NO_OFFSET else Verdict.OUT_OF_ORDER, batch, offset)
         if verdict not in (Verdict.APPEND, Verdict.OUT_OF_ORDER):
-            return JudgedBatch(verdict, batch)
+            return CheckedBatch(verdict, batch)
         follows = verdict is Verdict.APPEND and pushed != NO_SEQUENCE
         may_be_first = pushed != NO_SEQUENCE or sequences.first == 0 or now_s - taken_s >= GAP_S
         is_ahead = self._after_refused(sequences) > 0 or batch.previous > pushed or not may_be_first
         if not follows and is_ahead and self._may_be_filled(now_s):
             if not may_be_first and self._after_refused(sequences) <= 0:
                 self._refused = sequences  # One behind it may have sequence 0 again.
-            return JudgedBatch(Verdict.OUT_OF_ORDER, batch, too_early=True)
+            return CheckedBatch(Verdict.OUT_OF_ORDER, batch, too_early=True)
         if verdict is Verdict.OUT_OF_ORDER:
-            return JudgedBatch(verdict, batch)
+            return CheckedBatch(verdict, batch)
         self._refused = self._gap_since_s = None
-        return JudgedBatch(verdict, batch)
+        return CheckedBatch(verdict, batch)
 
     def _after_refused(self, sequences: KafkaSequences) -> int:
         """How far after the refused batch this one begins: 0 = it is that one, or none of this epoch was refused."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Any, TypeAlias
 
-from magnetar.node.authorization import ANONYMOUS, Caller, Gate, PortKind, Resource, Rule
+from magnetar.node.authorization import ANONYMOUS, Authorizer, Caller, PortKind, Resource, Rule
 
 Message: TypeAlias = dict[str, Any]
 
@@ -94,7 +94,7 @@ async def _as_is(_token: str, caller: Caller) -> Caller:
 
 NEEDS_TOKEN = "this needs a token: set security.protocol, sasl.mechanism, sasl.username and sasl.password"
 
-OPEN = Gate("", _as_is, lambda *_: None)
+OPEN = Authorizer("", _as_is, lambda *_: None)
 """Every client may do everything."""
 
 
@@ -109,7 +109,7 @@ class KafkaConnection:
         peer: str = "",
         local: str = "",
         cut: Callable[[str], None] = lambda why: None,
-        gate: Gate = OPEN,
+        authorizer: Authorizer = OPEN,
         port: PortKind = PortKind.PLAIN,
     ) -> None:
         self.number = next(_connections)
@@ -117,10 +117,10 @@ class KafkaConnection:
         self.local = local
         self.caller = Caller(peer=peer, port=port, method="Kafka")
         self.ended = False
-        self._gate = gate
+        self._authorizer = authorizer
         self._cut = cut
         self._on_end: list[Callable[[], None]] = []
-        self.on_rights_changed: Callable[[], None] = lambda: None
+        self.on_permissions_changed: Callable[[], None] = lambda: None
         """Ends what the client began with a right that it may have lost."""
 
     def cut(self, why: str) -> None:
@@ -140,7 +140,7 @@ class KafkaConnection:
     @property
     def is_stranger(self) -> bool:
         """Whether it has no right to any topic: it has to authenticate first."""
-        return self._gate.authorize(self.caller, Rule.TOPIC, None) is not None
+        return self._authorizer.authorize(self.caller, Rule.TOPIC, None) is not None
 
     def allows(self, rule: Rule, topic: str = "", subscription: str = "") -> bool:
         return self.why_refused(rule, topic, subscription) is None
@@ -153,20 +153,20 @@ class KafkaConnection:
         if rule is Rule.ANYONE:
             return None
         resource = Resource(topic, subscription) if topic or subscription else None
-        problem = self._gate.authorize(self.caller, rule, resource)
-        self._gate.decided(self.caller, rule, resource, problem)
+        problem = self._authorizer.authorize(self.caller, rule, resource)
+        self._authorizer.decided(self.caller, rule, resource, problem)
         return NEEDS_TOKEN if problem and self.caller.principal == ANONYMOUS else problem
 
     def administered(self, method: str, asked: Message) -> None:
-        self._gate.administered(replace(self.caller, method=method), asked)
+        self._authorizer.administered(replace(self.caller, method=method), asked)
 
     def shows(self, topic: str) -> bool:
         """Whether a list of topics has this one for the client."""
-        return self._gate.authorize(self.caller, Rule.TOPIC, Resource(topic)) is None
+        return self._authorizer.authorize(self.caller, Rule.TOPIC, Resource(topic)) is None
 
     def shows_group(self, group: str, topic: str = "") -> bool:
         """The same for a consumer group, with this topic or any."""
-        return self._gate.authorize(self.caller, Rule.CONSUME, Resource(topic, group)) is None
+        return self._authorizer.authorize(self.caller, Rule.CONSUME, Resource(topic, group)) is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,10 +198,10 @@ class KafkaRequest:
         self.connection.administered(ApiKey(self.key).name.title().replace("_", ""), asked)
 
 
-Answer: TypeAlias = Message | None
+Response: TypeAlias = Message | None
 """None: the client expects no answer."""
 
-Handler: TypeAlias = Callable[[KafkaRequest], Awaitable[Answer | asyncio.Future[Answer]]]
+Handler: TypeAlias = Callable[[KafkaRequest], Awaitable[Response | asyncio.Future[Response]]]
 """Answers a request. The next one of the connection is handled when it returns.
 
 A future as its result is an answer that comes later: the next request is handled meanwhile, and answers are still sent

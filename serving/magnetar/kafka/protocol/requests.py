@@ -116,9 +116,9 @@ def read_body(frame: Frame, header: RequestHeader) -> dict[str, Any]:
     return decode_request(header.key, header.version, frame.data, header.body_at, frame.end)
 
 
-def written_answer(header: RequestHeader, answer: dict[str, Any]) -> list[Any]:
+def written_response(header: RequestHeader, response: dict[str, Any]) -> list[Any]:
     """The answer as buffers, with its length before it."""
-    return _written(header, header.version, answer)
+    return _written(header, header.version, response)
 
 
 def unsupported_version(header: RequestHeader) -> list[Any]:
@@ -128,8 +128,8 @@ def unsupported_version(header: RequestHeader) -> list[Any]:
     return _written(header, 0, {"error_code": 35, "api_keys": [offered]})
 
 
-def _written(header: RequestHeader, version: int, answer: dict[str, Any]) -> list[Any]:
-    pieces = encode_response(header.key, version, answer)
+def _written(header: RequestHeader, version: int, response: dict[str, Any]) -> list[Any]:
+    pieces = encode_response(header.key, version, response)
     # The header of this one answer never has tags, since the client may not know that the broker understands them.
     tags = b"\0" if version >= MESSAGES[header.key].flexible_from and header.key != ApiKey.API_VERSIONS else b""
     size = 4 + len(tags) + sum(map(len, pieces))

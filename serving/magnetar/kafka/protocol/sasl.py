@@ -34,7 +34,7 @@ class Mechanism(Enum):
 _HASHES = {Mechanism.SCRAM_SHA_256: "sha256", Mechanism.SCRAM_SHA_512: "sha512"}
 
 
-class SaslRefused(Exception):
+class SaslError(Exception):
     """The message is for the client."""
 
 
@@ -44,7 +44,7 @@ def offered(is_private: bool) -> dict[str, Mechanism]:
 
 
 def token_in(mechanism: Mechanism, message: bytes) -> str:
-    """The token that a client has sent. Raises SaslRefused."""
+    """The token that a client has sent. Raises SaslError."""
     try:
         text = message.decode()
     except UnicodeDecodeError:
@@ -64,7 +64,7 @@ def token_in(mechanism: Mechanism, message: bytes) -> str:
 class ScramServer:
     """One exchange: `user` is in the client's first message; with its keys `first` and then `last` answer the client.
 
-    Raises SaslRefused for a message that is not valid.
+    Raises SaslError for a message that is not valid.
     """
 
     def __init__(self, mechanism: Mechanism, message: bytes, nonce: str) -> None:
@@ -85,12 +85,12 @@ class ScramServer:
 
     def first(self, keys: ScramKeys) -> bytes:
         self._keys = keys
-        answer = f"r={self._nonce},s={base64.b64encode(keys.salt).decode()},i={keys.rounds}".encode()
-        self._exchanged += b"," + answer
-        return answer
+        response = f"r={self._nonce},s={base64.b64encode(keys.salt).decode()},i={keys.rounds}".encode()
+        self._exchanged += b"," + response
+        return response
 
     def last(self, message: bytes) -> bytes:
-        """Raises SaslRefused if the client does not know the token."""
+        """Raises SaslError if the client does not know the token."""
         assert self._keys is not None
         without_proof, _, proof = message.rpartition(b",p=")
         fields = _fields(self.mechanism, without_proof)
@@ -104,17 +104,17 @@ class ScramServer:
             raise _malformed(self.mechanism) from None
         client_key = bytes(a ^ b for a, b in zip(sent, signature, strict=False))
         if not hmac.compare_digest(hashlib.new(algorithm, client_key).digest(), self._keys.stored_key):
-            raise SaslRefused("the token is not valid: use another one")
+            raise SaslError("the token is not valid: use another one")
         return b"v=" + base64.b64encode(hmac.digest(self._keys.server_key, exchanged, algorithm))
 
 
 def _fields(mechanism: Mechanism, text: bytes) -> dict[str, str]:
-    """`a=1,b=2`. Raises SaslRefused."""
+    """`a=1,b=2`. Raises SaslError."""
     try:
         return dict(field.split("=", 1) for field in text.decode().split(","))
     except ValueError:
         raise _malformed(mechanism) from None
 
 
-def _malformed(mechanism: Mechanism) -> SaslRefused:
-    return SaslRefused(f"this is not a message of {mechanism.value}: check the client's sasl.mechanism")
+def _malformed(mechanism: Mechanism) -> SaslError:
+    return SaslError(f"this is not a message of {mechanism.value}: check the client's sasl.mechanism")

@@ -21,17 +21,17 @@ async def in_slices(elements: Iterable[T], size: int = SLICE) -> AsyncIterator[T
             await asyncio.sleep(0)
 
 
-async def answers_for(elements: Sequence[T], answer: Callable[[T], Awaitable[R]]) -> list[R]:
+async def responses_for(elements: Sequence[T], response: Callable[[T], Awaitable[R]]) -> list[R]:
     """In their order. AT_ONCE are computed at a time, and others run after each: a task for each would be many."""
     found: dict[int, R] = {}
     waiting = iter(enumerate(elements))
 
     async def work() -> None:
         for number, element in waiting:
-            found[number] = await answer(element)
+            found[number] = await response(element)
             await asyncio.sleep(0)
 
     if len(elements) == 1:
-        return [await answer(elements[0])]
+        return [await response(elements[0])]
     await asyncio.gather(*(work() for _ in range(min(AT_ONCE, len(elements)))))
     return [found[number] for number in range(len(elements))]

@@ -19,7 +19,7 @@ from magnetar.managed_log.cursors.cursor import (
     CursorSeeked,
     SnapshotPart,
 )
-from magnetar.managed_log.cursors.redeliveries import DELIVERIES_MAX, CursorReturned, Range
+from magnetar.managed_log.cursors.redeliveries import DELIVERIES_MAX, CursorRedelivery, Range
 from magnetar.managed_log.cursors.schedule_outbox import LIST_MESSAGES_MAX, OutgoingList
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.v1 import cursor_pb2, metadata_pb2
@@ -173,7 +173,7 @@ def _ranges(deltas: Sequence[int]) -> Iterator[Range]:
 # --- messages that were given back ---
 
 
-def _store_returned(change: CursorReturned) -> cursor_pb2.CursorReturned:
+def _store_returned(change: CursorRedelivery) -> cursor_pb2.CursorReturned:
     return cursor_pb2.CursorReturned(
         offsets=change.offsets.serialize(),
         count=change.count,
@@ -184,10 +184,10 @@ def _store_returned(change: CursorReturned) -> cursor_pb2.CursorReturned:
     )
 
 
-def _load_returned(stored: cursor_pb2.CursorAcked | cursor_pb2.CursorState) -> tuple[CursorReturned, ...]:
+def _load_returned(stored: cursor_pb2.CursorAcked | cursor_pb2.CursorState) -> tuple[CursorRedelivery, ...]:
     """Also those of the form that has a pair of offset and count for each message."""
     older = [
-        CursorReturned(BitMap64([offset]), count=1 << bit)
+        CursorRedelivery(BitMap64([offset]), count=1 << bit)
         for offset, count in _pairs(stored.delivery_counts)
         for bit in range(DELIVERIES_MAX.bit_length())
         if min(count, DELIVERIES_MAX) >> bit & 1
@@ -195,13 +195,13 @@ def _load_returned(stored: cursor_pb2.CursorAcked | cursor_pb2.CursorState) -> t
     return (*older, *map(_load_one_returned, stored.returned))
 
 
-def _load_one_returned(stored: cursor_pb2.CursorReturned) -> CursorReturned:
+def _load_one_returned(stored: cursor_pb2.CursorReturned) -> CursorRedelivery:
     offsets = BitMap64.deserialize(stored.offsets)
     if stored.count & (stored.count - 1) or stored.count > DELIVERIES_MAX or stored.due_us < 0:
         raise DamagedCursorEntry(f"a return is impossible: count=`{stored.count}` due_us=`{stored.due_us}`")
     if stored.slots and len(stored.slots) != 2 * len(offsets):
         raise DamagedCursorEntry(f"delayed messages and their slots differ: messages=`{len(offsets)}`")
-    return CursorReturned(offsets, stored.count, stored.due_us, stored.lost, stored.slots, stored.time_us)
+    return CursorRedelivery(offsets, stored.count, stored.due_us, stored.lost, stored.slots, stored.time_us)
 
 
 # --- what a schedule is publishing ---

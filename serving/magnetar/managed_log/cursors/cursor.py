@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 
 from pyroaring import BitMap64
 
-from magnetar.managed_log.cursors.redeliveries import CursorReturned, Range, Returned, pack_slots, parts_of
+from magnetar.managed_log.cursors.redeliveries import CursorRedelivery, Range, Redeliveries, pack_slots, parts_of
 from magnetar.managed_log.cursors.schedule_outbox import NOTHING_OUTGOING, OutgoingList
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.wire.selection import ALL, pack
@@ -78,7 +78,7 @@ class CursorAcked:
     subscription: str
     floor: int = 0
     ranges: tuple[Range, ...] = ()
-    returned: tuple[CursorReturned, ...] = ()
+    returned: tuple[CursorRedelivery, ...] = ()
     outgoing: OutgoingList | None = None
 
 
@@ -105,7 +105,7 @@ class CursorPiece:
     type: SubscriptionType
     floor: int
     acked: bytes = b""
-    returned: tuple[CursorReturned, ...] = ()
+    returned: tuple[CursorRedelivery, ...] = ()
     seeks: int = 0
     positions: int = 0
     outgoing: OutgoingList | None = None
@@ -151,7 +151,7 @@ class Cursor:
         self.seeks = seeks
         self.positions = positions
         self._acked = BitMap64()
-        self.returned = Returned()
+        self.returned = Redeliveries()
         self.outgoing = NOTHING_OUTGOING
 
     def __repr__(self) -> str:
@@ -235,7 +235,7 @@ class Cursor:
         self.floor = floor
         self._acked.remove_range(0, floor)
 
-    def _unacked(self, change: CursorReturned) -> CursorReturned:
+    def _unacked(self, change: CursorRedelivery) -> CursorRedelivery:
         """The part of the change that concerns unacknowledged messages."""
         acked = change.offsets & self._acked
         if not acked and (not change.offsets or change.offsets.min() >= self.floor):
@@ -249,7 +249,7 @@ class Cursor:
         )
         return replace(change, offsets=kept, slots=slots)
 
-    def _apply_returned(self, changes: Iterable[CursorReturned]) -> None:
+    def _apply_returned(self, changes: Iterable[CursorRedelivery]) -> None:
         for change in changes:
             if change.time_us:
                 self._pass_time(change.time_us)
@@ -272,7 +272,7 @@ class Cursor:
         self.seeks = max(self.seeks, change.seeks)
         self.positions = max(self.positions + 1, change.positions)
         self._acked = BitMap64()
-        self.returned = Returned()
+        self.returned = Redeliveries()
         self.outgoing = self.outgoing.done()
 
     def pieces(self, *, with_returned: bool = True) -> Iterator[CursorPiece]:
@@ -335,7 +335,7 @@ class _WaitingAck:
         self.time_us = 0
         self.outgoing: OutgoingList | None = None
 
-    def give_back(self, change: CursorReturned) -> None:
+    def redeliver(self, change: CursorRedelivery) -> None:
         together = self.returned.setdefault((change.count, change.due_us, change.lost), BitMap64())
         together |= change.offsets
         self.slots.update(change.slots_by_offset())
@@ -350,7 +350,7 @@ class _WaitingAck:
         for (count, due_us, lost), offsets in self.returned.items():
             for part in parts_of(offsets):
                 delay = (pack_slots(part, self.slots), self.time_us) if due_us else ()
-                yield CursorAcked(subscription, returned=(CursorReturned(part, count, due_us, lost, *delay),))
+                yield CursorAcked(subscription, returned=(CursorRedelivery(part, count, due_us, lost, *delay),))
         if self.outgoing is not None:
             # The last one: without the acknowledgements of the list before it, its messages would be published again.
             yield CursorAcked(subscription, outgoing=self.outgoing)
@@ -428,7 +428,7 @@ class CursorTable:
         waiting.ranges.extend(ranges)
         return True
 
-    def give_back(self, subscription: str, change: CursorReturned) -> bool:
+    def redeliver(self, subscription: str, change: CursorRedelivery) -> bool:
         """Consumers gave these messages back; acknowledged ones are ignored. Returns whether it must be stored.
 
         Until then, at least, they are delayed.
@@ -437,9 +437,9 @@ class CursorTable:
         change, to_store = cursor._unacked(change), self.stores_returned()
         if not change.offsets:
             return False
-        cursor.returned.give_back(change, to_store=to_store)
+        cursor.returned.redeliver(change, to_store=to_store)
         if to_store:
-            self._waiting_ack(subscription).give_back(change)
+            self._waiting_ack(subscription).redeliver(change)
         return to_store
 
     def set_outgoing(self, subscription: str, done: Sequence[Range], outgoing: OutgoingList) -> None:
@@ -552,17 +552,17 @@ class CursorTable:
     def snapshot(self, snapshot_id: int, producers: Sequence[bytes], covered_offset: int) -> list[SnapshotPart]:
         """The whole table and the producers' chunks, in parts of at most PART_BYTES_MAX (or one larger chunk)."""
         contents: list[tuple[list[CursorPiece], list[bytes]]] = [([], [])]
-        room = PART_BYTES_MAX
+        capacity = PART_BYTES_MAX
         returned = self.stores_returned()
         items: list[CursorPiece | bytes] = [
             piece for cursor in self.cursors.values() for piece in cursor.pieces(with_returned=returned)
         ]
         for item in [*items, *producers]:
             size = len(item) + 8 if isinstance(item, bytes) else item.size_bytes
-            if size > room and contents[-1] != ([], []):
+            if size > capacity and contents[-1] != ([], []):
                 contents.append(([], []))
-                room = PART_BYTES_MAX
-            room -= size
+                capacity = PART_BYTES_MAX
+            capacity -= size
             if isinstance(item, bytes):
                 contents[-1][1].append(item)
             else:

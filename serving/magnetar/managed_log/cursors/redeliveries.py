@@ -44,7 +44,7 @@ Range = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class CursorReturned:
+class CursorRedelivery:
     """These messages were given back. It is stored, and applied again by the next owner; do not change the bitmap.
 
     count    to be added to the deliveries of each: 0, or a power of two
@@ -78,7 +78,7 @@ def due_at(now_us: int, delay_us: int) -> int:
     return -(-(now_us + delay_us) // step) * step
 
 
-class Returned:
+class Redeliveries:
     """See the module's rules.
 
     delayed     all messages that may not be delivered yet
@@ -122,7 +122,7 @@ class Returned:
 
     # --- changes ---
 
-    def apply(self, change: CursorReturned) -> None:
+    def apply(self, change: CursorRedelivery) -> None:
         """A stored change."""
         if change.count:
             self._add(change.offsets, change.count.bit_length() - 1)
@@ -133,7 +133,7 @@ class Returned:
         if change.due_us:
             self._delay(change)
 
-    def give_back(self, change: CursorReturned, *, to_store: bool) -> None:
+    def redeliver(self, change: CursorRedelivery, *, to_store: bool) -> None:
         """A new change. With `to_store` its messages are delayed until `stored`, at least."""
         self.apply(change)
         if not change.due_us:
@@ -218,7 +218,7 @@ class Returned:
         """Messages whose change is not stored are delayed until it is."""
         delayed, self.delayed, self.delays, self._times, self.slots = self.delayed, BitMap64(), {}, [], {}
         if waiting := delayed & (self._unstored | self._storing):
-            self._delay(CursorReturned(waiting))
+            self._delay(CursorRedelivery(waiting))
 
     # --- facts ---
 
@@ -283,14 +283,14 @@ class Returned:
             if bits >> index & 1 and self.is_suspect(first_offset + index)
         ]
 
-    def changes(self) -> Iterator[CursorReturned]:
+    def changes(self) -> Iterator[CursorRedelivery]:
         """All of it as changes of bounded size, to be applied in this order."""
         for p, plane in enumerate(self._planes):
-            yield from (CursorReturned(part, count=1 << p) for part in parts_of(plane))
-        yield from (CursorReturned(part, lost=True) for part in parts_of(self.lost))
+            yield from (CursorRedelivery(part, count=1 << p) for part in parts_of(plane))
+        yield from (CursorRedelivery(part, lost=True) for part in parts_of(self.lost))
         for due_us, offsets in sorted(self.delays.items()):
             for part in parts_of(offsets) if due_us else ():
-                yield CursorReturned(part, due_us=due_us, slots=pack_slots(part, self.slots), time_us=self.time_us)
+                yield CursorRedelivery(part, due_us=due_us, slots=pack_slots(part, self.slots), time_us=self.time_us)
 
     def check(self) -> None:
         """Asserts the invariants; for tests."""
@@ -320,7 +320,7 @@ class Returned:
         for held in self._planes:
             held |= carry
 
-    def _delay(self, change: CursorReturned) -> None:
+    def _delay(self, change: CursorRedelivery) -> None:
         offsets = change.offsets
         if again := self.delayed & offsets:
             self._end_delays(again)
@@ -378,6 +378,6 @@ def parts_of(offsets: BitMap64) -> Iterator[BitMap64]:
 
 
 def pack_slots(offsets: BitMap64, slots: Mapping[int, int]) -> bytes:
-    """As in CursorReturned; empty unless the slots of all these messages are known."""
+    """As in CursorRedelivery; empty unless the slots of all these messages are known."""
     known = [slots[offset] for offset in offsets if offset in slots] if slots else []
     return pack(f"<{len(known)}H", *known) if len(known) == len(offsets) else b""

@@ -26,8 +26,8 @@ LOOK_AGAIN_LEAST_US = 600 * 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class KeepingRules:
-    """What the user has set for a topic; 0 = no such rule. See `KeepingPolicy`.
+class RetentionRules:
+    """What the user has set for a topic; 0 = no such rule. See `RetentionPolicy`.
 
     exact_retention   without a subscription, too, messages are kept no longer than `retention_us`
     """
@@ -53,7 +53,7 @@ class KeepingRules:
         return max(self.retention_us, min(unsubscribed_us, self.ttl_us or unsubscribed_us))
 
 
-DEFAULT_RULES = KeepingRules()
+DEFAULT_RULES = RetentionRules()
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class OldestSegments:
 
 
 def droppable_below(
-    oldest: OldestSegments, floor: int | None, rules: KeepingRules, unsubscribed_us: int, now_us: int
+    oldest: OldestSegments, floor: int | None, rules: RetentionRules, unsubscribed_us: int, now_us: int
 ) -> int:
     """Messages below this offset may be dropped. `floor`: no subscription needs anything below; None: there is none."""
     if floor is not None and not rules.keeps_acknowledged:
@@ -95,7 +95,7 @@ def _below_size(oldest: OldestSegments, kept_bytes: int) -> int:
     return boundary
 
 
-def is_full(held_bytes: int, rules: KeepingRules, *, was_full: bool) -> bool:
+def is_full(held_bytes: int, rules: RetentionRules, *, was_full: bool) -> bool:
     """Whether producers have to wait, because a subscription has left so much. They go on when a tenth is free."""
     return held_bytes > (rules.quota_bytes * 9 // 10 if was_full else rules.quota_bytes)
 
@@ -119,7 +119,7 @@ class ClosedLog:
     unacked_time_us: int = 0
 
 
-def look_again_us(closed: ClosedLog, rules: KeepingRules, unsubscribed_us: int, now_us: int) -> int:
+def look_again_us(closed: ClosedLog, rules: RetentionRules, unsubscribed_us: int, now_us: int) -> int:
     """When to open the log, because messages may have to be dropped or acknowledged by then."""
     due_us = [now_us + LOOK_AGAIN_US]
     if closed.segments:

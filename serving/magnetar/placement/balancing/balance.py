@@ -122,8 +122,8 @@ class Levels:
 
     def move_largest(self, source: str, target: str) -> int | None:
         """Moves the largest shard that fits into half the difference; None if none fits."""
-        room = (self.loads[source] - self.loads[target]) / 2 * ROUNDING
-        place = bisect_right(self._movable[source], (room, 0)) - 1
+        capacity = (self.loads[source] - self.loads[target]) / 2 * ROUNDING
+        place = bisect_right(self._movable[source], (capacity, 0)) - 1
         if place < 0:
             return None
         weight, negative_id = self._movable[source].pop(place)

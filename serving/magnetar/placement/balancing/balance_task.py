@@ -16,10 +16,10 @@ from typing import Any
 
 import structlog
 
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.metadata.cluster.election import Election
 from magnetar.metadata.store import MetadataError
-from magnetar.node.rpc import Context, Refused, parse
+from magnetar.node.rpc import Context, RpcError, parse
 from magnetar.placement.balancing.balance import Balancer, BrokerLoad, ProposedMove
 from magnetar.placement.balancing.loads import Loads, ShardLoad
 from magnetar.placement.balancing.moves_task import ShardMovesTask
@@ -150,7 +150,7 @@ class BalanceTask:
         """Measures the loads and makes the moves that they call for, one after the other."""
         try:
             loads = await measured_loads(self._view, self._peers)
-        except Refused as refused:
+        except RpcError as refused:
             log.info("loads are not known, no shard moves in this round", problem=refused.message)
             return
         for move in self._balancer.plan(loads, asyncio.get_running_loop().time()):
@@ -164,7 +164,7 @@ class BalanceTask:
         try:
             await self._hand_off_task.move(move.shard_id, move.target, move.reason)
         except Exception as error:
-            if refusal_of(error) is None:
+            if rpc_error_of(error) is None:
                 raise
             self._metrics.balancer_moves.labels("failed").inc()
             log.warning("shard was not moved", shard=move.shard_id, target=move.target, problem=str(error))
@@ -188,7 +188,7 @@ async def measured_loads(view: ClusterView, peers: Peers) -> list[BrokerLoad]:
 async def reported_loads(peers: Peers, broker: LiveBroker) -> BrokerLoad:
     """Raises Refused."""
     method = ADMIN_SERVICE + "ReportLoads"
-    answer = await peers.call(broker.address, method, pb.ReportLoadsRequest(), pb.ReportLoadsResponse)
+    response = await peers.call(broker.address, method, pb.ReportLoadsRequest(), pb.ReportLoadsResponse)
     loads = (
         ShardLoad(
             load.shard_id,
@@ -198,6 +198,6 @@ async def reported_loads(peers: Peers, broker: LiveBroker) -> BrokerLoad:
             load.delivered_bytes_per_s,
             topic=load.topic,
         )
-        for load in answer.loads
+        for load in response.loads
     )
     return BrokerLoad(broker.owner.broker_id, tuple(loads))

@@ -11,9 +11,9 @@ from collections.abc import Callable, Collection, Mapping
 
 import structlog
 
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.metadata.model.records import ShardMove
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.placement.balancing.balance_task import measured_loads
 from magnetar.placement.balancing.joining import JoiningBrokers, newcomers
 from magnetar.placement.balancing.loads import ShardLoad
@@ -79,7 +79,7 @@ class JoiningTask:
             return True
         try:
             measured = await measured_loads(self._view, self._peers)
-        except Refused as refused:
+        except RpcError as refused:
             log.info("loads are not known, brokers that joined wait", problem=refused.message)
             return False
         snapshot = self._snapshot({load.shard_id: load for broker in measured for load in broker.shards})
@@ -102,7 +102,7 @@ class JoiningTask:
         try:
             await self._hand_off_task.move(move.shard_id, move.target, "the broker has joined")
         except Exception as error:
-            if refusal_of(error) is None:
+            if rpc_error_of(error) is None:
                 raise
             self._metrics.joining_moves.labels("failed").inc()
             log.warning("shard was not moved", shard=move.shard_id, target=move.target, problem=str(error))

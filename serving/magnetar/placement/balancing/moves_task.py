@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.metadata.cluster.shards import read_shards
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import OperationState, ShardMove, ShardOperation
 from magnetar.metadata.store import Compare, MetadataStore
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.placement.balancing.moves import RunningShardMoves
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.transfer.hand_off_task import HandOffTask
@@ -87,7 +87,7 @@ class ShardMovesTask(OperationLoop[ShardOperation, ShardMove, RunningShardMoves]
                 continue
             try:
                 await self._move(core.next(), core.operation.operation_id)
-            except Refused as refused:
+            except RpcError as refused:
                 core.failed(refused.message)
             else:
                 core.arrived()
@@ -108,7 +108,7 @@ class ShardMovesTask(OperationLoop[ShardOperation, ShardMove, RunningShardMoves]
         try:
             await self._hand_off_task.move(move.shard_id, move.target, reason)
         except Exception as error:
-            if (refused := refusal_of(error)) is None:
+            if (refused := rpc_error_of(error)) is None:
                 raise
             raise refused from None
 

@@ -19,14 +19,14 @@ from magnetar.placement.balancing.planner import BrokerSnapshot, ShardPlan, obje
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.peers import Peers
 from magnetar.repair.rebalance.operation_records import OperationRecords
-from magnetar.repair.rebalance.requests import Ordered, Orders, check_fresh, check_size, possible
+from magnetar.repair.rebalance.requests import Ordered, RebalanceRequests, check_fresh, check_size, possible
 
 
-class ShardOrders:
-    """Every call raises InvalidOrder if the order is impossible, MetadataUnavailable if its outcome is unknown."""
+class ShardOperations:
+    """Every call raises InvalidOperation if the order is impossible, MetadataUnavailable if its outcome is unknown."""
 
     def __init__(
-        self, store: MetadataStore, keyspace: Keyspace, orders: Orders, view: ClusterView, peers: Peers
+        self, store: MetadataStore, keyspace: Keyspace, orders: RebalanceRequests, view: ClusterView, peers: Peers
     ) -> None:
         self._store = store
         self._keyspace = keyspace

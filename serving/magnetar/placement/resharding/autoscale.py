@@ -6,8 +6,8 @@ many batches or deliveries in proportion. The first rule that applies decides:
 1. During a pause after a cut nothing happens.
 2. A shard with a load above 1 is split, the busiest first, if a broker has room for it and the policy allows more.
 3. Neighbours that were quiet for long enough are merged, the quietest pair first.
-4. What was refused is left out for a while (`RefusedCuts`): others have their turn, and producers are seldom paused for
-   nothing.
+4. What was refused is left out for a while (`FailedReshards`): others have their turn, and producers are seldom paused
+   for nothing.
 
 A merge that was wrong costs the topic a longer quiet time before the next one (`layout.quiet_s`), so that a load that
 comes and goes does not split and merge shards forever.
@@ -31,7 +31,7 @@ DELIVERED_BYTES_PER_S = 80_000_000
 
 BROKER_LOAD = 3.0
 """What one broker takes, in loads of such shards."""
-ROOM = 0.7
+CAPACITY = 0.7
 """A broker with a smaller part of that has room for another shard."""
 
 QUIET_LOAD = 0.1
@@ -46,7 +46,7 @@ REFUSED_S = 60
 REFUSED_S_MAX = 3600
 """Pause after a split or merge was refused. It doubles with each refusal."""
 
-CUTS_PER_ROUND = 4
+RESHARDS_PER_ROUND = 4
 """Cuts in the whole cluster."""
 
 
@@ -86,9 +86,9 @@ def load_of(traffic: ShardLoad, split_above: int = DEFAULT.scaling.split_above) 
     return share * DEFAULT.scaling.split_above / split_above
 
 
-def has_room(broker: Iterable[ShardLoad]) -> bool:
+def has_capacity(broker: Iterable[ShardLoad]) -> bool:
     """Whether a broker with these shards can serve another one."""
-    return sum(map(load_of, broker)) < ROOM * BROKER_LOAD
+    return sum(map(load_of, broker)) < CAPACITY * BROKER_LOAD
 
 
 @dataclass(slots=True)
@@ -111,7 +111,7 @@ class QuietShards:
 
 
 @dataclass(slots=True)
-class RefusedCuts:
+class FailedReshards:
     """The shards that could not be split, or merged, as one tuple each: how often, until when they are left out, and
     why."""
 
@@ -137,7 +137,7 @@ def decide(
     loads: Mapping[int, float],
     quiet: Mapping[int, int],
     policy: ScalingPolicy,
-    room: bool,
+    capacity: bool,
     now_us: int,
     left_out: Mapping[tuple[int, ...], str] = MappingProxyType({}),
 ) -> Decision | None:
@@ -146,7 +146,7 @@ def decide(
     loads   of its shards; one that is missing has none
     quiet   since when shards have been quiet (`QuietShards`)
     room    a broker has room for another shard
-    left_out  those of `RefusedCuts`
+    left_out  those of `FailedReshards`
     """
     scaling = record.scaling
     # A broker whose clock was days ahead may have made the last cut: that is not a pause of days.
@@ -163,7 +163,7 @@ def decide(
         busy = [shard for shard in busy if (shard.shard_id,) not in left_out]
         if not busy:
             return refused_split(record.topic, busiest, loads[busiest], left_out[(busiest,)])
-        split = _split(record, busy, loads, min(policy.max_shards, layout.OPEN_SHARDS_MAX) - len(shards) + 1, room)
+        split = _split(record, busy, loads, min(policy.max_shards, layout.OPEN_SHARDS_MAX) - len(shards) + 1, capacity)
         if isinstance(split, SplitDecision):
             return split
         overload = split
@@ -174,7 +174,7 @@ def decide(
 
 
 def _split(
-    record: TopicRecord, busy: list[LayoutShard], loads: Mapping[int, float], parts_max: int, room: bool
+    record: TopicRecord, busy: list[LayoutShard], loads: Mapping[int, float], parts_max: int, capacity: bool
 ) -> SplitDecision | Overload | None:
     """`parts_max`: how many shards may replace one."""
     shard = next((shard for shard in busy if shard.first_slot < shard.last_slot), busy[0])
@@ -186,7 +186,7 @@ def _split(
         )
     if parts_max < 2:
         return None
-    if not room:
+    if not capacity:
         return Overload("no_room", shard.shard_id, f"{named}, and no broker has room for another one: add brokers")
     slots = shard.last_slot - shard.first_slot + 1
     parts = max(2, min(round(load / PART_LOAD), layout.CHILDREN_MAX, parts_max, slots))

@@ -13,28 +13,28 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 import structlog
 
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.policy import DEFAULT, is_automatic, policy_of
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import Policy, ScalingPolicy, ShardState, TopicRecord
 from magnetar.metadata.store import MetadataUnavailable
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.placement.balancing.balance import BrokerLoad
 from magnetar.placement.balancing.balance_task import reported_loads
 from magnetar.placement.balancing.loads import ShardLoad
 from magnetar.placement.cluster_view import ClusterView, LiveBroker
 from magnetar.placement.peers import Peers
 from magnetar.placement.resharding.autoscale import (
-    CUTS_PER_ROUND,
+    RESHARDS_PER_ROUND,
     Decision,
+    FailedReshards,
     MergeDecision,
     Overload,
     QuietShards,
-    RefusedCuts,
     SplitDecision,
     decide,
-    has_room,
+    has_capacity,
     load_of,
     refused_split,
 )
@@ -54,7 +54,7 @@ CutRequest = pb.SplitShardRequest | pb.MergeShardsRequest
 class AutoscaleTask:
     """See the module. `run` it while this broker is elected.
 
-    may_cut    whether the cluster's level allows cuts
+    may_reshard    whether the cluster's level allows cuts
     own_loads  returns the loads of this broker's shards
     is_moving  brokers are being rebalanced: nothing is cut meanwhile
     cut        carries out a request as if an operator had sent it; the broker sets it
@@ -68,7 +68,7 @@ class AutoscaleTask:
         peers: Peers,
         topics: TopicCatalog,
         policies: PolicyRecords,
-        may_cut: Callable[[], bool],
+        may_reshard: Callable[[], bool],
         metrics: BrokerMetrics,
         own_loads: Callable[[], Sequence[ShardLoad]],
         is_moving: Callable[[], bool],
@@ -81,7 +81,7 @@ class AutoscaleTask:
         self._peers = peers
         self._topics = topics
         self._policies = policies
-        self._may_cut = may_cut
+        self._may_reshard = may_reshard
         self._metrics = metrics
         self._own_loads = own_loads
         self._is_moving = is_moving
@@ -89,7 +89,7 @@ class AutoscaleTask:
         self._rng = rng
         self._interval_s = interval_s
         self._quiet = QuietShards()
-        self._refused = RefusedCuts()
+        self._refused = FailedReshards()
         self._watched: set[str] | None = None
         """Topics with several open shards or a policy; None: they have to be listed."""
         self.cut: Callable[[CutRequest], Awaitable[object]] = _refuse
@@ -105,7 +105,7 @@ class AutoscaleTask:
                 await asyncio.sleep(self._interval_s)
                 try:
                     await self.round()
-                except (Refused, MetadataUnavailable) as error:
+                except (RpcError, MetadataUnavailable) as error:
                     log.info("loads or policies are not known, no shard is split or merged", problem=str(error))
                 except Exception:
                     log.exception("scaling failed")
@@ -115,7 +115,7 @@ class AutoscaleTask:
 
     async def round(self) -> None:
         """Measures the loads, and makes the cuts that they call for. Raises Refused, MetadataUnavailable."""
-        if not self._may_cut() or self._is_moving():
+        if not self._may_reshard() or self._is_moving():
             self.notices = []
             return
         decisions = await self._decisions(await self._measure())
@@ -125,7 +125,9 @@ class AutoscaleTask:
         self.notices = [overload.problem for overload in overloads[:NOTICES_MAX]]
         cuts = [(topic, decision) for topic, decision in decisions if not isinstance(decision, Overload)]
         cuts.sort(key=lambda one: -one[1].load if isinstance(one[1], SplitDecision) else 0.0)
-        refused = await asyncio.gather(*(self._carry_out(topic, decision) for topic, decision in cuts[:CUTS_PER_ROUND]))
+        refused = await asyncio.gather(
+            *(self._carry_out(topic, decision) for topic, decision in cuts[:RESHARDS_PER_ROUND])
+        )
         self.notices += [overload.problem for overload in refused if overload is not None]
 
     async def _measure(self) -> Sequence[BrokerLoad]:
@@ -144,8 +146,8 @@ class AutoscaleTask:
         if self._watched is None:
             await self._list_topics()
         staying = {broker.owner.broker_id for broker in self._view.brokers() if not broker.leaving}
-        room = any(
-            has_room(broker.shards)
+        capacity = any(
+            has_capacity(broker.shards)
             for broker in brokers
             if broker.broker_id in staying and not self._view.drained(broker.broker_id)
         )
@@ -155,11 +157,11 @@ class AutoscaleTask:
         for topic in sorted((self._watched or set()) | _busy(traffic.values(), policies.values())):
             try:
                 record = await self._topics.get(topic)
-            except Refused:
+            except RpcError:
                 continue  # It was deleted.
             await asyncio.sleep(0)  # There may be thousands of topics: let others run between two.
             shards += (shard.shard_id for shard in record.shards)
-            decision = self._decide(record, policies, traffic, room)
+            decision = self._decide(record, policies, traffic, capacity)
             if decision is not None:
                 decisions.append((topic, decision))
         self._quiet.keep(shards)
@@ -167,7 +169,7 @@ class AutoscaleTask:
         return decisions
 
     def _decide(
-        self, record: TopicRecord, policies: Mapping[str, Policy], traffic: Mapping[int, ShardLoad], room: bool
+        self, record: TopicRecord, policies: Mapping[str, Policy], traffic: Mapping[int, ShardLoad], capacity: bool
     ) -> Decision | None:
         policy = policy_of(record, policies).scaling
         if not is_automatic(policy, record):
@@ -177,7 +179,7 @@ class AutoscaleTask:
         loads |= {shard: UNKNOWN_LOAD for shard in is_open if self._view.owner(shard) is None}
         now_us = self._now_us()
         self._quiet.measured(is_open, loads, now_us)
-        return decide(record, loads, self._quiet.since_us, policy, room, now_us, self._refused.left_out(now_us))
+        return decide(record, loads, self._quiet.since_us, policy, capacity, now_us, self._refused.left_out(now_us))
 
     async def _carry_out(self, topic: str, decision: SplitDecision | MergeDecision) -> Overload | None:
         """Returns the busy shard if it could not be split."""
@@ -201,7 +203,7 @@ class AutoscaleTask:
         try:
             await self.cut(request)
         except Exception as error:
-            refusal = refusal_of(error)
+            refusal = rpc_error_of(error)
             if refusal is None:
                 raise
             self._refused.refused(tuple(shards), self._now_us(), refusal.message)

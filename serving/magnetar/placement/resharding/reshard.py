@@ -26,7 +26,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
-from magnetar.catalog.layout import CannotCut, CutPlan, shard_of
+from magnetar.catalog.layout import CannotReshard, ReshardPlan, shard_of
 from magnetar.managed_log.cursors.codec import encode_part
 from magnetar.managed_log.cursors.cursor import CursorPiece, SnapshotPart
 from magnetar.metadata.model.records import (
@@ -61,7 +61,13 @@ class NextStep(Enum):
 
 
 def next_step(
-    plan: CutPlan, child_ids: Sequence[int], compared: int, found: TopicRecord | None, revision: int, *, refused: bool
+    plan: ReshardPlan,
+    child_ids: Sequence[int],
+    compared: int,
+    found: TopicRecord | None,
+    revision: int,
+    *,
+    refused: bool,
 ) -> NextStep:
     """Judges by the topic's record, `found` at this revision, whether the cut was applied.
 
@@ -105,7 +111,7 @@ class EndedParent:
 
 
 @dataclass(frozen=True, slots=True)
-class Heritage:
+class InheritedState:
     """What the children begin with. `states`: of each one its cursors and producers, as in `inline_cursors`."""
 
     start_offset: int
@@ -113,10 +119,10 @@ class Heritage:
     states: tuple[bytes, ...]
 
 
-def heritage(
-    plan: CutPlan, parents: Sequence[EndedParent], subscriptions: Iterable[SubscriptionRecord], now_us: int
-) -> Heritage:
-    """Raises CannotCut if it does not fit into the transaction."""
+def inherited_state(
+    plan: ReshardPlan, parents: Sequence[EndedParent], subscriptions: Iterable[SubscriptionRecord], now_us: int
+) -> InheritedState:
+    """Raises CannotReshard if it does not fit into the transaction."""
     start_offset = max(parent.end_offset for parent in parents)
     cursors = tuple(
         CursorPiece(
@@ -124,30 +130,30 @@ def heritage(
         )
         for one in subscriptions
     )
-    room = min(STATE_BYTES_MAX, STATES_BYTES_MAX // len(plan.ranges))
-    room -= len(encode_part(SnapshotPart(1, 0, 1, cursors)))
-    if room < 0:
-        raise CannotCut(f"the topic has {len(cursors)} subscriptions, too many for a cut: delete those without use")
+    capacity = min(STATE_BYTES_MAX, STATES_BYTES_MAX // len(plan.ranges))
+    capacity -= len(encode_part(SnapshotPart(1, 0, 1, cursors)))
+    if capacity < 0:
+        raise CannotReshard(f"the topic has {len(cursors)} subscriptions, too many for a cut: delete those without use")
     states = []
     for first_slot, last_slot in plan.ranges:
         producers = child_producers([parent.producers for parent in parents], first_slot, last_slot)
         try:
-            chunks = encode_within(producers, room, now_us)
+            chunks = encode_within(producers, capacity, now_us)
         except TooManyProducers as many:
-            raise CannotCut(
+            raise CannotReshard(
                 f"{many.producers} producers use shard {plan.parents[0].shard_id}, and new shards can inherit about "
                 f"{many.fitting}: split it into fewer parts, or close producers"
             ) from None
         states.append(encode_part(SnapshotPart(1, 0, 1, cursors, tuple(chunks), start_offset)))
-    return Heritage(start_offset, max(parent.last_time_us for parent in parents), tuple(states))
+    return InheritedState(start_offset, max(parent.last_time_us for parent in parents), tuple(states))
 
 
 def new_shards(
     topic: str,
-    plan: CutPlan,
+    plan: ReshardPlan,
     child_ids: Sequence[int],
     ledgers: Sequence[LedgerRecord | None],
-    inherited: Heritage,
+    inherited: InheritedState,
     owner: Owner,
     now_us: int,
 ) -> tuple[NewShard, ...]:

@@ -16,31 +16,31 @@ from itertools import zip_longest
 import structlog
 
 from magnetar.catalog import layout
-from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner, order_refused, refusal_of
-from magnetar.catalog.layout import CannotCut, CutPlan
+from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner, operation_refused, rpc_error_of
+from magnetar.catalog.layout import CannotReshard, ReshardPlan
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topic_cache import StoredTopic
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import LogReleased
 from magnetar.managed_log.recovery import Inheritance
-from magnetar.metadata.cluster.feature_level import feature_obstacle
+from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import ClaimLost, ShardMetadata, ShardNotFound
 from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
 from magnetar.metadata.model.levels import ELASTIC
-from magnetar.metadata.model.records import Cut, LedgerRecord, SubscriptionRecord, TopicRecord
+from magnetar.metadata.model.records import LedgerRecord, Reshard, SubscriptionRecord, TopicRecord
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
-from magnetar.metadata.txns.layouts import cut_txn
+from magnetar.metadata.txns.layouts import reshard_txn
 from magnetar.metadata.txns.shards import ShardTxn
-from magnetar.node.rpc import Refused, invalid_argument, unavailable
+from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.resharding.reshard import (
     FIRST_EPOCH,
     EndedParent,
-    Heritage,
+    InheritedState,
     NextStep,
     expected_consumers,
-    heritage,
+    inherited_state,
     new_shards,
     next_step,
 )
@@ -56,7 +56,7 @@ from magnetar.shard.subscriptions.shard_subscriptions import Consumers
 SPREAD_S = 1.0
 """After a cut its children move to other brokers: clients have found them here by then."""
 
-CUTS_MAX = 64
+RESHARDS_MAX = 64
 """At a time."""
 
 ACCEPTED_S = 10.0
@@ -83,29 +83,29 @@ log = structlog.get_logger("magnetar.cutter")
 
 
 @dataclass(frozen=True, slots=True)
-class CutOrder:
+class ReshardRequest:
     """A request to cut shards of a topic.
 
     shard_id  one of the parents, whose owner makes the cut
-    plan      what to do to the present layout, by the sample of this shard's traffic; raises CannotCut
+    plan      what to do to the present layout, by the sample of this shard's traffic; raises CannotReshard
     mark      random, the same when the request is sent again: it is carried out once
     is_automatic  brokers decided it
     """
 
     topic: str
     shard_id: int
-    plan: Callable[[TopicRecord, SlotSample], CutPlan]
+    plan: Callable[[TopicRecord, SlotSample], ReshardPlan]
     mark: bytes
     reason: str
     is_automatic: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class CutDone:
+class ReshardResult:
     """`paused_s`: how long the parents accepted nothing before the children did; 0 = it was done before, or is only
     planned. `shares`: of each child in the traffic; empty = not known."""
 
-    cut: Cut
+    cut: Reshard
     paused_s: float = 0.0
     shares: tuple[float, ...] = ()
 
@@ -130,9 +130,9 @@ class _Child:
 
 @dataclass(frozen=True, slots=True)
 class _Prepared:
-    order: CutOrder
+    order: ReshardRequest
     stored: StoredTopic
-    plan: CutPlan
+    plan: ReshardPlan
     parents: Sequence[ServedShard]
     """In the order of their ids."""
     subscriptions: Sequence[SubscriptionRecord]
@@ -152,7 +152,7 @@ class _TooSlow(_GivenUp):
     """Bookies did not store in time what was accepted. Another attempt would pause producers again."""
 
 
-class CutterTask:
+class ReshardTask:
     """The cuts of one broker. `open_again` opens shards in the background."""
 
     def __init__(
@@ -182,14 +182,14 @@ class CutterTask:
         self._hand_off_task = hand_off_task
         self._is_drained = is_drained
         self._open_again = open_again
-        self._under_way: dict[bytes, asyncio.Task[CutDone]] = {}
+        self._in_flight: dict[bytes, asyncio.Task[ReshardResult]] = {}
         self._spreading: set[asyncio.Task[None]] = set()
 
     async def stop(self) -> None:
         """Waits for the cuts under way. One whose outcome stays unknown is given up."""
         for spreading in self._spreading:
             spreading.cancel()
-        tasks = set(self._under_way.values())
+        tasks = set(self._in_flight.values())
         if tasks:
             _, stuck = await asyncio.wait(tasks, timeout=CLOSE_S)
             for task in stuck:
@@ -199,10 +199,10 @@ class CutterTask:
     async def check_allowed(self) -> None:
         """Raises Refused while a broker could append to a sealed shard, or an operator may go back to such a version;
         MetadataUnavailable."""
-        if obstacle := await feature_obstacle(self._store, self._keyspace, ELASTIC):
-            raise order_refused(obstacle)
+        if obstacle := await feature_blocker(self._store, self._keyspace, ELASTIC):
+            raise operation_refused(obstacle)
 
-    async def cut(self, order: CutOrder) -> CutDone:
+    async def cut(self, order: ReshardRequest) -> ReshardResult:
         """Makes the cut; on return the children are served here. Other brokers hand their parents to this one.
 
         Raises Refused: NOT_OWNER if the order's shard is another broker's; REFUSED, with what to do instead;
@@ -211,16 +211,16 @@ class CutterTask:
         if not order.mark:
             raise invalid_argument("the request must have a random mark: set mark")
         await self.check_allowed()
-        task = self._under_way.get(order.mark)
+        task = self._in_flight.get(order.mark)
         if task is None:
-            if len(self._under_way) >= CUTS_MAX:
+            if len(self._in_flight) >= RESHARDS_MAX:
                 raise _try_again("too many shards are being split or merged")
             task = asyncio.create_task(self._run(order), name=f"cut shards of {order.topic}")
-            self._under_way[order.mark] = task
+            self._in_flight[order.mark] = task
             task.add_done_callback(lambda done: self._ended(order.mark, done))
         return await asyncio.shield(task)
 
-    async def planned(self, order: CutOrder) -> CutDone:
+    async def planned(self, order: ReshardRequest) -> ReshardResult:
         """What `cut` would do. The children have no ids yet. Raises as `cut`."""
         await self.check_allowed()
         shard = await self._open(order.shard_id)
@@ -232,21 +232,21 @@ class CutterTask:
             here = [one for parent in plan.parents if (one := self._served.get(parent.shard_id)) is not None]
             _check_usable(order, here)
             await self._check_size(order.topic, plan, here)
-        except CannotCut as error:
-            raise order_refused(str(error)) from None
+        except CannotReshard as error:
+            raise operation_refused(str(error)) from None
         after = layout.cut(stored.record, plan, [0] * len(plan.ranges), now_us=0, mark=b"", reason=order.reason)
-        return CutDone(after.cuts[-1], shares=_shares(shard, plan))
+        return ReshardResult(after.cuts[-1], shares=_shares(shard, plan))
 
-    def _ended(self, mark: bytes, task: asyncio.Task[CutDone]) -> None:
-        del self._under_way[mark]
+    def _ended(self, mark: bytes, task: asyncio.Task[ReshardResult]) -> None:
+        del self._in_flight[mark]
         if not task.cancelled():
             task.exception()  # The callers that wait get it. There may be none left.
 
-    async def _run(self, order: CutOrder) -> CutDone:
+    async def _run(self, order: ReshardRequest) -> ReshardResult:
         stored = await self._topics.read(order.topic)
-        done = layout.cut_with_mark(stored.record, order.mark)
+        done = layout.reshard_with_mark(stored.record, order.mark)
         if done is not None:
-            return CutDone(done)
+            return ReshardResult(done)
         try:
             shard = await self._open(order.shard_id)
             plan = order.plan(stored.record, shard.slot_sample)
@@ -255,12 +255,12 @@ class CutterTask:
             parents = await self._gather(plan)
             with self._reserved(parents):
                 prepared = await self._prepare(order, stored, plan, parents, max_shards)
-                return replace(await self._pause_and_cut(prepared), shares=shares)
-        except CannotCut as error:
-            raise order_refused(str(error)) from None
+                return replace(await self._pause_and_reshard(prepared), shares=shares)
+        except CannotReshard as error:
+            raise operation_refused(str(error)) from None
 
-    async def _checked_limit(self, record: TopicRecord, plan: CutPlan) -> int:
-        """How many open shards the topic may have after this cut. Raises CannotCut, MetadataUnavailable."""
+    async def _checked_limit(self, record: TopicRecord, plan: ReshardPlan) -> int:
+        """How many open shards the topic may have after this cut. Raises CannotReshard, MetadataUnavailable."""
         if len(plan.ranges) < len(plan.parents):
             return layout.OPEN_SHARDS_MAX
         max_shards = policy_of(record, await self._topics.policies.over(record.topic)).scaling.max_shards
@@ -274,7 +274,7 @@ class CutterTask:
         except ShardNotFound:
             raise _try_again(f"shard {shard_id} was split or merged meanwhile, and is gone") from None
 
-    async def _gather(self, plan: CutPlan) -> list[ServedShard]:
+    async def _gather(self, plan: ReshardPlan) -> list[ServedShard]:
         """The parents, open here. Those of other brokers are handed to this one, in the order of their ids.
 
         So of several merges that want each other's shards one gets all of them. Raises Refused, or an error of the
@@ -295,23 +295,28 @@ class CutterTask:
         for shard in parents:
             if shard.is_sealed:
                 raise _try_again(f"shard {shard.shard_id} was split or merged meanwhile")
-            if shard.is_being_cut or self._hand_off_task.is_handing_off(shard.shard_id):
-                doing = "a split or merge" if shard.is_being_cut else "a move"
+            if shard.is_resharding or self._hand_off_task.is_handing_off(shard.shard_id):
+                doing = "a split or merge" if shard.is_resharding else "a move"
                 raise _try_again(f"{doing} of shard {shard.shard_id} is under way: try again")
         for shard in parents:
-            shard.is_being_cut = True
+            shard.is_resharding = True
         try:
             yield
         finally:
             for shard in parents:
-                shard.is_being_cut = False
+                shard.is_resharding = False
 
     # --- 1. prepare ---
 
     async def _prepare(
-        self, order: CutOrder, stored: StoredTopic, plan: CutPlan, parents: Sequence[ServedShard], max_shards: int
+        self,
+        order: ReshardRequest,
+        stored: StoredTopic,
+        plan: ReshardPlan,
+        parents: Sequence[ServedShard],
+        max_shards: int,
     ) -> _Prepared:
-        """Raises CannotCut, Refused, or an error of a log or the store. Nothing has changed then."""
+        """Raises CannotReshard, Refused, or an error of a log or the store. Nothing has changed then."""
         _check_usable(order, parents)
         await _store_large_states(parents)
         subscriptions = await self._check_size(order.topic, plan, parents)
@@ -325,33 +330,33 @@ class CutterTask:
         return _Prepared(order, stored, plan, parents, subscriptions, children, max_shards)
 
     async def _check_size(
-        self, topic: str, plan: CutPlan, parents: Sequence[ServedShard]
+        self, topic: str, plan: ReshardPlan, parents: Sequence[ServedShard]
     ) -> Sequence[SubscriptionRecord]:
         """Whether what the children begin with fits into the transaction. Returns the topic's subscriptions.
 
-        Raises CannotCut, or an error of a log or the store.
+        Raises CannotReshard, or an error of a log or the store.
         """
         subscriptions = await self._topics.subscriptions.all(topic)
-        await self._heritage(plan, [await _ended(shard) for shard in parents], subscriptions)
+        await self._inherited_state(plan, [await _ended(shard) for shard in parents], subscriptions)
         return subscriptions
 
-    async def _heritage(
-        self, plan: CutPlan, parents: Sequence[EndedParent], subscriptions: Sequence[SubscriptionRecord]
-    ) -> Heritage:
+    async def _inherited_state(
+        self, plan: ReshardPlan, parents: Sequence[EndedParent], subscriptions: Sequence[SubscriptionRecord]
+    ) -> InheritedState:
         """With ten thousand producers it takes half a second: other shards are served meanwhile."""
         if sum(len(parent.producers.states) for parent in parents) < PRODUCERS_IN_THREAD_MIN:
-            return heritage(plan, parents, subscriptions, self._now_us())
-        return await asyncio.to_thread(heritage, plan, parents, subscriptions, self._now_us())
+            return inherited_state(plan, parents, subscriptions, self._now_us())
+        return await asyncio.to_thread(inherited_state, plan, parents, subscriptions, self._now_us())
 
     # --- 2. pause, 3. cut, 4. serve ---
 
-    async def _pause_and_cut(self, prepared: _Prepared) -> CutDone:
+    async def _pause_and_reshard(self, prepared: _Prepared) -> ReshardResult:
         loop = asyncio.get_running_loop()
         kind = prepared.plan.kind.name.lower()
         for child in prepared.children:
             self._expect(child)
         began = loop.time()
-        done: Cut | None = None
+        done: Reshard | None = None
         try:
             async with AsyncExitStack() as held:
                 applied, seals, revision = await self._cut(prepared, held)
@@ -362,9 +367,9 @@ class CutterTask:
             log.warning("shards were not cut", shards=_ids(prepared.parents), problem=str(error) or "it took too long")
             problem = f"the shards were not cut: {error or 'it took too long'}"
             if isinstance(error, ValueError):
-                raise order_refused(f"{problem}; split into fewer parts, or merge fewer shards") from error
+                raise operation_refused(f"{problem}; split into fewer parts, or merge fewer shards") from error
             if isinstance(error, _TooSlow):
-                raise order_refused(f"{problem}; try again when their disks are less busy") from error
+                raise operation_refused(f"{problem}; try again when their disks are less busy") from error
             raise _try_again(problem) from error
         finally:
             if done is None:
@@ -378,12 +383,12 @@ class CutterTask:
         spreading = asyncio.create_task(self._spread(prepared.child_ids), name="spread new shards")
         self._spreading.add(spreading)
         spreading.add_done_callback(self._spreading.discard)
-        return CutDone(done, paused_s)
+        return ReshardResult(done, paused_s)
 
-    async def _cut(self, prepared: _Prepared, held: AsyncExitStack) -> tuple[Cut, list[ShardTxn], int]:
+    async def _cut(self, prepared: _Prepared, held: AsyncExitStack) -> tuple[Reshard, list[ShardTxn], int]:
         """Until `held` is closed nothing else changes the parents' records. Returns what it did to them, and when.
 
-        Raises as `_pause_and_cut` handles it: the cut was not applied, or that is not known.
+        Raises as `_pause_and_reshard` handles it: the cut was not applied, or that is not known.
         """
         for shard in prepared.parents:
             shard.pause_producers()
@@ -397,9 +402,9 @@ class CutterTask:
             ended = [await _ended(shard) for shard in prepared.parents]
             limit.reschedule(None)
         try:
-            inherited = await self._heritage(prepared.plan, ended, prepared.subscriptions)
+            inherited = await self._inherited_state(prepared.plan, ended, prepared.subscriptions)
             session = self._ownership.require_session()
-        except (CannotCut, Refused) as error:
+        except (CannotReshard, RpcError) as error:
             raise _GivenUp(str(error)) from None
         ledgers = [child.ledger for child in prepared.children]
         topic, plan, child_ids = prepared.order.topic, prepared.plan, prepared.child_ids
@@ -412,7 +417,7 @@ class CutterTask:
 
     async def _transact(
         self, prepared: _Prepared, seals: Sequence[ShardTxn], children: Sequence[ShardTxn]
-    ) -> tuple[StoredTopic, Cut, int]:
+    ) -> tuple[StoredTopic, Reshard, int]:
         """Sends the cut until its outcome is known. Raises _GivenUp.
 
         Returns the topic as it is then, and the revision of the cut, 0 if it is not known.
@@ -428,7 +433,7 @@ class CutterTask:
                 mark=order.mark,
                 reason=order.reason,
             )
-            txn = cut_txn(self._keyspace, compared.mod_revision, record, seals, children)
+            txn = reshard_txn(self._keyspace, compared.mod_revision, record, seals, children)
             refused = False
             try:
                 result = await self._store.txn(txn.compares, txn.operations)
@@ -446,7 +451,7 @@ class CutterTask:
                 return found, record.cuts[-1], 0
             try:
                 layout.check_limit(found.record, prepared.plan, prepared.max_shards)
-            except CannotCut as error:  # Other shards were split meanwhile.
+            except CannotReshard as error:  # Other shards were split meanwhile.
                 raise _GivenUp(str(error)) from None
             compared = found
 
@@ -483,7 +488,9 @@ class CutterTask:
 
         self._served.expect(child.shard_id, arrival)
 
-    def _serve(self, prepared: _Prepared, inherited: Heritage, creations: Sequence[ShardTxn], revision: int) -> None:
+    def _serve(
+        self, prepared: _Prepared, inherited: InheritedState, creations: Sequence[ShardTxn], revision: int
+    ) -> None:
         consumers: Consumers = expected_consumers(
             [shard.consumers() for shard in prepared.parents], prepared.subscriptions
         )
@@ -508,19 +515,19 @@ class CutterTask:
             except ShardNotFound:
                 continue  # It was cut again and retired, or its topic was deleted.
             except Exception as error:
-                if refusal_of(error) is None:
+                if rpc_error_of(error) is None:
                     raise
                 log.info("new shard stays here", shard=shard.shard_id, problem=str(error))
 
 
-def _check_usable(order: CutOrder, parents: Sequence[ServedShard]) -> None:
-    """Raises Refused(NOT_OWNER or UNAVAILABLE), CannotCut."""
+def _check_usable(order: ReshardRequest, parents: Sequence[ServedShard]) -> None:
+    """Raises Refused(NOT_OWNER or UNAVAILABLE), CannotReshard."""
     for shard in parents:
         shard.check_served()
         if problem := shard.log.stalled_because():
             raise _try_again(f"shard {shard.shard_id} cannot store messages: {problem}")
         if client := shard.older_client(OLDER_S if order.is_automatic else 0.0):
-            raise CannotCut(
+            raise CannotReshard(
                 f"a producer of shard {shard.shard_id} has an older version: upgrade that client first "
                 f"client=`{client}`"
             )
@@ -554,7 +561,7 @@ async def _ended(shard: ServedShard) -> EndedParent:
     return EndedParent(shard.log.end_offset, last_time_us, producers, seeks)
 
 
-def _shares(shard: ServedShard, plan: CutPlan) -> tuple[float, ...]:
+def _shares(shard: ServedShard, plan: ReshardPlan) -> tuple[float, ...]:
     """How a split divides the traffic among the children; empty if it is not known."""
     if len(plan.parents) > 1:
         return ()
@@ -562,7 +569,7 @@ def _shares(shard: ServedShard, plan: CutPlan) -> tuple[float, ...]:
     return tuple(shares) if any(shares) else ()
 
 
-def _try_again(message: str) -> Refused:
+def _try_again(message: str) -> RpcError:
     return unavailable(message, retry_after_ms=RETRY_AFTER_MS)
 
 

@@ -15,7 +15,7 @@ import random
 
 import structlog
 
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.placement.cluster_view import ClusterView, LiveBroker
 from magnetar.placement.ownership import Ownership
@@ -107,7 +107,7 @@ class Drainer:
         except ShardNotFound:
             return True
         except Exception as error:
-            if refusal_of(error) is None:
+            if rpc_error_of(error) is None:
                 log.exception("hand-off failed", shard=shard_id)
             else:
                 log.warning("shard was not handed off", shard=shard_id, problem=str(error))

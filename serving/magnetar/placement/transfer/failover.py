@@ -24,7 +24,7 @@ from functools import partial
 
 import structlog
 
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.metadata.cluster.shards import ShardMetadata, ShardSnapshot
 from magnetar.placement.idle_shards import IdleShards
 from magnetar.placement.ownership import Ownership
@@ -200,7 +200,7 @@ class Takeovers:
 
     def _to_retry(self, shards: Sequence[int], error: Exception) -> dict[int, None]:
         """The failed shards that have attempts left."""
-        refused = refusal_of(error)
+        refused = rpc_error_of(error)
         if refused is None:
             log.error("takeover failed", shards=len(shards), first=shards[:1], exc_info=error)
             return {}

@@ -58,7 +58,7 @@ def stop_s_for(shards: int) -> float:
     return min(STOP_FIRST_S + STOP_SHARD_S * shards, STOP_MAX_S)
 
 
-class SourceAnswer(Enum):
+class SourceResponse(Enum):
     """What the source answered when it was asked whether it still hands the shard off."""
 
     HANDING_OFF = "yes"
@@ -86,7 +86,7 @@ class Expectation:
 
     reported: bool | None = None
     recorded: bool = False
-    source: SourceAnswer | None = None
+    source: SourceResponse | None = None
 
     def next_step(self) -> HandOffStep:
         if self.reported or self.recorded:
@@ -94,10 +94,10 @@ class Expectation:
         if self.reported is False:
             return HandOffStep.CLAIM
         match self.source:
-            case SourceAnswer.SILENT:
+            case SourceResponse.SILENT:
                 return HandOffStep.FENCE
-            case SourceAnswer.NOT_HANDING_OFF:
+            case SourceResponse.NOT_HANDING_OFF:
                 # It was handed off and the report was lost, or the source has restarted: the records decide.
                 return HandOffStep.CLAIM
-            case SourceAnswer.HANDING_OFF | None:
+            case SourceResponse.HANDING_OFF | None:
                 return HandOffStep.WAIT

@@ -19,12 +19,12 @@ from magnetar.managed_log.recovery import Inheritance
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.shards import ShardNotFound
 from magnetar.metadata.model.records import LedgerRecord, Owner, ShardRecord
-from magnetar.node.rpc import Context, Refused, invalid_argument, parse, unavailable
+from magnetar.node.rpc import Context, RpcError, invalid_argument, parse, unavailable
 from magnetar.placement.cluster_view import ClusterView, LiveBroker
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
 from magnetar.placement.served_shards import CLOSE_ERRORS, CLOSE_S, ServedShards
-from magnetar.placement.transfer.hand_off import SourceAnswer
+from magnetar.placement.transfer.hand_off import SourceResponse
 from magnetar.placement.transfer.hand_off_messages import consumers_message, inheritance_message, ledger_of
 from magnetar.placement.transfer.incoming import ExpectedShards
 from magnetar.shard.metrics import BrokerMetrics
@@ -121,7 +121,7 @@ class HandOffTask:
                 for _ in range(MOVE_ATTEMPTS):
                     try:
                         return await self._move(shard_id, target, reason)
-                    except Refused as refused:
+                    except RpcError as refused:
                         if refused.reason not in MOVE_AGAIN:
                             raise
                         failure = refused
@@ -152,15 +152,15 @@ class HandOffTask:
             return Moved("")
         if forwarded:
             raise not_owner(shard_id, "" if owner is None else owner.address)
-        if owner is not None and await self._expected.ask_source(owner.address, shard_id) is SourceAnswer.SILENT:
+        if owner is not None and await self._expected.ask_source(owner.address, shard_id) is SourceResponse.SILENT:
             await self._take_from_silent(owner, target, record)
             return Moved(owner.owner.broker_id)
         to_broker_id = target.owner.broker_id
         request = pb.MoveShardRequest(shard_id=shard_id, to_broker_id=to_broker_id, reason=reason, passed_on=True)
-        answer = await self._peers.call(
+        response = await self._peers.call(
             (owner or target).address, ADMIN_SERVICE + "MoveShard", request, pb.MoveShardResponse, timeout_s=MOVE_S
         )
-        return Moved(answer.from_broker_id, answer.paused_s)
+        return Moved(response.from_broker_id, response.paused_s)
 
     def _is_me(self, broker: LiveBroker) -> bool:
         return broker.owner.broker_id == self._broker_id
@@ -219,7 +219,7 @@ class HandOffTask:
         Raises Refused if it stays here, or if its new owner is not known.
         """
         known = self._outgoing.get(shard.shard_id)
-        if shard.is_being_cut:
+        if shard.is_resharding:
             raise unavailable(
                 f"a split or merge of the shard is under way: try again shard=`{shard.shard_id}`",
                 retry_after_ms=RETRY_AFTER_MS,
@@ -264,16 +264,16 @@ class HandOffTask:
         )
         try:
             inheritance = await self._transfer_open(shard, new_owner, target.address, ledger_of(ready))
-        except Refused:
+        except RpcError:
             self._metrics.hand_offs.labels("stayed").inc()
             report.passed_on = False
-            with suppress(Refused):
+            with suppress(RpcError):
                 await self._report(target, report)
             raise
         if inheritance is not None:
             report.inheritance.CopyFrom(inheritance_message(inheritance))
         passed_s = loop.time() - began
-        with suppress(Refused):
+        with suppress(RpcError):
             # The target owns the shard already, and its watch shows that, too.
             await self._report(target, report)
         paused_s = loop.time() - began

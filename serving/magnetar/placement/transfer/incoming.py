@@ -16,12 +16,12 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.recovery import Inheritance
 from magnetar.metadata.cluster.shards import ClaimLost, ShardMetadata
 from magnetar.metadata.model.records import Owner
-from magnetar.node.rpc import Context, Refused, invalid_argument, parse, unavailable
+from magnetar.node.rpc import Context, RpcError, invalid_argument, parse, unavailable
 from magnetar.placement.cluster_view import ClusterView
 from magnetar.placement.ownership import Ownership
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
 from magnetar.placement.served_shards import CLOSE_S, Arrival, ServedShards
-from magnetar.placement.transfer.hand_off import SILENCE_S, Expectation, HandOffStep, SourceAnswer
+from magnetar.placement.transfer.hand_off import SILENCE_S, Expectation, HandOffStep, SourceResponse
 from magnetar.placement.transfer.hand_off_messages import inheritance_of, ledger_message
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.subscriptions.shard_subscriptions import Consumers
@@ -185,20 +185,20 @@ class ExpectedShards:
             return await self._ownership.claim_from(incoming.shard_id, incoming.source), None
         return await self._ownership.claim(incoming.shard_id), None
 
-    async def ask_source(self, address: str, shard_id: int) -> SourceAnswer:
+    async def ask_source(self, address: str, shard_id: int) -> SourceResponse:
         """Whether the broker there still hands the shard off to this one."""
         request = pb.AskHandOffRequest(shard_id=shard_id, to_broker_id=self._broker_id)
         try:
-            answer = await self._peers.call(
+            response = await self._peers.call(
                 address, ADMIN_SERVICE + "AskHandOff", request, pb.AskHandOffResponse, timeout_s=SILENCE_S
             )
-        except Refused as refused:
+        except RpcError as refused:
             return (
-                SourceAnswer.SILENT
+                SourceResponse.SILENT
                 if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE
-                else SourceAnswer.NOT_HANDING_OFF
+                else SourceResponse.NOT_HANDING_OFF
             )
-        return SourceAnswer.HANDING_OFF if answer.under_way else SourceAnswer.NOT_HANDING_OFF
+        return SourceResponse.HANDING_OFF if response.under_way else SourceResponse.NOT_HANDING_OFF
 
 
 async def _changed_within(incoming: Incoming, seconds: float) -> bool:

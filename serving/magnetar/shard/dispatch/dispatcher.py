@@ -193,9 +193,9 @@ class LoadedBatches:
                 insort(self._firsts, batch.first_offset)
                 self.size_bytes += len(batch.data)
             kept.append(self._batches.pop(batch.first_offset, batch))
-        room = LOADED_BYTES_MAX - sum(len(batch.data) for batch in kept)
-        old_bytes = self.size_bytes - (LOADED_BYTES_MAX - room)
-        while self._batches and old_bytes > max(0, room):
+        capacity = LOADED_BYTES_MAX - sum(len(batch.data) for batch in kept)
+        old_bytes = self.size_bytes - (LOADED_BYTES_MAX - capacity)
+        while self._batches and old_bytes > max(0, capacity):
             oldest = next(iter(self._batches.values()))
             old_bytes -= len(oldest.data)
             self.discard(oldest)
@@ -281,7 +281,7 @@ class Dispatch:
     # Events
 
     def credit(self, consumer: int, messages: int, size_bytes: int) -> None:
-        """The consumer granted this much more; raises CreditRefused."""
+        """The consumer granted this much more; raises InvalidCredit."""
         self.consumers[consumer].credits.grant(messages, size_bytes)
 
     def stop(self, consumer: int) -> None:
@@ -298,7 +298,7 @@ class Dispatch:
         self.consumers[consumer].paused = paused
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the outgoing buffer of any consumer has room."""
         return any(not consumer.paused for consumer in self.consumers.values())
 
@@ -325,7 +325,7 @@ class Dispatch:
         self.barred = slots
 
     @property
-    def is_barred(self) -> bool:
+    def is_blocked(self) -> bool:
         return self.barred != 0
 
     def trimmed(self, start_offset: int) -> None:

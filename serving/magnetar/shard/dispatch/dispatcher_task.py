@@ -15,7 +15,7 @@ from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.metadata.model.records import ShardState
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.shard.dispatch.dispatcher import Deliver, Dispatch, LoadedBatch, Notice, Read
 from magnetar.v1 import common_pb2
 from magnetar.wire.batch import only_subscription
@@ -44,7 +44,7 @@ class DispatchTask:
         carry_out: Callable[[Deliver | Notice], None],
         trimmed: Callable[[OffsetTrimmed], None],
         passed: Callable[[int, int], None],
-        failed: Callable[[Refused], None],
+        failed: Callable[[RpcError], None],
         subscription: str = "",
     ) -> None:
         self.core = core
@@ -101,7 +101,7 @@ class DispatchTask:
         except Exception:
             log.exception("dispatch failed", shard=self._log.shard_id)
             reason = common_pb2.ERROR_REASON_INTERNAL
-            self._failed(Refused(reason, "internal error: the broker's log has the details"))
+            self._failed(RpcError(reason, "internal error: the broker's log has the details"))
 
     def _run_pass(self) -> tuple[bool, Read | None]:
         """Carries out one pass; returns whether it delivered anything, and the read that it requested."""
@@ -142,7 +142,7 @@ class DispatchTask:
                 core.read_failed(read)
                 log.warning("lost messages are passed", shard=self._log.shard_id, entry=repr(entries[0]))
                 self._passed(entries[0].first_offset, entries[0].end_offset)
-            elif core.has_room:
+            elif core.has_capacity:
                 batches = loaded_batches(entries)
                 if self._subscription:
                     self._pass_others(batches)

@@ -16,11 +16,11 @@ CONSUMER_UNACKED_MAX = 50_000
 SUBSCRIPTION_UNACKED_MAX = 200_000
 """The same for all consumers of a subscription in one shard."""
 
-TURN_MESSAGES_MAX = 10_000
+TIME_SLICE_MESSAGES_MAX = 10_000
 """Messages that a consumer of a queue gets in one turn, however large its credit is."""
 
 
-class CreditRefused(ValueError):
+class InvalidCredit(ValueError):
     """The credit is empty or negative, or exceeds the maximum of a handle."""
 
 
@@ -42,13 +42,13 @@ class Credits:
         return self.messages > 0 and self.size_bytes > 0 and not self.is_stopped
 
     def grant(self, messages: int, size_bytes: int) -> None:
-        """Add to both. Raises CreditRefused without adding anything."""
+        """Add to both. Raises InvalidCredit without adding anything."""
         if messages < 0 or size_bytes < 0 or not (messages or size_bytes):
-            raise CreditRefused(f"a credit must add messages or bytes messages=`{messages}` bytes=`{size_bytes}`")
+            raise InvalidCredit(f"a credit must add messages or bytes messages=`{messages}` bytes=`{size_bytes}`")
         if self.is_stopped:
             self.messages = self.size_bytes = 0
         if self.messages + messages > CREDIT_MESSAGES_MAX or self.size_bytes + size_bytes > CREDIT_BYTES_MAX:
-            raise CreditRefused(
+            raise InvalidCredit(
                 f"the credit of a consumer would exceed its maximum messages=`{self.messages + messages}` "
                 f"bytes=`{self.size_bytes + size_bytes}`"
             )
@@ -71,7 +71,7 @@ def share(undelivered: int, consumers: int) -> int:
 
     In a long backlog these are whole batches, so that each is sent once. The last messages are spread over all.
     """
-    return max(1, min(TURN_MESSAGES_MAX, -(-undelivered // consumers)))
+    return max(1, min(TIME_SLICE_MESSAGES_MAX, -(-undelivered // consumers)))
 
 
 class Watermarks:

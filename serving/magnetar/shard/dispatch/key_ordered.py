@@ -51,7 +51,7 @@ LOOK_AHEAD_STEP = 1_000
 WITHHELD_SPAN_MAX = 4_000_000
 """Offsets that are looked at beyond the first withheld one: bounds what withheld messages take in memory."""
 
-BARRED_PARTS_MAX = 40_000
+BLOCKED_PARTS_MAX = 40_000
 """The same while ancestors hold slots back, which may be most of them: each slot takes some 500 bytes for its messages
 among SLOT_PART offsets."""
 
@@ -106,7 +106,7 @@ class KeyOrderedDispatch(QueueDispatch):
         self.withheld: dict[int, BitMap64] = {}
         self.withheld_from = 0
         self.freed: set[int] = set()
-        self._barred_slots = b""
+        self._blocked_slots = b""
         if len(cursor.returned.delayed) - len(cursor.returned.slots) > DELAYED_READ_MAX:
             cursor.returned.end_all_delays()
         self._find_delayed()
@@ -165,7 +165,7 @@ class KeyOrderedDispatch(QueueDispatch):
     def bar(self, slots: int) -> None:
         freed, more = self.barred & ~slots, slots & ~self.barred
         super().bar(slots)
-        self._barred_slots = digits_of(slots) if slots else b""
+        self._blocked_slots = digits_of(slots) if slots else b""
         self.freed.update(slot for slot in self.withheld if freed >> slot & 1)
         for start, bits in self.waiting.pieces() if more else ():
             behind = self._behind(start, bits)
@@ -189,10 +189,10 @@ class KeyOrderedDispatch(QueueDispatch):
         return bits_of(left)
 
     def explain(self, end_offset: int) -> list[Waiting]:
-        if self._are_all_barred and self.consumers:
+        if self._are_all_blocked and self.consumers:
             return [Waiting(WaitReason.ANCESTORS)]
         causes = super().explain(end_offset)
-        barred = sum(self._is_barred(slot) for slot in self.withheld) if self.barred else 0
+        barred = sum(self._is_blocked(slot) for slot in self.withheld) if self.barred else 0
         if barred:
             causes.append(Waiting(WaitReason.ANCESTORS, None, barred))
         slots: Counter[int] = Counter()
@@ -205,7 +205,7 @@ class KeyOrderedDispatch(QueueDispatch):
         return causes
 
     def _plan_deliveries(self, end_offset: int, bytes_max: int, effects: list[Effect]) -> None:
-        if self._are_all_barred or not self.has_room:
+        if self._are_all_blocked or not self.has_capacity:
             return
         if not self._load_delayed_slots() or not self._load_held_slots():
             return
@@ -387,7 +387,9 @@ class KeyOrderedDispatch(QueueDispatch):
         """One of the reasons why new messages of the slot are withheld is gone."""
         if slot in self.withheld:
             self.freed.add(slot)
-        elif not (slot in self.draining or slot in self.waiting_slots or slot in self.delayed or self._is_barred(slot)):
+        elif not (
+            slot in self.draining or slot in self.waiting_slots or slot in self.delayed or self._is_blocked(slot)
+        ):
             self.blocked[slot] = CLEAR
 
     # Delayed messages
@@ -456,11 +458,11 @@ class KeyOrderedDispatch(QueueDispatch):
 
     # Messages that are held back, or behind delayed ones
 
-    def _is_barred(self, slot: int) -> bool:
-        return bool(self.barred) and self._barred_slots[slot] == SET
+    def _is_blocked(self, slot: int) -> bool:
+        return bool(self.barred) and self._blocked_slots[slot] == SET
 
     @property
-    def _are_all_barred(self) -> bool:
+    def _are_all_blocked(self) -> bool:
         return bool(self.barred) and not self._own_slots & ~self.barred
 
     def _behind(self, start: int, bits: int) -> int:
@@ -468,7 +470,7 @@ class KeyOrderedDispatch(QueueDispatch):
         found = 0
         for index in indices(bits):
             slot = self.slots[start + index]
-            if self._is_barred(slot):
+            if self._is_blocked(slot):
                 found |= 1 << index
                 continue
             for earlier in (self.delayed.get(slot), self.withheld.get(slot)):
@@ -492,7 +494,7 @@ class KeyOrderedDispatch(QueueDispatch):
             return False
         span_max = WITHHELD_SPAN_MAX
         if self.barred:
-            span_max = min(span_max, BARRED_PARTS_MAX * SLOT_PART // len(self.withheld))
+            span_max = min(span_max, BLOCKED_PARTS_MAX * SLOT_PART // len(self.withheld))
         if self.position - self.withheld_from < span_max:
             return False
         self.withheld_from = min(offsets.min() for offsets in self.withheld.values())
@@ -504,7 +506,7 @@ class KeyOrderedDispatch(QueueDispatch):
         unacked: list[int] = []
         for slot in freed:
             offsets = self.withheld.get(slot)
-            if offsets is None or slot in self.waiting_slots or self._is_barred(slot):
+            if offsets is None or slot in self.waiting_slots or self._is_blocked(slot):
                 continue
             released, delayed = offsets[:RELEASED_MAX], self.delayed.get(slot)
             if delayed is not None:
@@ -606,7 +608,7 @@ class KeyOrderedDispatch(QueueDispatch):
         self.stuck = {}
         self.draining = {}
         self.drained.clear()
-        self.blocked = bytearray(self._barred_slots or b"0" * SLOTS)
+        self.blocked = bytearray(self._blocked_slots or b"0" * SLOTS)
         for slot in (*self.waiting_slots, *self.delayed, *self.withheld):
             self.blocked[slot] = SET
         for consumer in self.consumers.values():
@@ -678,8 +680,8 @@ class KeyOrderedDispatch(QueueDispatch):
         assert delayed == self.cursor.returned.slots
         assert len(delayed) == self.delayed_count
         assert all(self.withheld.values())
-        assert not any(map(self._is_barred, self.waiting_slots)), "held back, but waiting"
-        barred = {slot for slot in self.withheld if self._is_barred(slot)}
+        assert not any(map(self._is_blocked, self.waiting_slots)), "held back, but waiting"
+        barred = {slot for slot in self.withheld if self._is_blocked(slot)}
         assert self.withheld.keys() <= {*self.delayed, *self.waiting_slots, *self.freed, *barred}, "withheld forever"
         assert not self.withheld or self.withheld_from <= min(self._withheld_offsets())
         assert {self.slots[o] for o in self.parked} <= {*self.draining, *self.drained}
@@ -690,7 +692,7 @@ class KeyOrderedDispatch(QueueDispatch):
                     holders = draining.setdefault(self.slots[offset], {})
                     holders[state.id] = holders.get(state.id, 0) + 1
         assert draining == self.draining
-        blocked = bytearray(self._barred_slots or b"0" * SLOTS)
+        blocked = bytearray(self._blocked_slots or b"0" * SLOTS)
         for slot in (*self.draining, *self.waiting_slots, *self.delayed, *self.withheld):
             blocked[slot] = SET
         assert blocked == self.blocked

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from pyroaring import BitMap64
 
-from magnetar.managed_log.cursors.redeliveries import Returned
+from magnetar.managed_log.cursors.redeliveries import Redeliveries
 from magnetar.shard.dispatch.dispatcher import (
     CursorView,
     Deliver,
@@ -22,7 +22,7 @@ from magnetar.shard.dispatch.dispatcher import (
 )
 from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, SUBSCRIPTION_UNACKED_MAX, Credits, share
 from magnetar.shard.dispatch.offset_set import CHUNK, OffsetSet, first_bit, indices, lowest, ones, pieces_of
-from magnetar.shard.dispatch.round_robin import ConsumerTurns
+from magnetar.shard.dispatch.round_robin import RoundRobin
 
 RANGE_IN_BITS_MAX = 16 * CHUNK
 """Acknowledged ranges up to this length are joined and handled as bitmaps, longer ones separately as ranges."""
@@ -35,7 +35,7 @@ class QueueCursor(CursorView, Protocol):
     """The part that a queue's dispatcher reads. It also ends delays, which no other owner needs to know."""
 
     @property
-    def returned(self) -> Returned: ...
+    def returned(self) -> Redeliveries: ...
 
 
 class QueueDispatch(Dispatch):
@@ -46,7 +46,7 @@ class QueueDispatch(Dispatch):
     order: what is behind the next one waits, too. While a consumer lives on, it may have more and more of them: else
     one that collects messages before it acknowledges them would wait forever.
 
-    Returned messages go first, lowest offset first. `ConsumerTurns` has the order of the consumers. No pass looks at
+    Returned messages go first, lowest offset first. `RoundRobin` has the order of the consumers. No pass looks at
     all of them: there may be thousands.
 
     waiting         see `dispatcher.py`
@@ -62,7 +62,7 @@ class QueueDispatch(Dispatch):
         self.waiting = OffsetSet()
         self.unacked = 0
         self.held_ahead = OffsetSet()
-        self._turns = ConsumerTurns()
+        self._turns = RoundRobin()
         self._turn = 0
         self._changed: set[int] = set()
         self._behind_end: dict[int, None] = {}
@@ -186,14 +186,14 @@ class QueueDispatch(Dispatch):
         return bool(tried)
 
     def slots_of(self, offsets: BitMap64) -> bytes:
-        """What a new owner must know of these messages to keep the order of keys: see CursorReturned."""
+        """What a new owner must know of these messages to keep the order of keys: see CursorRedelivery."""
         return b""
 
     def end_delays(self, now_us: int) -> None:
         """Messages whose time has come are delivered again, as far as there is room for them."""
-        room = DUE_AT_ONCE_MAX - self._ready_count()
-        if room > 0:
-            self._due(*self.cursor.returned.take_due(now_us, room))
+        capacity = DUE_AT_ONCE_MAX - self._ready_count()
+        if capacity > 0:
+            self._due(*self.cursor.returned.take_due(now_us, capacity))
 
     def end_delays_of(self, held: Iterable[tuple[int, int]], now_us: int) -> None:
         """An attaching consumer has these: it got them from the shard's former owner when their time had come."""

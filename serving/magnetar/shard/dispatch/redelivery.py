@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from magnetar.managed_log.cursors.redeliveries import CursorReturned, due_at
+from magnetar.managed_log.cursors.redeliveries import CursorRedelivery, due_at
 from magnetar.managed_log.log import ManagedLog
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.queue import QueueDispatch
@@ -39,7 +39,7 @@ class GivenBack:
     is_counted: bool = True
 
 
-class ReturnedMessages:
+class RedeliveryQueue:
     """The returned messages of one subscription in one shard.
 
     task         delivers them again
@@ -96,8 +96,8 @@ class ReturnedMessages:
         now_us = self._log.time_us()
         due_us = due_at(now_us, given.delay_us) if given.delay_us else 0
         is_lost = cause is ReturnCause.LOST
-        change = CursorReturned(offsets, int(given.is_counted), due_us, is_lost, slots, now_us if due_us else 0)
-        durable = self._log.give_back(self._subscription, change)
+        change = CursorRedelivery(offsets, int(given.is_counted), due_us, is_lost, slots, now_us if due_us else 0)
+        durable = self._log.redeliver(self._subscription, change)
         if given.is_counted:
             self._on_returned(cause, len(offsets))
         if durable is not self._storing:

@@ -11,7 +11,7 @@ OUTDATED_MIN = 64
 """Entries that are no longer right are removed when they are more than the others, and more than this."""
 
 
-class ConsumerTurns:
+class RoundRobin:
     """The one with the fewest pending messages is next, of equal ones the one whose last turn was longest ago.
 
     _places  pending messages and last turn of each consumer that may get messages

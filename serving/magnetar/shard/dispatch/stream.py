@@ -117,7 +117,7 @@ class StreamDispatch(Dispatch):
         return causes
 
     def _may_serve(self, consumer: int) -> bool:
-        return not self.is_barred or self._followed.get(consumer) == self.cursor.seeks
+        return not self.is_blocked or self._followed.get(consumer) == self.cursor.seeks
 
     def _elect(self) -> None:
         if self.active is None or self.active not in self.consumers or not self._may_serve(self.active):

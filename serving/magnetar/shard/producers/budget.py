@@ -8,15 +8,15 @@ import asyncio
 class ByteBudget:
     """Limits bytes that are accepted but not yet stored.
 
-    `take` never waits, because the data is already in memory; call `room` before reading more.
+    `take` never waits, because the data is already in memory; call `capacity` before reading more.
     """
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
         self._used_bytes = 0
         self._holders = 0
-        self._room = asyncio.Event()
-        self._room.set()
+        self._capacity = asyncio.Event()
+        self._capacity.set()
 
     @property
     def used_bytes(self) -> int:
@@ -29,12 +29,12 @@ class ByteBudget:
     def take(self, size_bytes: int) -> None:
         self._used_bytes += size_bytes
         if self._used_bytes >= self._limit_bytes:
-            self._room.clear()
+            self._capacity.clear()
 
     def release(self, size_bytes: int) -> None:
         self._used_bytes -= size_bytes
         if self._used_bytes < self._limit_bytes:
-            self._room.set()
+            self._capacity.set()
 
     def join(self) -> None:
         """One more holder shares this budget."""
@@ -47,6 +47,6 @@ class ByteBudget:
         """The bytes that each holder may use so that all together stay within the limit."""
         return min(max(self._limit_bytes // max(self._holders, 1), least_bytes), most_bytes)
 
-    async def room(self) -> None:
+    async def capacity(self) -> None:
         """Waits until less than the limit is in use."""
-        await self._room.wait()
+        await self._capacity.wait()

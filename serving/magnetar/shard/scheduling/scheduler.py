@@ -28,7 +28,7 @@ from typing import NamedTuple, Protocol
 
 from pyroaring import BitMap64
 
-from magnetar.managed_log.cursors.redeliveries import DUE_STEP_US, Returned
+from magnetar.managed_log.cursors.redeliveries import DUE_STEP_US, Redeliveries
 from magnetar.managed_log.cursors.schedule_outbox import LIST_MESSAGES_MAX, OutgoingList
 
 LIST_BYTES_MAX = 512 * 1024
@@ -79,7 +79,7 @@ class ScheduleCursor(Protocol):
     @property
     def acked(self) -> BitMap64: ...
     @property
-    def returned(self) -> Returned: ...
+    def returned(self) -> Redeliveries: ...
     @property
     def outgoing(self) -> OutgoingList: ...
     def is_acked(self, offset: int, /) -> bool: ...

@@ -17,7 +17,7 @@ from pyroaring import BitMap64
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.producer_names import named_producer_id
 from magnetar.managed_log.cursors.cursor import joined
-from magnetar.managed_log.cursors.redeliveries import DELAYED_FEW, CursorReturned
+from magnetar.managed_log.cursors.redeliveries import DELAYED_FEW, CursorRedelivery
 from magnetar.managed_log.cursors.schedule_outbox import LIST_MESSAGES_MAX, OutgoingList
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
@@ -224,7 +224,7 @@ class SchedulerTask:
                 self._put_off(wanted, f"the batch cannot be read: {error}")
                 continue
             for time_us, offsets in core.delays(scheduled.due_times, now_us).items():
-                self._log.give_back(SCHEDULE_SUBSCRIPTION, CursorReturned(offsets, due_us=time_us, time_us=now_us))
+                self._log.redeliver(SCHEDULE_SUBSCRIPTION, CursorRedelivery(offsets, due_us=time_us, time_us=now_us))
             core.ready(scheduled.messages(now_us))
 
     async def _batches(self, offset: int, *, alone: bool = False) -> list[EntryBatch]:
@@ -341,7 +341,9 @@ class SchedulerTask:
         """They cannot be published. Another attempt follows, as an operator may have removed the cause."""
         log.warning("scheduled messages are refused", shard=self._log.shard_id, first=offsets.min(), problem=problem)
         now_us = self._now_us()
-        self._log.give_back(SCHEDULE_SUBSCRIPTION, CursorReturned(offsets, due_us=look_at(now_us, now_us + PUT_OFF_US)))
+        self._log.redeliver(
+            SCHEDULE_SUBSCRIPTION, CursorRedelivery(offsets, due_us=look_at(now_us, now_us + PUT_OFF_US))
+        )
         if len(self._refused) >= REFUSED_MAX:
             self._refused = self.refused()  # Without those that were taken back since.
         if len(self._refused) < REFUSED_MAX:

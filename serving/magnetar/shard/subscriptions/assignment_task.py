@@ -18,7 +18,7 @@ from typing import Protocol
 
 import structlog
 
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.layout import open_shards
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.log import ManagedLog
@@ -123,7 +123,7 @@ class AssignmentTask:
         try:
             await self._topics.layout_with(self._log.record.topic, self._log.shard_id)
         except Exception as error:
-            if refusal_of(error) is None:
+            if rpc_error_of(error) is None:
                 log.exception("reading the shards of a topic failed", shard=self._log.shard_id)
         self._set_timer(self._loop.time() + RETRY_S)
 
@@ -150,7 +150,7 @@ class AssignmentTask:
 
     @property
     def _is_spread(self) -> bool:
-        return not self.core.is_barred and self._log.record.state is not ShardState.SEALED
+        return not self.core.is_blocked and self._log.record.state is not ShardState.SEALED
 
     def _ready(self, consumers: Sequence[int]) -> Sequence[int]:
         return [one for one in consumers if not self.core.consumers[one].credits.is_stopped]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from magnetar.managed_log.errors import ReadFailed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.retention import is_full
-from magnetar.node.rpc import Refused
+from magnetar.node.rpc import RpcError
 from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.v1 import common_pb2
 
@@ -65,6 +65,6 @@ class Quota:
             f"shard=`{self._log.shard_id}` bytes=`{self.held_bytes}` quota=`{self._log.keeping.quota_bytes}`"
         )
 
-    def refusal(self) -> Refused:
+    def refusal(self) -> RpcError:
         """What producers get."""
-        return Refused(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, self.problem, retry_after_ms=RETRY_AFTER_MS)
+        return RpcError(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, self.problem, retry_after_ms=RETRY_AFTER_MS)

@@ -22,7 +22,7 @@ NOTED_US = NOTE_AGE_US - 3600 * 1_000_000
 """The least time between two notes. The next look, an hour later, is still in time."""
 
 
-def judged(record: SubscriptionRecord, expire_us: int, now_us: int, *, is_used: bool) -> SubscriptionRecord | None:
+def evaluated(record: SubscriptionRecord, expire_us: int, now_us: int, *, is_used: bool) -> SubscriptionRecord | None:
     """The record as it should be; None: the subscription is deleted.
 
     `expire_us`: 0 = never. `is_used`: it has a consumer, or had one a moment ago.

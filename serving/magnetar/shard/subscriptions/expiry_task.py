@@ -10,8 +10,8 @@ import structlog
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import SubscriptionRecord
 from magnetar.metadata.store import MetadataUnavailable
-from magnetar.node.rpc import Refused
-from magnetar.shard.subscriptions.expiry import first_open, judged
+from magnetar.node.rpc import RpcError
+from magnetar.shard.subscriptions.expiry import evaluated, first_open
 
 LOOK_S = 3600.0
 """Between two looks at the records of a topic."""
@@ -54,19 +54,19 @@ class UnusedSubscriptions:
         if not (used & self._noted if expire_us == 0 else is_due or not used <= self._seen):
             return
         try:
-            await self._judge(used, expire_us, now_us)
-        except (Refused, MetadataUnavailable):
+            await self._classify(used, expire_us, now_us)
+        except (RpcError, MetadataUnavailable):
             self.used |= used  # The next call tries again.
             return
         if is_due:
             self._look_at, self._seen = loop_time + LOOK_S, set()
         self._seen |= used
 
-    async def _judge(self, used: set[str], expire_us: int, now_us: int) -> None:
+    async def _classify(self, used: set[str], expire_us: int, now_us: int) -> None:
         decides = first_open(await self._topics.get(self._topic)) == self._shard_id
         for record in await self._topics.subscriptions.all(self._topic):
             is_used = record.name in used or record.name in self.used  # It may have got a consumer meanwhile.
-            after = judged(record, expire_us, now_us, is_used=is_used)
+            after = evaluated(record, expire_us, now_us, is_used=is_used)
             if after == record or not (decides or is_used):
                 continue
             if after is None and (await self._topics.keeping(self._topic)).expire_subscriptions_us != expire_us:

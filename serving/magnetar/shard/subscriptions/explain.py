@@ -1,7 +1,7 @@
 """Why messages of a subscription are not delivered: causes in words, most likely first, each with a remedy. Pure.
 
 1. The owner of a shard reports *obstacles*: a reason, the consumer that it concerns, and facts. Those of single
-   consumers count only if no other consumer could get the messages (`in_the_way`).
+   consumers count only if no other consumer could get the messages (`blocking`).
 2. Any broker unites the obstacles of all shards (`explain`), so that a cause is listed once, with its sum of messages.
    A stream consumer is on standby if it is active in no shard.
 3. What is acknowledged is a cause, too: of a consumer that gets nothing.
@@ -22,7 +22,7 @@ _DEFAULT_NAMESPACE = "public/default/"
 
 
 @dataclass(frozen=True, slots=True)
-class Obstacle:
+class Blocker:
     """What holds back messages in one shard.
 
     reason      a value of WaitReason, or one of a newer broker
@@ -161,7 +161,7 @@ _WORDS = {
 _ORDER = {reason.value: place for place, reason in enumerate(_WORDS)}
 
 
-def in_the_way(waiting: Iterable[Waiting], consumers: Collection[int], *, keeps_order: bool) -> list[Waiting]:
+def blocking(waiting: Iterable[Waiting], consumers: Collection[int], *, keeps_order: bool) -> list[Waiting]:
     """Those of the dispatcher's reasons that hold messages back.
 
     In a queue, the reason of one consumer holds back nothing while another one has none. With key order it does:
@@ -174,19 +174,19 @@ def in_the_way(waiting: Iterable[Waiting], consumers: Collection[int], *, keeps_
     return [one for one in reasons if one.reason not in _OF_SINGLE_CONSUMERS]
 
 
-def is_stuck(in_the_way: Iterable[Waiting]) -> bool:
+def is_stuck(blocking: Iterable[Waiting]) -> bool:
     """Whether none of these is a reason to deliver nothing, although there is something. Delays concern only some
     messages, and those on standby are not needed."""
-    return all(one.reason in (WaitReason.DELAYED, WaitReason.STANDBY) for one in in_the_way)
+    return all(one.reason in (WaitReason.DELAYED, WaitReason.STANDBY) for one in blocking)
 
 
-def limited(obstacles: Iterable[Obstacle]) -> list[Obstacle]:
+def limited(obstacles: Iterable[Blocker]) -> list[Blocker]:
     """At most CONSUMERS_NAMED_MAX + 1 of each reason, with the most messages first. The last one has the sum of the
     others: a shard can have 10,000 consumers."""
-    by_reason: dict[str, list[Obstacle]] = {}
+    by_reason: dict[str, list[Blocker]] = {}
     for obstacle in obstacles:
         by_reason.setdefault(obstacle.reason, []).append(obstacle)
-    kept: list[Obstacle] = []
+    kept: list[Blocker] = []
     for same in by_reason.values():
         same.sort(key=lambda one: -one.messages)
         named, others = same[:CONSUMERS_NAMED_MAX], same[CONSUMERS_NAMED_MAX:]
@@ -196,41 +196,41 @@ def limited(obstacles: Iterable[Obstacle]) -> list[Obstacle]:
     return kept
 
 
-def explain(topic: str, subscription: str, obstacles: Sequence[Obstacle], begun_us: int = 0) -> list[Explanation]:
+def explain(topic: str, subscription: str, obstacles: Sequence[Blocker], begun_us: int = 0) -> list[Explanation]:
     """The causes, most likely first. `begun_us`: when the subscription began, if that was at the end of the topic."""
     idle = [one for one in obstacles if one.reason == WaitReason.ALL_ACKNOWLEDGED.value]
     busy = [one for one in obstacles if one.reason != WaitReason.ALL_ACKNOWLEDGED.value]
     if idle and all(one.reason in (WaitReason.STANDBY.value, WaitReason.EXPIRED.value) for one in busy):
         busy.append(_idle(idle, begun_us))
-    by_reason: dict[str, list[Obstacle]] = {}
+    by_reason: dict[str, list[Blocker]] = {}
     for obstacle in busy:
         by_reason.setdefault(obstacle.reason, []).append(obstacle)
     ranked = sorted(by_reason, key=lambda reason: _ORDER.get(reason, len(_ORDER)))
     return [_cause(topic, subscription, by_reason[reason]) for reason in ranked]
 
 
-def _idle(idle: Sequence[Obstacle], begun_us: int) -> Obstacle:
+def _idle(idle: Sequence[Blocker], begun_us: int) -> Blocker:
     """Nothing is left for the subscription in any shard."""
     last_us = max(one.last_us for one in idle)
     if last_us <= begun_us:
-        return Obstacle(WaitReason.NOTHING_PUBLISHED.value, 0, messages=sum(one.messages for one in idle))
-    return Obstacle(WaitReason.ALL_ACKNOWLEDGED.value, 0, last_us=last_us)
+        return Blocker(WaitReason.NOTHING_PUBLISHED.value, 0, messages=sum(one.messages for one in idle))
+    return Blocker(WaitReason.ALL_ACKNOWLEDGED.value, 0, last_us=last_us)
 
 
-def on_standby(shards_of: Iterable[tuple[str, bool]]) -> list[Obstacle]:
+def on_standby(shards_of: Iterable[tuple[str, bool]]) -> list[Blocker]:
     """`shards_of`: each consumer of a stream in each shard, and whether it is active there."""
     active: dict[str, bool] = {}
     for consumer, is_active in shards_of:
         active[consumer] = active.get(consumer, False) or is_active
-    return [Obstacle(WaitReason.STANDBY.value, 0, consumer) for consumer, is_used in active.items() if not is_used]
+    return [Blocker(WaitReason.STANDBY.value, 0, consumer) for consumer, is_used in active.items() if not is_used]
 
 
-def sentence(obstacle: Obstacle) -> str:
+def sentence(obstacle: Blocker) -> str:
     """One obstacle in words."""
     return _cause("", "", [obstacle]).text
 
 
-def _cause(topic: str, subscription: str, same: Sequence[Obstacle]) -> Explanation:
+def _cause(topic: str, subscription: str, same: Sequence[Blocker]) -> Explanation:
     """Obstacles with one reason."""
     shards = sorted({one.shard_id for one in same if one.shard_id})
     consumers = list(dict.fromkeys(one.consumer for one in same))

@@ -22,7 +22,7 @@ from contextlib import suppress
 import structlog
 
 from magnetar.catalog.drained_records import AncestorState, FollowedSubscription
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.records import Drained, SubscriptionRecord, TopicRecord
 from magnetar.shard.dispatch.dispatcher import CursorView
@@ -38,13 +38,13 @@ ASKED_MAX = 16
 READ_MAX = 256
 """Records that are read in one round; the next round begins with those that were read least recently."""
 
-NO_ANSWER = AncestorState("", 0)
+NO_RESPONSE = AncestorState("", 0)
 
 log = structlog.get_logger("magnetar.lineage")
 
 
 class LineageTask:
-    """`on_barred` is called with the slots that ancestors hold back when they change; at first they are all slots.
+    """`on_blocked` is called with the slots that ancestors hold back when they change; at first they are all slots.
 
     `holds_back` says whether consumers wait for that.
 
@@ -58,7 +58,7 @@ class LineageTask:
         shard_id: int,
         subscription: SubscriptionRecord,
         cursor: CursorView,
-        on_barred: Callable[[int], None],
+        on_blocked: Callable[[int], None],
         holds_back: Callable[[], bool],
     ) -> None:
         self.subscription = subscription
@@ -66,11 +66,11 @@ class LineageTask:
         self._topics = topics
         self._shard_id = shard_id
         self._cursor = cursor
-        self._on_barred = on_barred
+        self._on_blocked = on_blocked
         self._holds_back = holds_back
         self._layout: TopicRecord | None = None
         self._followed = FollowedSubscription(subscription.subscription_id)
-        self._barred = lineage.ALL_SLOTS
+        self._blocked = lineage.ALL_SLOTS
         self._read_at: dict[int, int] = {}
         self._reads = 0
         self._has_read = False
@@ -78,7 +78,7 @@ class LineageTask:
         self._task: asyncio.Task[None] | None = None
 
     @property
-    def is_barred(self) -> bool:
+    def is_blocked(self) -> bool:
         return self.undrained != {}
 
     @property
@@ -116,7 +116,7 @@ class LineageTask:
         return [f"{what} for {self._describe(ancestor)}" for ancestor in list(self.undrained)[:ASKED_MAX]]
 
     def _describe(self, ancestor: int) -> str:
-        left = self._followed.answers.get(ancestor, NO_ANSWER).backlog_messages
+        left = self._followed.responses.get(ancestor, NO_RESPONSE).backlog_messages
         return f"shard {ancestor}" + (f" ({left:,} unacknowledged)" if left else "")
 
     # --- events ---
@@ -163,9 +163,9 @@ class LineageTask:
         barred = 0
         for left in undrained.values():
             barred |= left
-        if barred != self._barred:
-            self._barred = barred
-            self._on_barred(barred)
+        if barred != self._blocked:
+            self._blocked = barred
+            self._on_blocked(barred)
 
     # --- the task ---
 
@@ -175,7 +175,7 @@ class LineageTask:
             try:
                 pause_s = await self._look()
             except Exception as error:
-                if refusal_of(error) is None:
+                if rpc_error_of(error) is None:
                     log.exception("following older shards failed", shard=self._shard_id)
                 pause_s = RETRY_S
             with suppress(TimeoutError):
@@ -247,14 +247,14 @@ class LineageTask:
         """Returns the active consumer there; "" also if no owner answers."""
         subscription, question = self.subscription, (ancestor, consumer, self._cursor.seeks)
         if self._is_repeated(question):
-            return self._followed.answers.get(ancestor, NO_ANSWER).consumer
+            return self._followed.responses.get(ancestor, NO_RESPONSE).consumer
         self._note(question)
         try:
             state = await self._topics.ask_owner(subscription.topic, ancestor, subscription.name, consumer)
         except Exception as error:
-            if refusal_of(error) is None:
+            if rpc_error_of(error) is None:
                 raise
             log.info("the owner of an older shard does not answer", shard=ancestor, problem=str(error))
-            state = self._followed.answers.get(ancestor, NO_ANSWER)._replace(consumer="")
-        self._followed.answers[ancestor] = state
+            state = self._followed.responses.get(ancestor, NO_RESPONSE)._replace(consumer="")
+        self._followed.responses[ancestor] = state
         return state.consumer

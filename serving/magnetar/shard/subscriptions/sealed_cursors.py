@@ -13,7 +13,7 @@ from enum import Enum
 
 import structlog
 
-from magnetar.catalog.errors import refusal_of
+from magnetar.catalog.errors import rpc_error_of
 from magnetar.managed_log.errors import LogReleased
 
 RETRY_S = 1.0
@@ -72,7 +72,7 @@ class DrainedRecorder:
             except LogReleased:
                 return  # Its next owner looks again.
             except Exception as error:
-                if refusal_of(error) is None:
+                if rpc_error_of(error) is None:
                     log.exception("recording a drained subscription failed", shard=self._shard_id, subscription=name)
                 self._waiting[name] = with_slots
                 await asyncio.sleep(RETRY_S)

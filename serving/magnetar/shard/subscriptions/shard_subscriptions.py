@@ -33,7 +33,7 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.metadata.store import MetadataError
 from magnetar.metadata.txns.subscriptions import MARKS_KEPT, is_from_before_restore
-from magnetar.node.rpc import Refused, invalid_argument, unavailable
+from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.subscriptions.backlog_quota import Quota
 from magnetar.shard.subscriptions.expiry_task import UnusedSubscriptions
@@ -143,7 +143,7 @@ class SubscribedShard:
         subscriptions = self._topics.subscriptions
         try:
             return await subscriptions.open(self.topic, name, kind, None if former else start)
-        except Refused as refused:
+        except RpcError as refused:
             if start is None or refused.reason != common_pb2.ERROR_REASON_SUBSCRIPTION_NOT_FOUND:
                 raise
             # After a restore from a backup the record may be missing without a deletion.
@@ -170,11 +170,11 @@ class SubscribedShard:
 
     async def follow_policy(self) -> None:
         """Applies what the topic's policy says about old messages. Raises MetadataUnavailable."""
-        keeping = self._topics.known_keeping(self.topic)
+        keeping = self._topics.known_retention(self.topic)
         if keeping is None:
             try:
                 keeping = await self._topics.keeping(self.topic)
-            except Refused:
+            except RpcError:
                 return  # The topic is being deleted, or the metadata store has answered with an old state.
         self.log.keeping = keeping
 
@@ -500,7 +500,7 @@ class SubscribedShard:
                 subscription.drained()
             return DrainProgress.LEFT if left else DrainProgress.SETTLED
 
-    async def answer_descendant(self, name: str, consumer: str) -> AncestorState:
+    async def respond_to_descendant(self, name: str, consumer: str) -> AncestorState:
         """A descendant waits for this sealed shard. `consumer` should become the active one, if one is named."""
         async with self._subscription_changes:
             # A stale read does no harm here: the descendant asks again, and the watch reports each change.
@@ -538,9 +538,9 @@ class SubscribedShard:
             subscription.wake()
 
     @property
-    def barred_subscriptions(self) -> int:
+    def blocked_subscriptions(self) -> int:
         """How many have consumers that wait until ancestors are drained."""
-        return sum(one.is_barred for one in self.subscriptions.values()) if self.log.record.parents else 0
+        return sum(one.is_blocked for one in self.subscriptions.values()) if self.log.record.parents else 0
 
     def consumers(self) -> Consumers:
         return {name: subscription.consumers for name, subscription in self.subscriptions.items()}

@@ -13,7 +13,7 @@ from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
 from magnetar.shard.dispatch.offset_set import CHUNK, ones
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.dispatch.stream import StreamDispatch
-from magnetar.shard.subscriptions.explain import Obstacle, in_the_way, is_stuck, limited, sentence
+from magnetar.shard.subscriptions.explain import Blocker, blocking, is_stuck, limited, sentence
 from magnetar.shard.subscriptions.lineage_task import LineageTask
 from magnetar.shard.subscriptions.unacknowledged import Holders
 from magnetar.v1 import admin_pb2
@@ -66,7 +66,7 @@ class SubscriptionFacts:
         ]
 
     @property
-    def obstacles(self) -> list[Obstacle]:
+    def obstacles(self) -> list[Blocker]:
         """Why nothing is delivered right now."""
         return limited(self._obstacles())
 
@@ -81,7 +81,7 @@ class SubscriptionFacts:
         a moment later."""
         core, cursor, end = self.core, self.cursor, self.log.end_offset
         is_held = self.is_sought or self.in_grace_period or self.problem
-        if not self.attached or is_held or not core.has_more(end) or not is_stuck(self._in_the_way()):
+        if not self.attached or is_held or not core.has_more(end) or not is_stuck(self._blocking()):
             return None
         return core.cursor_epoch, core.position, self.unacked_messages, cursor.floor, cursor.acked_above
 
@@ -102,42 +102,42 @@ class SubscriptionFacts:
         attached = None if consumer is None else self.attached.get(consumer)
         return "" if attached is None else attached.name
 
-    def _in_the_way(self) -> list[Waiting]:
+    def _blocking(self) -> list[Waiting]:
         keeps_order = isinstance(self.core, StreamDispatch | KeyOrderedDispatch)
-        return in_the_way(self.core.explain(self.log.end_offset), self.core.consumers, keeps_order=keeps_order)
+        return blocking(self.core.explain(self.log.end_offset), self.core.consumers, keeps_order=keeps_order)
 
-    def _obstacles(self) -> Iterator[Obstacle]:
+    def _obstacles(self) -> Iterator[Blocker]:
         """What holds messages back; nothing if everything was delivered and acknowledged."""
         shard_id = self.log.shard_id
         if self.cursor.backlog(self.log.end_offset) == 0:
             return
         if self.is_sought:
-            yield Obstacle(WaitReason.SEEK.value, shard_id)
+            yield Blocker(WaitReason.SEEK.value, shard_id)
         if self.in_grace_period:
-            yield Obstacle(WaitReason.NEW_OWNER.value, shard_id)
+            yield Blocker(WaitReason.NEW_OWNER.value, shard_id)
         if self.problem:
-            yield Obstacle(WaitReason.READ_FAILED.value, shard_id, detail=self.problem)
-        for cause in self._in_the_way():
+            yield Blocker(WaitReason.READ_FAILED.value, shard_id, detail=self.problem)
+        for cause in self._blocking():
             if cause.reason is WaitReason.ANCESTORS and self.lineage is not None:
                 for detail in self.lineage.describe(some_keys=cause.number > 0):
-                    yield Obstacle(cause.reason.value, shard_id, detail=detail)
+                    yield Blocker(cause.reason.value, shard_id, detail=detail)
             elif cause.reason is WaitReason.NOTHING_TO_READ:
                 yield from self._unacknowledged()
             elif cause.reason is not WaitReason.STANDBY:
-                yield self._obstacle(cause)
+                yield self._blocker(cause)
 
-    def _obstacle(self, cause: Waiting) -> Obstacle:
+    def _blocker(self, cause: Waiting) -> Blocker:
         slots = cause.reason is WaitReason.DRAINING
         messages = self._delivered_to(cause.consumer) if slots or not cause.number else cause.number
         is_delayed = cause.reason is WaitReason.DELAYED
         until_us = (self.cursor.returned.next_due_us or self.log.time_us()) if is_delayed else 0
-        return Obstacle(cause.reason.value, self.log.shard_id, self._name(cause.consumer), messages, until_us)
+        return Blocker(cause.reason.value, self.log.shard_id, self._name(cause.consumer), messages, until_us)
 
-    def _unacknowledged(self) -> Iterator[Obstacle]:
+    def _unacknowledged(self) -> Iterator[Blocker]:
         """Everything was delivered: the consumers that have something."""
         for consumer, attached in self.attached.items():
             if messages := self._delivered_to(consumer):
-                yield Obstacle(WaitReason.NOTHING_TO_READ.value, self.log.shard_id, attached.name, messages)
+                yield Blocker(WaitReason.NOTHING_TO_READ.value, self.log.shard_id, attached.name, messages)
 
     def _delivered_to(self, consumer: int | None) -> int:
         """Messages that it got and has not acknowledged; None: all that are not acknowledged."""

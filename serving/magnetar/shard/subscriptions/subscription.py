@@ -29,13 +29,13 @@ from magnetar.metadata.model.records import (
     SubscriptionType,
     TopicRecord,
 )
-from magnetar.node.rpc import Refused, invalid_argument, unavailable
+from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.dispatch.dispatcher import Activated, CaughtUp, Deactivated, Deliver, EndReached, Notice
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
-from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, CreditRefused
+from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, InvalidCredit
 from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
 from magnetar.shard.dispatch.queue import QueueDispatch
-from magnetar.shard.dispatch.redelivery import GivenBack, ReturnCause, ReturnedMessages
+from magnetar.shard.dispatch.redelivery import GivenBack, RedeliveryQueue, ReturnCause
 from magnetar.shard.dispatch.slot_assignment import CONSUMERS_MAX
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.subscriptions.assignment_task import AssignmentTask, SharingPort
@@ -48,7 +48,7 @@ from magnetar.v1 import common_pb2
 CONSUMERS_PER_SUBSCRIPTION_MAX = 10_000
 """In one shard, including those on standby."""
 
-REUNION_S = 1.0
+RECONNECT_GRACE_S = 1.0
 """How long a queue keeps what a lost consumer had, so that it can go on after a broken connection."""
 
 UNITED_AFTER_S = 30.0
@@ -69,7 +69,7 @@ class ConsumerPort(SharingPort, Protocol):
 
     @property
     def full(self) -> bool:
-        """Its outgoing buffer is full: nothing is delivered until `Subscription.has_room`."""
+        """Its outgoing buffer is full: nothing is delivered until `Subscription.has_capacity`."""
 
     def deliver(self, delivery: Deliver) -> None: ...
     def caught_up(self, offset: int) -> None: ...
@@ -77,7 +77,7 @@ class ConsumerPort(SharingPort, Protocol):
     def deactivated(self) -> None: ...
     def end_of_shard(self, offset: int, seeks: int) -> None: ...
     def sought(self, cursor_epoch: int, seeks: int, positions: int) -> None: ...
-    def end(self, refused: Refused) -> None: ...
+    def end(self, refused: RpcError) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +151,7 @@ class Subscription:
             self._assignment = AssignmentTask(shard_log, self._cursor, self._ports, lambda: self._task.wake())
             self._core = self._assignment.core
         self._task = DispatchTask(shard_log, self._core, self._carry_out, self._trimmed, self._pass, self.close, name)
-        self._returned = ReturnedMessages(
+        self._returned = RedeliveryQueue(
             shard_log,
             name,
             self._task,
@@ -271,8 +271,8 @@ class Subscription:
     def detach(self, port: ConsumerPort, taken: Sequence[Range] | None = None) -> None:
         """Its unacknowledged messages go to others. Does nothing if it is not attached.
 
-        `taken`: which of them its user got, and thus count as delivered. None: its connection broke. It has REUNION_S
-        to attach again and go on; after that, all count.
+        `taken`: which of them its user got, and thus count as delivered. None: its connection broke. It has
+        RECONNECT_GRACE_S to attach again and go on; after that, all count.
         """
         consumer = self._ids.pop(port, None)
         if consumer is None:
@@ -284,7 +284,7 @@ class Subscription:
             core.detach(consumer)
         elif taken is None and port.name and core.consumers[consumer].pending:
             core.lose(consumer)
-            timer = asyncio.get_running_loop().call_later(REUNION_S, self._give_up, port.name)
+            timer = asyncio.get_running_loop().call_later(RECONNECT_GRACE_S, self._give_up, port.name)
             self._lost[port.name] = LostConsumer(consumer, port.opening, timer)
         else:
             self._remove(core, consumer, taken)
@@ -321,7 +321,7 @@ class Subscription:
         """Raises Refused(INVALID_ARGUMENT)."""
         try:
             self._core.credit(self._ids[port], messages, size_bytes)
-        except CreditRefused as error:
+        except InvalidCredit as error:
             raise invalid_argument(str(error)) from None
         self._task.wake()
 
@@ -330,12 +330,12 @@ class Subscription:
         self._core.stop(self._ids[port])
         self._task.wake()
 
-    def has_room(self, port: ConsumerPort, room: bool) -> None:
+    def has_capacity(self, port: ConsumerPort, capacity: bool) -> None:
         """Its buffer became full, or has room again."""
         consumer = self._ids.get(port)
         if consumer is not None:
-            self._core.pause(consumer, not room)
-            if room and self._core.has_more(self._log.end_offset):
+            self._core.pause(consumer, not capacity)
+            if capacity and self._core.has_more(self._log.end_offset):
                 self._task.wake()
 
     def ack(
@@ -581,17 +581,17 @@ class Subscription:
         return isinstance(self._core, StreamDispatch | KeyOrderedDispatch)
 
     @property
-    def is_barred(self) -> bool:
+    def is_blocked(self) -> bool:
         """Its consumers wait until ancestors of the shard are drained."""
         return bool(self.consumers) and self._holds_back()
 
     def _holds_back(self) -> bool:
         """Consumers wait for ancestors: for a stream, none of them has followed."""
-        return self._core.is_barred and (not isinstance(self._core, StreamDispatch) or self._core.active is None)
+        return self._core.is_blocked and (not isinstance(self._core, StreamDispatch) or self._core.active is None)
 
     # --- end ---
 
-    def close(self, refused: Refused) -> None:
+    def close(self, refused: RpcError) -> None:
         """Ends every consumer with this error: the shard was released, or the subscription deleted."""
         self._task.stop()
         if self._lineage is not None:
@@ -748,5 +748,5 @@ async def offset_of(shard_log: ManagedLog, position: StartPosition) -> int:
     return await shard_log.offset_at(position.time_us)
 
 
-def _busy(message: str) -> Refused:
-    return Refused(common_pb2.ERROR_REASON_CONSUMER_BUSY, message)
+def _busy(message: str) -> RpcError:
+    return RpcError(common_pb2.ERROR_REASON_CONSUMER_BUSY, message)

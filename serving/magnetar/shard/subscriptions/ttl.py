@@ -12,8 +12,8 @@ from contextlib import suppress
 
 from magnetar.managed_log.errors import ReadFailed
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.segments.retention import KeepingRules
-from magnetar.shard.metrics import KeepingMetrics
+from magnetar.managed_log.segments.retention import RetentionRules
+from magnetar.shard.metrics import RetentionMetrics
 from magnetar.shard.subscriptions.subscription import Subscription
 
 
@@ -25,7 +25,7 @@ class Expiry:
     """
 
     def __init__(
-        self, shard_log: ManagedLog, subscriptions: Mapping[str, Subscription], metrics: KeepingMetrics
+        self, shard_log: ManagedLog, subscriptions: Mapping[str, Subscription], metrics: RetentionMetrics
     ) -> None:
         self._log = shard_log
         self._subscriptions = subscriptions
@@ -45,7 +45,7 @@ class Expiry:
             return self.pass_below(await self._log.offset_at(before_us), rules, spares_pending=True)
         return set()
 
-    def pass_below(self, offset: int, rules: KeepingRules, *, spares_pending: bool) -> set[str]:
+    def pass_below(self, offset: int, rules: RetentionRules, *, spares_pending: bool) -> set[str]:
         """Acknowledges what is below the offset for every subscription. Returns those that lost messages.
 
         `rules`: from which the offset follows. If the policy has changed since, nothing is lost.
