@@ -23,7 +23,8 @@ from magnetar.metadata.backends.etcd_channel import STATUS, Connection, NoRespon
 from magnetar.metadata.backends.etcd_codec import StoreIdentity
 from magnetar.node.rpc import RpcError
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
-from magnetar.rpc.channel import error_metadata, error_of, is_cancelled, open_channel
+from magnetar.rpc.channel import error_metadata, error_of, open_channel
+from magnetar.runtime.tasks import is_cancelled
 from magnetar.v1 import admin_pb2, common_pb2
 from testing.proxy import assert_unused, named_proxy
 

@@ -8,7 +8,6 @@ other way.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -50,6 +49,7 @@ from magnetar.node.registration import IdInUse, Registration
 from magnetar.node.server import InternalPort, PortCertificate, serve
 from magnetar.node.settings import BookieSettings
 from magnetar.rpc.version import VERSION
+from magnetar.runtime.clock import wall_clock_us
 from magnetar.v1 import bookie_pb2 as pb
 
 DISK_CHECK_S = 2.0
@@ -150,7 +150,7 @@ class Bookie:
         certificate: PortCertificate | None = None,
         http_address: str = "",
         gauge: DiskGauge | None = None,
-        now_us: Callable[[], int] = lambda: time.time_ns() // 1000,
+        now_us: Callable[[], int] = wall_clock_us,
         die: Callable[[str], object] = die,
         crash: Callable[[str], object] = crash,
         open_store: OpenStore = RocksEntryStore.open,

@@ -23,6 +23,7 @@ from magnetar.ledger.transport.bookie_rpc import (
     ReadGroup,
     ReadResult,
 )
+from magnetar.runtime.tasks import TaskSet
 from magnetar.wire.envelope import DamagedEnvelope, Envelope, verify
 
 GROUP_ENTRY_BYTES_MAX = 8 << 20
@@ -55,7 +56,7 @@ class BookieHandlers:
         self._commits = commits
         self._reads = reads
         self._is_incomplete = is_incomplete
-        self._calls: set[asyncio.Task[None]] = set()
+        self._calls = TaskSet()
 
     def add_all(self, groups: Sequence[AddGroup]) -> PendingResult[list[AddResult]]:
         """Completes after the fsync that covers their entries, with a result for each group; some may be refused."""
@@ -126,9 +127,7 @@ class BookieHandlers:
             work.close()
             return _answered(unknown("too many calls are running"))
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        task = asyncio.create_task(_fill(future, work, unknown))
-        self._calls.add(task)
-        task.add_done_callback(self._calls.discard)
+        self._calls.spawn(_fill(future, work, unknown))
         return future
 
 

@@ -5,7 +5,6 @@ The elected auditor's process also runs the rebalancing operations of bookies.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Collection
 
 from prometheus_client import CollectorRegistry
@@ -19,6 +18,7 @@ from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.rebalance.operations_task import OperationsTask
 from magnetar.repair.replicator import Replicator
 from magnetar.repair.scrub import Scrubber
+from magnetar.runtime.clock import wall_clock_us
 
 
 class RepairWorkers:
@@ -41,7 +41,7 @@ class RepairWorkers:
         note_gaps: Callable[[], Awaitable[bool]],
         displaced: Callable[[], Collection[int]] = tuple,
         found_elsewhere: Callable[[int], object] = lambda _: None,
-        now_us: Callable[[], int] = lambda: time.time_ns() // 1000,
+        now_us: Callable[[], int] = wall_clock_us,
     ) -> None:
         metrics = RepairMetrics.of(registry)
         self.replicator = Replicator(bookie_id, local, bookies, store, keyspace, metrics, now_us=now_us)

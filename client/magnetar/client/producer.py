@@ -10,7 +10,6 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-import time
 from array import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -56,6 +55,7 @@ from magnetar.client.errors import (
 from magnetar.client.message import to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.client.schema import Value
+from magnetar.runtime.clock import wall_clock_us
 from magnetar.wire import names
 from magnetar.wire.batch import FOR_SUBSCRIPTION
 from magnetar.wire.compression import Codec
@@ -334,7 +334,7 @@ class Producer(OnlyAsync):
         if deliver_at is not None or deliver_after is not None:
             due_us = due_time_us(deliver_at, deliver_after)
             # A message with a sequence may be sent again after its time, and must be recognised in the schedule.
-            if due_us > time.time_ns() // 1000 or sequence is not None:
+            if due_us > wall_clock_us() or sequence is not None:
                 self._raise_failure()
                 if sequence is not None:
                     _check_sequence(sequence)

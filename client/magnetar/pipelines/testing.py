@@ -10,7 +10,6 @@ def test_a_thousand_clicks_are_suspicious():
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeAlias
 
@@ -20,6 +19,7 @@ from magnetar.pipelines._model.functions import InputRow, to_json
 from magnetar.pipelines._state.outbox import is_sink
 from magnetar.pipelines._tools.dry_run import DryRun
 from magnetar.pipelines.pipeline import SAMPLE_ROWS, Pipeline
+from magnetar.runtime.clock import wall_clock_us
 from magnetar.wire.names import TopicName
 
 __all__ = ["run"]
@@ -61,7 +61,7 @@ def run(pipeline: Pipeline, rows: Mapping[str, Iterable[Row] | Mapping[str, Row]
 
 
 def _row(topic: str, number: int, key: str | None, columns: Row) -> InputRow:
-    now_us = time.time_ns() // 1000
+    now_us = wall_clock_us()
     place = f"topic=`{topic}` row=`{number}`"
     if not isinstance(columns, Mapping):
         raise InvalidArgument(f"a row is a dict, not {type(columns).__name__}: {place}")

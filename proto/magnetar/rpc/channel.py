@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias
 
@@ -109,13 +108,3 @@ def other_protocol(failed: grpc.aio.AioRpcError) -> str:
     # With TLS it has to choose HTTP/2 in the handshake, by ALPN.
     is_other = "Failed parsing HTTP/2" in details or "missing selected ALPN" in details
     return "another protocol" if is_other else ""
-
-
-def is_cancelled() -> bool:
-    """Whether a CancelledError from a call means that the current task was cancelled.
-
-    grpc.aio raises it as well when only the call was, for example because its channel was closed: then the call failed,
-    and its task goes on.
-    """
-    task = asyncio.current_task()
-    return task is None or task.cancelling() > 0

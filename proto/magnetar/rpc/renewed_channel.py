@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from magnetar.rpc.channel import CHANNEL_OPTIONS, Channel, ChannelTls, Options, open_channel
+from magnetar.runtime.tasks import TaskSet
 
 
 class RenewedChannel:
@@ -28,7 +29,7 @@ class RenewedChannel:
         self._channel: Channel = open_channel(address, options, self._used)
         self._calls: Counter[Channel] = Counter()
         """How many calls go on in each channel."""
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing = TaskSet()
 
     def unary_unary(self, method: str) -> Any:
         return partial(self._begin, "unary_unary", method)
@@ -63,6 +64,4 @@ class RenewedChannel:
         if self._calls[channel] == 0:
             del self._calls[channel]
             if channel is not self._channel:
-                closing = asyncio.create_task(channel.close(), name=f"close the old connection to {self._address}")
-                self._closing.add(closing)
-                closing.add_done_callback(self._closing.discard)
+                self._closing.spawn(channel.close(), name=f"close the old connection to {self._address}")

@@ -1,1 +1,1 @@
-"""Small mechanisms that clients and servers share, such as the retry delays in `backoff.py`."""
+"""Small mechanisms that clients and servers share: retry delays, background tasks, the clock and durable files."""

@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol, Self
@@ -82,6 +81,7 @@ from magnetar.placement.transfer.hand_off import stop_s_for
 from magnetar.placement.transfer.hand_off_task import HandOffTask
 from magnetar.placement.transfer.incoming import ExpectedShards
 from magnetar.rpc.version import VERSION
+from magnetar.runtime.clock import wall_clock_us
 from magnetar.schema_registry.registry import SchemaRegistry
 from magnetar.shard.consume import consume
 from magnetar.shard.metrics import BrokerMetrics
@@ -97,10 +97,6 @@ REPLACED_INTERVAL_S = 2.0
 STOP_GRACE_S = 0.5
 
 log = structlog.get_logger("magnetar.broker")
-
-
-def system_time_us() -> int:
-    return time.time_ns() // 1_000
 
 
 class ProtocolHandler(Protocol):
@@ -132,7 +128,7 @@ class Broker:
         bookies: Bookies,
         *,
         registry: CollectorRegistry | None = None,
-        now_us: Callable[[], int] = system_time_us,
+        now_us: Callable[[], int] = wall_clock_us,
         rng: random.Random | None = None,
         serve: Serve = serve,
         peers: Peers | None = None,

@@ -31,6 +31,7 @@ from magnetar.metadata.model.keyspace import COUNTER_LEDGER
 from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, LedgerState, Owner, ShardRecord
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.metadata.txns.shards import ShardTxn
+from magnetar.runtime.tasks import is_cancelled
 
 log = structlog.get_logger(__name__)
 
@@ -139,7 +140,7 @@ class OwnedShard:
             try:
                 return await asyncio.shield(change)
             except asyncio.CancelledError:
-                if change.cancelled() and not _is_cancelled():
+                if change.cancelled() and not is_cancelled():
                     self.check_served()
                 raise
 
@@ -432,9 +433,3 @@ class OwnedShard:
         self._tasks.discard(task)
         if not task.cancelled():
             task.exception()  # retrieved here, too: a caller that was cancelled does not await it
-
-
-def _is_cancelled() -> bool:
-    """The running task itself was cancelled, not only what it waits for."""
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0

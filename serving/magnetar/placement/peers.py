@@ -13,7 +13,8 @@ from google.protobuf.message import DecodeError, Message
 
 from magnetar.catalog.errors import RETRY_AFTER_MS
 from magnetar.node.rpc import RpcError, as_registered, unavailable
-from magnetar.rpc.channel import Channel, error_of, is_cancelled, open_channel
+from magnetar.rpc.channel import Channel, error_of, open_channel
+from magnetar.runtime.tasks import is_cancelled
 from magnetar.v1 import admin_pb2, common_pb2
 
 ADMIN_SERVICE = f"/{admin_pb2.DESCRIPTOR.services_by_name['AdminService'].full_name}/"

@@ -15,6 +15,7 @@ from magnetar.metadata.store import MetadataStore
 from magnetar.node.lifecycle import Stack
 from magnetar.rpc.channel import ChannelTls
 from magnetar.rpc.renewed_channel import RenewedChannel
+from magnetar.runtime.tasks import TaskSet
 
 
 async def bookie_directory(
@@ -38,7 +39,7 @@ class Connections:
     def __init__(self, cluster: str, tls: Callable[[], ChannelTls] | None = None) -> None:
         self._cluster = cluster
         self._tls = tls
-        self._endings: set[asyncio.Task[None]] = set()
+        self._endings = TaskSet()
 
     def connect(self, registration: BookieRegistration) -> BookieRpc:
         bookie_id, encrypted = registration.bookie_id, registration.internal_address
@@ -48,9 +49,7 @@ class Connections:
 
     def disconnect(self, connection: BookieRpc) -> None:
         assert isinstance(connection, GrpcBookie)
-        ending = asyncio.create_task(connection.close(), name=f"end connection to {connection.bookie_id}")
-        self._endings.add(ending)
-        ending.add_done_callback(self._endings.discard)
+        self._endings.spawn(connection.close(), name=f"end connection to {connection.bookie_id}")
 
     async def close(self) -> None:
         """Returns when all disconnected ones are closed."""

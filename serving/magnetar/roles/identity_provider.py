@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import suppress
 
 from prometheus_client import CollectorRegistry
@@ -12,6 +11,7 @@ from magnetar.node.authorization import Authenticate
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BrokerSettings
 from magnetar.roles.process import RoleError
+from magnetar.runtime.clock import wall_clock_us
 
 
 async def identity_provider(settings: BrokerSettings, registry: CollectorRegistry, parts: Stack) -> Authenticate | None:
@@ -26,7 +26,7 @@ async def identity_provider(settings: BrokerSettings, registry: CollectorRegistr
     from magnetar.node.tokens_task import JwtTokens, KeysUnreadable
 
     rules = JwtRules(settings.jwt_issuer, settings.jwt_audience, settings.jwt_life_max_s)
-    tokens = JwtTokens(rules, settings.jwt_keys, registry, lambda: time.time_ns() // 1_000)
+    tokens = JwtTokens(rules, settings.jwt_keys, registry, wall_clock_us)
     if "://" not in settings.jwt_keys:
         try:
             await tokens.read()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import time
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,6 +17,7 @@ from magnetar.metadata.store import MetadataError
 from magnetar.node.settings import NAME_PATTERN
 from magnetar.node.telemetry import configure_logging
 from magnetar.rpc.version import VERSION
+from magnetar.runtime.clock import wall_clock_us
 
 __all__ = ["Backup", "BackupFailed", "back_up", "check", "restore"]
 
@@ -31,7 +31,7 @@ def back_up(file: Path, url: str, tls_dir: str, cluster: str) -> Backup:
 
     async def work(store: EtcdMetadata) -> Backup:
         name = cluster or await backup_task.only_cluster(store)
-        return await backup_task.back_up(store, name, file, version=VERSION, now_us=_now_us())
+        return await backup_task.back_up(store, name, file, version=VERSION, now_us=wall_clock_us())
 
     return _run(url, tls_dir, work)
 
@@ -46,7 +46,7 @@ def restore(file: Path, url: str, tls_dir: str, joined: Collection[str], *, dry_
     """Fills an empty store. `joined`: bookies that joined after the backup. Raises BackupFailed."""
 
     async def work(store: EtcdMetadata) -> Backup:
-        return await backup_task.restore(store, file, now_us=_now_us(), joined=joined, dry_run=dry_run)
+        return await backup_task.restore(store, file, now_us=wall_clock_us(), joined=joined, dry_run=dry_run)
 
     for name in joined:
         if not re.fullmatch(NAME_PATTERN, name):
@@ -82,7 +82,3 @@ def _refusals() -> Iterator[None]:
         raise BackupFailed(str(refused)) from None
     except OSError as error:
         raise BackupFailed(f"{(error.strerror or str(error)).lower()} file=`{error.filename}`") from None
-
-
-def _now_us() -> int:
-    return time.time_ns() // 1000

@@ -12,7 +12,6 @@ the next start grants its rights again.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -39,6 +38,7 @@ from magnetar.roles.certificates import (
     write_files,
 )
 from magnetar.roles.errors import StandaloneError
+from magnetar.runtime.clock import wall_clock_us
 
 TOKEN_FILE = "admin.token"
 CONTEXT_FILE = "client.toml"
@@ -106,7 +106,7 @@ class StandaloneSecurity:
 
     async def _enforce(self) -> None:
         permissions = frozenset({Action.ADMIN, Action.OPERATE})
-        grant = GrantRecord(f"token:{ADMIN}", ALL_TOPICS, permissions, granted_by=GIVER, granted_us=_now_us())
+        grant = GrantRecord(f"token:{ADMIN}", ALL_TOPICS, permissions, granted_by=GIVER, granted_us=wall_clock_us())
         key = self._keyspace.grant(grant.principal, grant.topics, grant.subscriptions)
         mode = Put(self._keyspace.access_mode(), encode_mode(AccessMode.ENFORCE))
         await self._store.txn([], [Put(key, encode_grant(grant)), mode])
@@ -115,7 +115,7 @@ class StandaloneSecurity:
         """Writes a new one if that in the file ends soon, or was revoked. The old one stays valid until it ends."""
         if await self._has_token():
             return
-        now_us = _now_us()
+        now_us = wall_clock_us()
         text, token = new_token(ADMIN, now_us + LIFE // timedelta(microseconds=1), GIVER, now_us)
         await self._store.txn([], [Put(self._keyspace.token(token.token_id), encode_token(token))])
         write_files(self._folder, {TOKEN_FILE: f"{text}\n".encode()})
@@ -129,7 +129,7 @@ class StandaloneSecurity:
         if given is None or found is None:
             return False
         token = decode_token(found.value)
-        ends_soon = token.expires_us - RENEWED_BEFORE // timedelta(microseconds=1) < _now_us()
+        ends_soon = token.expires_us - RENEWED_BEFORE // timedelta(microseconds=1) < wall_clock_us()
         return given.is_that_of(token) and not ends_soon
 
     def write_context(self, server: str) -> Path:
@@ -155,7 +155,3 @@ async def _end(task: asyncio.Task[None]) -> None:
     task.cancel()
     with suppress(asyncio.CancelledError):
         await task
-
-
-def _now_us() -> int:
-    return time.time_ns() // 1000

@@ -27,6 +27,7 @@ from magnetar.metadata.model.levels import ELASTIC
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, malformed, parse
 from magnetar.rpc.wakeup import Wakeup
+from magnetar.runtime.tasks import TaskSet
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import NO_SEQUENCE, PRODUCER_ID_BYTES, LastStored, Verdict
@@ -195,7 +196,7 @@ class ProduceSession:
         self._broker = broker
         # None: closed by an error, and not yet closed by the client.
         self._producers: dict[int, OpenProducer | None] = {}
-        self._opening: set[asyncio.Task[None]] = set()
+        self._opening = TaskSet()
         self._wake = Wakeup()
         self._answered = Wakeup()
         self._written = Wakeup()
@@ -381,9 +382,7 @@ class ProduceSession:
         opening = self._broker.next_opening()
         producer = OpenProducer(self, handle, request.producer_id, request.epoch, opening)
         self._producers[handle] = producer
-        task = asyncio.create_task(self._open_at_shard(producer, request), name=f"open producer {handle}")
-        self._opening.add(task)
-        task.add_done_callback(self._opening.discard)
+        self._opening.spawn(self._open_at_shard(producer, request), name=f"open producer {handle}")
 
     def _check_permissions(self) -> None:
         """Ends the producers that the client may not have, after the answers that they wait for."""

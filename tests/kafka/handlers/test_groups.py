@@ -7,7 +7,6 @@ import asyncio
 import pytest
 from structlog.testing import capture_logs
 
-from magnetar.broker.broker import system_time_us
 from magnetar.catalog.errors import not_owner, operation_refused
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.kafka.groups import coordinator, group, group_shard
@@ -20,6 +19,7 @@ from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.ledger.client import LedgerOwnership
 from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.store import Delete
+from magnetar.runtime.clock import wall_clock_us
 from magnetar.shard import state_table
 from magnetar.wire.kafka.tables import MESSAGES
 from testing.broker_world import PATIENCE_S, eventually
@@ -270,7 +270,7 @@ async def test_a_new_coordinator_whose_clock_is_ahead_keeps_all_offsets(client, 
     assert await client.commit(5) == ErrorCode.NONE
     groups = await broker._kafka._coordinator.groups(GROUP)
     broker.served.release(groups.shard, "lost")
-    monkeypatch.setattr(broker._kafka._coordinator, "now_us", lambda: system_time_us() + 2 * group_shard.KEEP_US)
+    monkeypatch.setattr(broker._kafka._coordinator, "now_us", lambda: wall_clock_us() + 2 * group_shard.KEEP_US)
     assert await client.committed() == 5
 
 

@@ -14,7 +14,6 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from types import SimpleNamespace
 
 import pyarrow.parquet
 import pytest
@@ -499,8 +498,7 @@ async def test_rows_that_are_ahead_of_the_clock_are_reported_once_and_close_no_w
     async with client.producer("ahead-in") as producer:
         await producer.send_many([b'{"at": %d}' % (time.time() - ago_s) for ago_s in (20, 10)])
     with monkeypatch.context() as wrong:
-        clock = SimpleNamespace(**vars(time) | {"time_ns": lambda: time.time_ns() - behind_s * 10**9})
-        wrong.setattr(steps, "time", clock)
+        wrong.setattr(steps, "wall_clock_us", lambda: time.time_ns() // 1000 - behind_s * 10**6)
         await finish(client, pipeline, report=lines.append)
     assert len([line for line in lines if "ahead of this machine's clock" in line]) == 1
     assert (await describe_pipeline(client, "ahead")).event_time is None

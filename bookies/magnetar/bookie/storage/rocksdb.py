@@ -53,6 +53,7 @@ from magnetar.bookie.storage.entry_store import (
     encode_mark,
 )
 from magnetar.bookie.storage.io_priority import Flushes
+from magnetar.runtime.files import sync_directory
 from magnetar.wire.envelope import verify
 
 WAL_BYTES_MAX = 256 << 20
@@ -196,7 +197,7 @@ class RocksEntryStore:
         try:
             store = cls(_open_database(directory / "rocksdb", memory_bytes, side_file.number), side_file)
             for changed in (directory, directory.parent):
-                _sync_directory(changed)
+                sync_directory(changed)
             return store
         except BaseException:
             side_file.close()
@@ -424,7 +425,7 @@ class _SideFile:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         data = os.pread(descriptor, _SIDE.size, 0)
         if not data:
-            _sync_directory(path.parent)
+            sync_directory(path.parent)
         return cls(descriptor, cls._parse(data))
 
     @staticmethod
@@ -444,14 +445,6 @@ class _SideFile:
 
     def close(self) -> None:
         os.close(self._descriptor)
-
-
-def _sync_directory(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _open_database(path: Path, memory_bytes: int, side_number: int | None) -> _Opened:

@@ -32,6 +32,7 @@ from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
 from magnetar.client.errors import ClientClosed, InvalidArgument
 from magnetar.client.message import Message
 from magnetar.client.message_id import MessageId
+from magnetar.runtime.tasks import is_cancelled
 
 CONCURRENCY_MAX = 10_000
 GRACE_S_MAX = 86_400.0
@@ -301,12 +302,6 @@ class WorkerTask:
             self._topic_consumer.release([message for message, _ in self._tasks.values()])
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
-
-
-def is_cancelled() -> bool:
-    """The task that calls this was cancelled from outside."""
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
 
 
 @contextmanager

@@ -32,6 +32,7 @@ from magnetar.client._transport.rpc import ADMIN_SERVICE
 from magnetar.client.errors import AlreadyExists, ClusterUnavailable, MagnetarError, NotAuthorized, TopicNotFound
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.positions import EARLIEST, start_position
+from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import admin_pb2, metadata_pb2
 from magnetar.wire.compression import Codec
 from magnetar.wire.names import REDRIVE
@@ -84,7 +85,7 @@ class DeadLetters:
         self._layout: Layout | None = None
         self._unlisten: Callable[[], None] | None = None
         self._copies: dict[Attempt, Completion] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._at_once = asyncio.Semaphore(COPIES_AT_ONCE)
 
     async def open(self) -> None:
@@ -170,9 +171,7 @@ class DeadLetters:
             done = self._copies[attempt] = Completion()
             deliveries = batch.redelivery_count(index) + counted
             work = self._copy_and_acknowledge(source, batch, index, attempt, reason, deliveries, done)
-            task = asyncio.create_task(work, name=f"dead letter {attempt.shard}:{attempt.offset}")
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.spawn(work, name=f"dead letter {attempt.shard}:{attempt.offset}")
         return done
 
     async def _copy_and_acknowledge(

@@ -8,7 +8,6 @@ stored once like any other.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -27,6 +26,7 @@ from magnetar.client.errors import (
 )
 from magnetar.client.message import to_microseconds
 from magnetar.client.message_id import MessageId
+from magnetar.runtime.clock import wall_clock_us
 from magnetar.wire.names import DUE_PROPERTY, NAME_LENGTH_MAX, SCHEDULE_SUFFIX, schedule_of
 
 AHEAD_MAX = timedelta(days=366)
@@ -58,7 +58,7 @@ def due_time_us(deliver_at: datetime | None, deliver_after: timedelta | None) ->
     """Microseconds UTC. Raises InvalidArgument."""
     if deliver_at is not None and deliver_after is not None:
         raise InvalidArgument("deliver_at and deliver_after are two ways to say the same: pass one of them")
-    now_us = time.time_ns() // 1000
+    now_us = wall_clock_us()
     if deliver_at is not None:
         due_us = to_microseconds(deliver_at)
     elif isinstance(deliver_after, timedelta):

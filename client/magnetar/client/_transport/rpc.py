@@ -22,8 +22,9 @@ from magnetar.client._transport.broker_error import (
 from magnetar.client._transport.credentials import Credentials, TokenSource
 from magnetar.client._transport.tls import obstacle
 from magnetar.rpc.address import BROKER_PORT
-from magnetar.rpc.channel import Channel, error_of, is_cancelled, open_channel, other_protocol
+from magnetar.rpc.channel import Channel, error_of, open_channel, other_protocol
 from magnetar.rpc.version import VERSION
+from magnetar.runtime.tasks import is_cancelled
 from magnetar.v1 import common_pb2
 
 CLOSE_S_MAX = 1.0

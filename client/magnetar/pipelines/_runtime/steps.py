@@ -23,6 +23,7 @@ from magnetar.pipelines._state.outbox import add_results, dead_letter
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import COUNTS, PipelineState, StoredValues
 from magnetar.pipelines.pipeline import Pipeline
+from magnetar.runtime.clock import wall_clock_us
 
 if TYPE_CHECKING:
     from magnetar.pipelines._sql.queries import Queries
@@ -293,7 +294,7 @@ class StepsOfRun:
     def received(self, now_s: float) -> None:
         """All that was received when `layout` was called has been handled."""
         for step in self.queries.windows if self.queries else ():
-            step.marks.clock_us = time.time_ns() // 1000
+            step.marks.clock_us = wall_clock_us()
             for topic, shards in self._received.items():
                 for shard, one in shards.items():
                     step.received(topic, shard, at_end=one.at_end, finished=one.finished, now_s=now_s)

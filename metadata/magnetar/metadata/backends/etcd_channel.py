@@ -26,6 +26,7 @@ from magnetar.metadata.backends.etcd_endpoints import EndpointChoice
 from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX
 from magnetar.metadata.store import LeaseExpired, MetadataError, MetadataUnavailable
 from magnetar.rpc.channel import CONNECTION_OPTIONS, ChannelTls, Options, open_channel, other_protocol
+from magnetar.runtime.tasks import TaskSet
 
 RECEIVE_BYTES_MAX = 16 << 20
 """A key with its value, a page or a fragment of a watch has at most about 2 MiB, unless values grow between two
@@ -284,7 +285,7 @@ class EtcdChannel:
         self._reasons: dict[int, NoResponse] = {}
         self._connection: Connection | None = None
         self._changed = asyncio.Event()
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing = TaskSet()
         self._closed = False
         self._logged_refusal = ""
         self._keeper = asyncio.create_task(self._run(), name="metadata-connection")
@@ -472,9 +473,7 @@ class EtcdChannel:
             )
 
     def _close_connection(self, connection: Connection, grace_s: float) -> None:
-        closing = connection.disconnect(grace_s)
-        self._closing.add(closing)
-        closing.add_done_callback(self._closing.discard)
+        self._closing.track(connection.disconnect(grace_s))
 
 
 def _unavailable(connection: Connection, reason: Exception) -> MetadataUnavailable:

@@ -30,6 +30,7 @@ from magnetar.metadata.backends.disk_reserve import DiskReserve
 from magnetar.metadata.backends.leases import TICK_S, LeaseTable
 from magnetar.metadata.backends.sqlite_tables import Revision, Tables
 from magnetar.metadata.store import MetadataError, MetadataUnavailable
+from magnetar.runtime.files import sync_directory
 
 GROUP_REQUESTS_MAX = 256
 WAITING_REQUESTS_MAX = 10_000
@@ -277,7 +278,7 @@ class SqliteEngine:
                 f"path=`{self.path}` error=`{error}`"
             ) from error
         try:
-            _sync_directory(self.path.parent)
+            sync_directory(self.path.parent)
             tables.begin()
             if drop_leases:
                 tables.drop_leases()
@@ -434,12 +435,3 @@ def _lock(path: Path) -> int:
             f"cannot lock the metadata database: path=`{lock_path}` error=`{error.strerror}`"
         ) from error
     return descriptor
-
-
-def _sync_directory(directory: Path) -> None:
-    """Makes the database's name in its directory durable."""
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

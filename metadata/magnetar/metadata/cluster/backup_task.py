@@ -58,6 +58,7 @@ from magnetar.metadata.store import (
     absent,
     unchanged,
 )
+from magnetar.runtime.files import sync_directory
 
 GROUP_BYTES_MAX = TXN_BYTES_MAX // 2
 CLUSTERS_MAX = 100
@@ -143,7 +144,7 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
         if header is None:
             raise MetadataError(f"the cluster was deleted meanwhile cluster=`{cluster}`")
         unfinished.replace(file)
-        _sync_directory(file.parent)
+        sync_directory(file.parent)
     finally:
         with suppress(FileNotFoundError):
             unfinished.unlink()
@@ -328,12 +329,3 @@ def _opened(file: Path) -> Iterator[Iterator[bytes]]:
 
 def _size_bytes(file: Path) -> int:
     return file.stat().st_size
-
-
-def _sync_directory(directory: Path) -> None:
-    """The new name of a file in it is durable on return."""
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -10,6 +10,7 @@ import structlog
 
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import common_pb2
 
 Work = Callable[[], Awaitable[None]]
@@ -23,12 +24,10 @@ class BackgroundTasks:
     def __init__(self, broker_id: str, rng: random.Random) -> None:
         self._broker_id = broker_id
         self._rng = rng
-        self.tasks: set[asyncio.Task[None]] = set()
+        self.tasks = TaskSet()
 
     def spawn(self, work: Work, name: str) -> None:
-        task = asyncio.create_task(self.run(work, name), name=f"{self._broker_id} {name}")
-        self.tasks.add(task)
-        task.add_done_callback(self.tasks.discard)
+        self.tasks.spawn(self.run(work, name), name=f"{self._broker_id} {name}")
 
     def spawn_until_answered(self, work: Work, name: str) -> None:
         self.spawn(lambda: self.until_answered(work), name)

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from magnetar.broker.broker import system_time_us
 from magnetar.catalog.errors import RETRY_AFTER_MS
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.kafka.groups.group_shard import GroupShard
@@ -19,6 +18,7 @@ from magnetar.kafka.groups.member_budget import MemberBudget
 from magnetar.managed_log.errors import LogError
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.node.rpc import RpcError, unavailable
+from magnetar.runtime.clock import wall_clock_us
 from magnetar.v1 import common_pb2
 from magnetar.wire.slots import slot_of
 
@@ -46,7 +46,7 @@ class GroupsLoading(RpcError):
 class Coordinator:
     """See the module."""
 
-    def __init__(self, broker: Broker, now_us: Callable[[], int] = system_time_us) -> None:
+    def __init__(self, broker: Broker, now_us: Callable[[], int] = wall_clock_us) -> None:
         self._broker = broker
         self.namespace = broker.settings.kafka_namespace
         self.now_us = now_us

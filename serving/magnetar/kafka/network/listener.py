@@ -18,6 +18,7 @@ from magnetar.kafka.network.connection import ConnectionProtocol
 from magnetar.node.authorization import PortKind
 from magnetar.node.rpc import ListenError
 from magnetar.rpc.address import split_address
+from magnetar.runtime.tasks import TaskSet
 
 BACKLOG = 1024
 FIRST_BYTE_S = 30.0
@@ -57,7 +58,7 @@ class KafkaPort:
         self._links = links
         self._new_link = new_link
         self._context = context
-        self._connecting: set[asyncio.Task[None]] = set()
+        self._connecting = TaskSet()
         self._accepting: asyncio.Task[None] | None = None
         host, port = split_address(listen)
         try:
@@ -101,9 +102,7 @@ class KafkaPort:
                 log.warning("too many Kafka clients: another one is refused", connections=connections_max)
                 client.close()
                 continue
-            task = asyncio.create_task(self._connect(client), name="greet a Kafka client")
-            self._connecting.add(task)
-            task.add_done_callback(self._connecting.discard)
+            self._connecting.spawn(self._connect(client), name="greet a Kafka client")
 
     async def _connect(self, client: socket.socket) -> None:
         try:

@@ -47,6 +47,7 @@ from magnetar.placement.resharding.reshard import (
 from magnetar.placement.served_shards import CLOSE_ERRORS, CLOSE_S, Arrival, ServedShards
 from magnetar.placement.transfer.hand_off_task import HandOffTask
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.tasks import TaskSet
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.inherited import ParentProducers
 from magnetar.shard.producers.slot_sample import SlotSample
@@ -183,7 +184,7 @@ class ReshardTask:
         self._is_drained = is_drained
         self._open_again = open_again
         self._in_flight: dict[bytes, asyncio.Task[ReshardResult]] = {}
-        self._spreading: set[asyncio.Task[None]] = set()
+        self._spreading = TaskSet()
 
     async def stop(self) -> None:
         """Waits for the cuts under way. One whose outcome stays unknown is given up."""
@@ -380,9 +381,7 @@ class ReshardTask:
         self._metrics.cuts.done(kind, paused_s)
         facts = {"topic": prepared.order.topic, "reason": prepared.order.reason, "paused_s": round(paused_s, 4)}
         log.info("shards cut", shards=_ids(prepared.parents), children=prepared.child_ids, **facts)
-        spreading = asyncio.create_task(self._spread(prepared.child_ids), name="spread new shards")
-        self._spreading.add(spreading)
-        spreading.add_done_callback(self._spreading.discard)
+        self._spreading.spawn(self._spread(prepared.child_ids), name="spread new shards")
         return ReshardResult(done, paused_s)
 
     async def _cut(self, prepared: _Prepared, held: AsyncExitStack) -> tuple[Reshard, list[ShardTxn], int]:
