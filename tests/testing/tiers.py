@@ -31,6 +31,8 @@ FILES = {
         "cli/servers/test_roles.py",
         "cli/servers/test_standalone.py",
         "client/test_testing.py",
+        "cluster",  # Its conftest.py imports libraries of the dev extra.
+        "cluster/*",
         "compat/test_data_of_*",
         "compat/test_public_api.py",
         "console/routes/test_login.py",
@@ -57,7 +59,7 @@ FILES = {
         "simulation/test_seeds.py",
     ),
 }
-"""For each marker, the files in which all tests have it."""
+"""For each marker, the files and folders in which all tests have it."""
 
 FIXTURES = {
     "system": {"chromium", "few_inodes", "postgres", "released"},
@@ -81,7 +83,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    is_test = collection_path.name.startswith("test_")
+    is_test = collection_path.name.startswith("test_") or collection_path.is_dir()
     return True if config.getoption("tier") == "unit" and is_test and markers_of_file(collection_path) else None
 
 
