@@ -1,10 +1,12 @@
-"""Messages of a queue that wait too long in the buffer of a consumer go to others.
+"""Releases queue messages that wait too long in a consumer's buffer, so that other consumers can take them.
 
-A consumer buffers as many messages as it handles in a second. If its work becomes slow, they would wait for it while
-others are idle. So when one has waited for RETURNED_AFTER_S, all are given back, uncounted. Then the consumer stops
-prefetching: it asks only when its user waits for a message. So they do not circulate between busy consumers.
+A consumer buffers as many messages as it handles in a second. If it slows down, these messages would wait while other
+consumers are idle. Once a message has waited for RETURNED_AFTER_S, all buffered messages are therefore released, which
+does not count as a delivery attempt. The consumer then stops prefetching and requests messages only when the
+application waits for one, so that messages do not circulate between busy consumers.
 
-With key order there is no such watch: messages of a key that are given back could pass later ones on their way here.
+Key-ordered consumers have no such watch, because releasing messages could reorder them relative to later messages of
+the same key that are still in flight.
 """
 
 from __future__ import annotations
@@ -19,9 +21,12 @@ RETURNED_AFTER_S = 5.0
 
 
 class BufferWatch:
-    """`release` returns everything that is buffered; it does nothing if brokers cannot be asked to stop.
+    """Releases a consumer's buffered messages when the first of them has waited too long.
 
-    take_fetched   what a blocking consumer has fetched, and its user has not got
+    Args:
+        take_fetched: Removes and returns the messages that a blocking consumer has fetched but the application has not
+            received.
+        release: Releases all buffered messages. It does nothing if the brokers cannot be asked to stop delivering.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
-"""What a consumer of several topics has open: an `TopicConsumer` for each topic, behind the interface of one.
+"""Consumes several topics through the interface of a single `TopicConsumer`, with one `TopicConsumer` per topic.
 
-All of them put deliveries into one inbox, which lets topics take turns. A topic that fails is logged and left out;
-others go on. `topic_selection.py` decides which topics are read, and where they begin.
+All topics share one receive queue, which serves them round-robin. A topic that fails is logged and skipped, and the
+other topics continue. `topic_selection.py` decides which topics are read and where reading starts.
 """
 
 from __future__ import annotations
@@ -36,23 +36,23 @@ from magnetar.wire.topic_patterns import TopicPatterns, full_pattern, is_pattern
 
 TOPICS_MAX = 1_000
 SHARDS_MAX = 5_000
-"""Shards of all topics together. A stream to a broker has at most 10,000 handles."""
+"""Maximum number of shards across all topics. A stream to a broker has at most 10,000 handles."""
 
 OPENING_MAX = 100
-"""Topics that are opened at the same time."""
+"""Maximum number of topics that are opened concurrently."""
 
 TOPIC_BYTES_MIN = 128 << 10
-"""That each shard may buffer, however many there are."""
+"""Minimum buffer size of each shard, in bytes, regardless of the number of shards."""
 
 URGENT_S = 0.1
-"""How long other topics wait for a more urgent one whose broker has not reported that everything is delivered."""
+"""How long other topics wait for a higher-priority topic whose broker has not reported that it is caught up."""
 
 RETRY_S = 1.0
 NAMED_MAX = 3
-"""Topics that an error names."""
+"""Maximum number of topics listed in an error message."""
 
 LettersFor = Callable[[str], DeadLetters | None]
-"""Returns the dead letters of a topic. Raises InvalidArgument."""
+"""Returns the dead-letter producer for a topic. Raises InvalidArgument."""
 
 log = logging.getLogger("magnetar.client")
 
@@ -69,10 +69,14 @@ def consumer_of_topics(
     adapts: bool = False,
     **settings: Any,
 ) -> TopicConsumer:
-    """For one topic, or for a list or pattern. Raises InvalidArgument.
+    """Creates the consumer for a single topic, a list of topics or a pattern.
 
-    adapts    the consumer buffers as many messages as it handles
-    settings  of an `TopicConsumer`
+    Args:
+        adapts: Whether the consumer sizes its buffer by the rate at which it handles messages.
+        settings: Keyword arguments for `TopicConsumer`.
+
+    Raises:
+        InvalidArgument: The topics or settings are invalid.
     """
     several: Sequence[str] = topics if isinstance(topics, list | tuple) else [topics]  # type: ignore[list-item]
     if by_priority and len(several) < 2:
@@ -101,7 +105,10 @@ def _full(topic: str) -> str:
 
 
 class MultiTopicMember(TopicConsumer):
-    """One of several topics. Before it is open, it keeps its failures; then they go to the whole."""
+    """Consumes one topic of a multi-topic consumer.
+
+    Until the member is open, it keeps its failures to itself. After that, it forwards them to the multi-topic consumer.
+    """
 
     def __init__(self, whole: SeveralTopics, topic: str, start: metadata_pb2.StartPosition, *, create: bool) -> None:
         """Raises InvalidArgument."""
@@ -136,18 +143,18 @@ class MultiTopicMember(TopicConsumer):
         self.become_open()
 
     def become_open(self) -> None:
-        """Shards that are out of reach open later."""
+        """Marks the member as open. Shards that are unreachable are opened later."""
         self._is_open = True
         self._lifetime.over = None
         self.changed = self._whole.changed
         self.changed.set()
 
     async def stop(self) -> None:
-        self.buffer_watch = None  # It goes on for the others.
+        self.buffer_watch = None  # The watch keeps running for the other topics.
         await super().stop()
 
     def _report_passed(self) -> None:
-        """The whole does."""
+        """Does nothing: the multi-topic consumer reports the skipped messages of all topics."""
 
     def _bytes_for_each(self, shards: int) -> int:
         return max(TOPIC_BYTES_MIN, BUFFER_BYTES // (shards * self._whole.number))
@@ -184,10 +191,11 @@ class MultiTopicMember(TopicConsumer):
 
 
 class SeveralTopics(TopicConsumer):
-    """See the module's docstring.
+    """Presents the consumers of several topics as a single `TopicConsumer`.
 
-    parts   of the topics that are open or being opened
-    number  of topics that share the buffer
+    Attributes:
+        parts: The members for the topics that are open or being opened, by topic name.
+        number: The number of topics that share the buffer.
     """
 
     def __init__(
@@ -225,7 +233,7 @@ class SeveralTopics(TopicConsumer):
         self._shards: Counter[str] = Counter()
         """How many shards each topic had when it was opened."""
         self._last_failure: MagnetarError | None = None
-        """Why a topic was left out last."""
+        """The error that most recently caused a topic to be skipped."""
         for name in self._names:
             letters = letters_for(name)
             if letters is not None and letters.topic in self._names:
@@ -234,12 +242,13 @@ class SeveralTopics(TopicConsumer):
                     f"DeadLetter(topic=): topic=`{letters.topic}`"
                 )
 
-    # --- life ---
+    # --- lifecycle ---
 
     async def open(self, check: Callable[[Layout], None]) -> None:
-        """Open at the topics that are named, and at those that match, on return. Those of a pattern may be late.
+        """Opens the named topics and the topics that match a pattern. Matching topics may finish opening later.
 
-        Raises MagnetarError if a name cannot be read, or no broker reports which topics match.
+        Raises:
+            MagnetarError: A named topic cannot be read, or no broker reports which topics match.
         """
         watch = TopicWatch(self._cluster.brokers, self._topics, self.subscription, self._learned)
         self._in_background(self._watch(watch))
@@ -256,7 +265,7 @@ class SeveralTopics(TopicConsumer):
         while left := len(self._openings):
             await asyncio.wait(self._openings.values(), timeout=self._cluster.timeout_s)
             if len(self._openings) >= left:
-                break  # They are out of reach.
+                break  # The remaining topics are unreachable.
         if not self.parts:
             log.warning("no topic matches yet, waiting for the first one: topics=`%s`", self.topic)
         self._report_passed()
@@ -284,7 +293,7 @@ class SeveralTopics(TopicConsumer):
                 self.request_failed(error)
                 self._listed.set()
 
-    # --- topics that come and go ---
+    # --- adding and removing topics ---
 
     def _learned(self, response: broker_pb2.WatchTopicsResponse, has_all: bool) -> None:
         if self.stopped.is_set():
@@ -320,7 +329,7 @@ class SeveralTopics(TopicConsumer):
 
     def _opened_topic(self, topic: str, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
-            task.exception()  # Marks it as seen: only the first one is raised.
+            task.exception()  # Marks the exception as retrieved: only the first failure is raised.
         if self._openings.get(topic) is task:
             del self._openings[topic]
         self._fail_without_topics()
@@ -341,7 +350,8 @@ class SeveralTopics(TopicConsumer):
                 try:
                     return await self._open_part(part)
                 except (RetriableError, TopicNotFound) as error:
-                    # A broker may read an old state: if the topic is deleted, that is reported, and ends this.
+                    # The broker may have stale metadata. If the topic really was deleted, the topic watch reports the
+                    # deletion, which cancels this task.
                     log.warning("a topic is out of reach, and others go on: topic=`%s` error=`%s`", topic, error)
                     if part.fetchers:
                         return part.become_open()
@@ -387,7 +397,7 @@ class SeveralTopics(TopicConsumer):
         self._last_failure = error
 
     def _fail_without_topics(self) -> None:
-        """A list of names has nothing to wait for when all have failed. A pattern has."""
+        """Fails the consumer if it has only named topics and all of them have failed. A pattern may still match."""
         has_topics = self.parts or self._openings or len(self._names) < len(self._topics)
         if self._last_failure is not None and not has_topics and self._lifetime.over is None:
             self.fetcher_failed(self._last_failure)
@@ -413,12 +423,15 @@ class SeveralTopics(TopicConsumer):
     # --- priorities ---
 
     def restart_wait(self, topic: str) -> None:
-        """The topic has delivered something."""
+        """Records that the topic has delivered messages, which restarts the wait of lower-priority topics."""
         if (wait := self._waits.get(topic)) is not None:
             wait.delivered(asyncio.get_running_loop().time())
 
     def _has_to_wait(self, rank: int) -> bool:
-        """A more urgent topic may have messages that are not here yet: its buffer holds only some of them."""
+        """Returns whether this rank must wait because a higher-priority topic may have messages that have not arrived.
+
+        The buffer holds only part of a topic's backlog.
+        """
         loop = asyncio.get_running_loop()
         until = now = loop.time()
         for topic, part in self.parts.items():
@@ -448,7 +461,10 @@ class SeveralTopics(TopicConsumer):
         return list(self.parts.values())
 
     def prefetch_for_each(self) -> int | None:
-        """A fixed number of messages is shared by all topics. A consumer that adapts buffers what it can handle."""
+        """Returns the prefetch limit of each topic.
+
+        A fixed limit is divided among the topics. An adaptive consumer buffers as many messages as it can handle.
+        """
         if self._prefetch is None or self._adapts:
             return self._prefetch
         return max(1, self._prefetch // self.number)
@@ -466,7 +482,7 @@ class SeveralTopics(TopicConsumer):
 
 
 async def _all_done(tasks: Sequence[asyncio.Task[None]]) -> None:
-    """Raises the first failure."""
+    """Waits for all tasks, and raises the first failure as soon as it occurs."""
     if tasks:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
     for task in tasks:

@@ -1,7 +1,10 @@
-"""Deliveries of several topics that the user has not received. Pure.
+"""The receive queue of a multi-topic consumer.
 
-Topics take turns, one delivery each. With ranks, those of the lowest rank come first, also before messages of others
-that were prepared for the user. The others wait while more of a lower rank is on its way.
+Topics are served round-robin, one batch at a time. If topics have ranks, batches of the lowest rank come first, even
+before messages of other topics that were already prepared for the application. Other topics also wait while more
+batches of a lower rank are expected.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -14,8 +17,11 @@ from magnetar.client.message import Message, MessageBatch
 
 
 class TopicRotation:
-    """Deliveries by rank and topic, used as the queue of an `ReceiveQueue`. `last_rank`: of the one that was taken
-    last."""
+    """Holds batches by rank and topic. It serves as the underlying queue of a `ReceiveQueue`.
+
+    Attributes:
+        last_rank: The rank of the batch that was taken last.
+    """
 
     __slots__ = ("_by_rank", "_ranks", "last_rank")
 
@@ -36,7 +42,7 @@ class TopicRotation:
 
     @property
     def first_rank(self) -> int:
-        """That of the delivery that is taken next. Use it only if there is one."""
+        """The rank of the next batch. The queue must not be empty."""
         return min(self._by_rank)
 
     def append(self, batch: MessageBatch) -> None:
@@ -63,9 +69,12 @@ class TopicRotation:
 
 
 class MultiTopicQueue(ReceiveQueue):
-    """ranks         of topics; others have 0
-    take_fetched  as that of an `TopicConsumer`
-    has_to_wait   whether deliveries of this rank stay here for now; then the inbox `is_waiting`
+    """A receive queue that serves topics by rank, and round-robin within a rank.
+
+    Args:
+        ranks: The rank of each topic. Topics that are not listed have rank 0.
+        take_fetched: The same as `TopicConsumer.take_fetched`.
+        has_to_wait: Returns whether batches of a rank must stay queued for now, in which case `is_waiting` is set.
     """
 
     __slots__ = ("_has_to_wait", "_ranks", "_take_fetched", "_turns")

@@ -1,8 +1,11 @@
-"""How long the other topics of a consumer wait for a more urgent one. Pure.
+"""Limits how long a consumer's other topics wait for a higher-priority topic.
 
-The broker reports when it has delivered everything, but not while it has messages that only other consumers can get. So
-each wait ends after a time. And as an urgent topic may deliver single messages more often than that, the sum of the
-waits is limited, too: then the others go on without waiting for as long.
+The broker reports when it has delivered everything, but not while it holds messages that only other consumers can
+receive. Each wait therefore has a timeout. Because a high-priority topic may deliver single messages at intervals
+shorter than that timeout, the total waiting time is limited too. Once that limit is reached, the other topics continue
+without waiting for the same length of time.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -10,11 +13,15 @@ from __future__ import annotations
 from math import inf
 
 WAITS_MAX = 10
-"""The limit of the sum, in full waits."""
+"""The limit on the total waiting time, as a multiple of one full wait."""
 
 
 class UrgentWait:
-    """For one topic, from a time at which its broker may have more. `wait_s`: the limit for each delivery."""
+    """Tracks the wait for one high-priority topic while its broker may have more messages.
+
+    Args:
+        wait_s: The longest wait for each delivery.
+    """
 
     def __init__(self, wait_s: float) -> None:
         self._wait_s = wait_s
@@ -23,7 +30,7 @@ class UrgentWait:
         self._paused_until = -inf
 
     def until(self, now: float) -> float:
-        """Another topic is next. Returns the time until which it waits."""
+        """Returns the time until which another topic, whose batch is next, must wait."""
         if now < self._paused_until:
             return now
         if self._began is None:
@@ -31,7 +38,7 @@ class UrgentWait:
         return self._began + self._wait_s
 
     def delivered(self, now: float) -> None:
-        """The urgent topic has delivered something: the next wait has its whole time."""
+        """Records a delivery from the high-priority topic, so that the next wait gets its full timeout."""
         if self._began is None:
             return
         self._waited_s += min(now - self._began, self._wait_s)

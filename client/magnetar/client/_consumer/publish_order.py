@@ -1,7 +1,10 @@
-"""Deliveries of several shards in the order of their publish times. Pure.
+"""Merges the batches of several shards in the order of their publish times.
 
-Each shard delivers its own messages in this order. So the oldest of all is at hand when each shard has delivered
-something or is known to have nothing more. Until then the user gets nothing, unless a shard stays silent for too long.
+Each shard delivers its own messages in that order. The oldest message overall is therefore known once every shard has
+either delivered something or is known to have nothing more. Until then the application receives nothing, unless a shard
+stays silent for too long.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -14,11 +17,14 @@ from magnetar.client.message import MessageBatch
 
 
 class PublishOrder:
-    """Used as the queue of an `ReceiveQueue`: empty while it waits for a shard.
+    """The underlying queue of an `OrderedReceiveQueue`. It appears empty while it waits for a shard.
 
-    awaited      returns the shards that may have more messages, as far as known
-    silent       shards that are not waited for before they have delivered something
-    waits_until  when the shards that it waits for are passed over, in the loop's time; None: it does not wait
+    Args:
+        awaited: Returns the shards that may have more messages, as far as the client knows.
+
+    Attributes:
+        silent: The shards that the queue does not wait for until they deliver again.
+        waits_until: The event loop time at which the awaited shards are skipped, or None if the queue is not waiting.
     """
 
     __slots__ = ("_awaited", "_by_shard", "silent", "waits_until")
@@ -34,11 +40,11 @@ class PublishOrder:
             self.append(batch)
 
     def missing(self) -> set[int]:
-        """Shards that others wait for."""
+        """Returns the shards that the queued batches of other shards are waiting for."""
         return set(self._awaited()) - self._by_shard.keys() - self.silent if self._by_shard else set()
 
     def pass_over(self, shards: Iterable[int]) -> None:
-        """These shards were silent for too long."""
+        """Stops waiting for these shards, which were silent for too long."""
         self.silent.update(shards)
         self.waits_until = None
 
@@ -67,7 +73,7 @@ class PublishOrder:
 
 
 class OrderedReceiveQueue(ReceiveQueue):
-    """See the module's docstring."""
+    """A receive queue that returns the batches of all shards in the order of their publish times."""
 
     __slots__ = ("_awaited", "order")
 

@@ -1,4 +1,4 @@
-"""What a reader has open that gets the messages of all shards by their publish times."""
+"""The topic consumer of a reader that receives the messages of all shards in publish-time order."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from magnetar.client._consumer.topic_consumer import TopicConsumer
 from magnetar.client._fetcher.shard_fetcher import ReaderFetcher, ShardFetcher
 
 SILENT_S = 1.0
-"""For a shard that may have more messages, while others wait for it. Its broker may be out of reach."""
+"""How long other shards wait for a shard that may have more messages. Its broker may be unreachable."""
 
 
 class OrderedTopicConsumer(TopicConsumer):
-    """See the module's docstring."""
+    """A topic consumer that merges shards by publish time and skips shards that stay silent for SILENT_S."""
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         self._ordered = OrderedReceiveQueue(self._awaited)

@@ -1,7 +1,9 @@
-"""Deliveries that the user has not received. Pure.
+"""The receive queue, which holds delivered messages until the application receives them.
 
-Deliveries stay batches; `Message` objects are created a chunk at a time, when the user asks for messages. Deliveries
-from before a seek are dropped.
+Messages are stored as batches. `Message` objects are created one chunk at a time, when the application asks for
+messages. Batches that were delivered before a seek are dropped.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,16 +19,19 @@ from magnetar.client.errors import MagnetarError
 from magnetar.client.message import BatchSource, Message, MessageBatch
 
 CHUNK_MESSAGES = 256
-"""Message objects that are created at once."""
+"""The number of `Message` objects that are created at once."""
 
 
 def chunk_for(prefetch: int) -> int:
-    """Messages of a chunk count as taken when it is created. Small chunks keep the buffer near `prefetch`."""
+    """Returns the chunk size for a prefetch limit.
+
+    Messages count as taken as soon as their chunk is created, so small chunks keep the buffer close to `prefetch`.
+    """
     return max(1, min(CHUNK_MESSAGES, prefetch // 4))
 
 
 class BatchQueue(Protocol):
-    """As a deque."""
+    """The part of the `deque` interface that a receive queue uses."""
 
     def __len__(self) -> int: ...
     def __iter__(self) -> Iterator[MessageBatch]: ...
@@ -36,9 +41,13 @@ class BatchQueue(Protocol):
 
 
 class ReceiveQueue:
-    """messages     the next message objects: take from it, and call `load` when it is empty. It is emptied before
-                 it is replaced, so an iterator over it never gives a message that was dropped
-    has_schemas  whether the values of a batch can be decoded now; else it stays here, and `is_waiting`
+    """Buffers delivered batches and turns them into `Message` objects on demand.
+
+    Attributes:
+        messages: The next message objects. Callers take from this iterator and call `load` when it is exhausted. It is
+            emptied before it is replaced, so an old reference to it never yields a dropped message.
+        has_schemas: Returns whether the values of a batch can be decoded now. If not, the batch stays queued and
+            `is_waiting` is set.
     """
 
     __slots__ = ("_at", "_current", "_failure", "_ready", "chunk_messages", "has_schemas", "is_waiting", "messages")
@@ -60,15 +69,21 @@ class ReceiveQueue:
         return bool(self._ready) or self._current is not None or length_hint(self.messages) > 0
 
     def load(self) -> bool:
-        """Create the next messages. False: the inbox is empty. Raises MagnetarError if a batch cannot be decoded."""
+        """Creates the next chunk of messages, and returns False if there are none.
+
+        Raises:
+            MagnetarError: A batch cannot be decoded.
+        """
         self._raise_failure()
         chunk = self._next_chunk(self.chunk_messages)
         self.messages = iter(chunk)
         return bool(chunk)
 
     def take(self, messages_max: int, before: Sequence[Message] = ()) -> list[Message]:
-        """All messages that are here, at most this number with those that the caller took `before`. Raises as `load`;
-        the messages in front of a failure are returned first."""
+        """Returns the available messages, at most `messages_max` including the ones that the caller took `before`.
+
+        Raises the same errors as `load`, but first returns the messages that precede the failure.
+        """
         if not before:
             self._raise_failure()
         taken = [*before, *islice(self.messages, messages_max - len(before))]
@@ -76,14 +91,14 @@ class ReceiveQueue:
             while len(taken) < messages_max and (chunk := self._next_chunk(messages_max - len(taken))):
                 taken += chunk
         except MagnetarError as error:
-            # The user gets the messages before it first.
+            # The application first receives the messages that precede the failure.
             self._failure = error
         if not taken:
             self._raise_failure()
         return taken
 
     def take_batch(self) -> MessageBatch | None:
-        """The rest of one delivery, as columns."""
+        """Returns the rest of the next batch in columnar form, or None if there is no batch."""
         self._raise_failure()
         made = list(self.messages)
         if made:
@@ -104,26 +119,26 @@ class ReceiveQueue:
 
     @property
     def first_message(self) -> Message | None:
-        """The next message object, if some were created that the user has not got."""
+        """The next message object that was created but not yet received by the application, if any."""
         return next(copy(self.messages), None)
 
     @property
     def first(self) -> MessageBatch | None:
-        """The batch that the user gets next, if no message objects were made of it."""
+        """The next batch for the application, not counting messages for which objects were already created."""
         return self._current or next(iter(self._ready), None)
 
     def drop_void(self) -> None:
-        """Drop deliveries of an older generation, also message objects."""
+        """Drops the batches and message objects of an older generation."""
         made = list(self.messages)
         self.messages = iter(made if made and is_fresh(made[0].batch) else ())
         self._keep(is_fresh)
 
     def drop_from(self, source: BatchSource) -> None:
-        """Drop deliveries of this source, but not message objects: they count as received."""
+        """Drops the batches of this source. Message objects are kept, because they count as received."""
         self._keep(lambda batch: batch.source is not source)
 
     def take_back(self, fetched: Iterable[Message] = ()) -> None:
-        """Message objects that were created, and before them `fetched` ones, wait again: the user has not got them."""
+        """Requeues messages that the application has not received: first `fetched`, then the created objects."""
         made = [*fetched, *self.messages]
         self.messages = iter(())
         if self._current is not None:
@@ -134,7 +149,7 @@ class ReceiveQueue:
             self._ready.appendleft(batch)
 
     def drop_all(self) -> list[MessageBatch]:
-        """Drop everything. Returns it, for a queue to give back."""
+        """Empties the queue and returns its batches, so that a queue consumer can release them."""
         rest = _parts(self.messages)
         self.messages = iter(())
         if self._current is not None:
@@ -144,7 +159,7 @@ class ReceiveQueue:
         return rest
 
     def drop_slots(self, source: BatchSource, slots: Set[int]) -> list[MessageBatch]:
-        """Drop what this source delivered of these slots. Returns it, to be given back."""
+        """Removes and returns this source's messages in these slots, so that the caller can release them."""
         made = list(self.messages)
         gone = [one for one in made if one.batch.source is source and one.batch.slots[one.index] in slots]
         if gone:
@@ -180,7 +195,7 @@ class ReceiveQueue:
         self._ready = self._queue(filter(keep, self._ready))
 
     def _queue(self, batches: Iterable[MessageBatch] = ()) -> BatchQueue:
-        """A queue of these batches."""
+        """Creates the underlying queue, filled with these batches."""
         return deque(batches)
 
     def _next_chunk(self, messages_max: int) -> list[Message]:
@@ -202,7 +217,7 @@ class ReceiveQueue:
         return chunk
 
     def _advance(self) -> MessageBatch | None:
-        """The batch from which messages come next."""
+        """Returns the batch that the next messages come from, or None if no batch is ready."""
         self.is_waiting = False
         while self._current is None and self._ready:
             batch = self._ready.popleft()
@@ -217,7 +232,7 @@ class ReceiveQueue:
         return self._current
 
     def _finish_current(self) -> None:
-        """The rest of the current batch goes to the user as columns."""
+        """Marks the rest of the current batch as taken, because the application receives it in columnar form."""
         batch, self._current = self._current, None
         if batch is not None:
             batch.source.took(batch, self._at, len(batch))
@@ -229,12 +244,12 @@ class ReceiveQueue:
 
 
 def _parts(messages: Iterable[Message]) -> list[MessageBatch]:
-    """The same messages as batches: without those between them that were dropped."""
+    """Converts messages back into batches, leaving out any messages between them that were dropped."""
     places = groupby(enumerate(messages), key=lambda place: (id(place[1].batch), place[1].index - place[0]))
     parts = [[message for _, message in group] for _, group in places]
     return [part[0].batch.part(part[0].index, part[-1].index + 1) for part in parts]
 
 
 def is_fresh(batch: MessageBatch) -> bool:
-    """It was not delivered before a seek."""
+    """Returns whether the batch was delivered after the latest seek."""
     return batch.generation == batch.source.generation

@@ -1,4 +1,9 @@
-"""Where a reader or a new subscription begins in each shard, if its start names messages. Pure."""
+"""Resolves a start position given as messages into a start offset for each shard.
+
+This applies to readers and new subscriptions.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +14,11 @@ from magnetar.client.errors import InvalidArgument
 
 
 def check_offsets(topic: str, offsets: Mapping[int, int], parents: Mapping[int, Sequence[int]], *, cut: bool) -> None:
-    """Raises InvalidArgument for a shard that the topic never had. `cut`: some may have been split, merged and deleted.
+    """Raises InvalidArgument if `offsets` names a shard that the topic never had.
 
-    parents   of each shard of the topic
+    Args:
+        parents: The parents of each shard of the topic.
+        cut: Whether the topic was resharded, in which case some of its shards may have been deleted.
     """
     unknown = [shard_id for shard_id in offsets if shard_id not in parents]
     if unknown and not cut:
@@ -19,7 +26,7 @@ def check_offsets(topic: str, offsets: Mapping[int, int], parents: Mapping[int, 
 
 
 def check_message(topic: str, shard_id: int, parents: Mapping[int, Sequence[int]]) -> None:
-    """Raises InvalidArgument if messages of other shards come neither before nor after those of this one."""
+    """Raises InvalidArgument if another shard's messages come neither before nor after this shard's messages."""
     if shard_id in parents and begin_at(shard_id, parents) is None:
         raise InvalidArgument(
             f"the topic has several shards, so one message is not a start: name an offset for each, such as "
@@ -29,6 +36,6 @@ def check_message(topic: str, shard_id: int, parents: Mapping[int, Sequence[int]
 
 
 def first_in_each(offsets: Mapping[int, int], parents: Mapping[int, Sequence[int]]) -> dict[int, int | None]:
-    """The first offset in each shard; None: everything in it comes before the start."""
+    """Returns the first offset to read in each shard, or None for a shard that entirely precedes the start."""
     before = {ancestor for shard_id in offsets if shard_id in parents for ancestor in ancestors_of(shard_id, parents)}
     return {shard_id: offsets.get(shard_id, None if shard_id in before else 0) for shard_id in parents}

@@ -1,11 +1,11 @@
-"""What a consumer or reader has open: a feed for each shard of the topic, one inbox, and failures.
+"""The core of a consumer or reader: a fetcher for each shard of the topic, one receive queue, and error handling.
 
-Feeds keep themselves open. A final failure of one of them ends the consumer. The user's next call raises others: an
-acknowledgement that failed and was not awaited, or a shard that was not reached for the whole timeout, unless it has
-answered by then.
+Fetchers reconnect on their own. A permanent failure of any fetcher ends the consumer. Other failures are raised by the
+application's next call: an acknowledgement that failed and was not awaited, or a shard that was unreachable for the
+whole timeout, unless the shard has responded by the time of that call.
 
-Sealed shards have feeds, too: they may have messages that the user has not taken. `_fetcher/ancestors.py` decides in
-which order the user gets shards that continue each other.
+Sealed shards have fetchers too, because they may hold messages that the application has not taken.
+`_fetcher/ancestors.py` decides the order in which the application receives parent and child shards.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import metadata_pb2
 
 BUFFER_BYTES = 32 << 20
-"""That a consumer buffers, over all shards."""
+"""Receive buffer size of one consumer, in bytes, shared by its shards."""
 
 FETCHER_BYTES_MIN = 2 << 20
 FEED_MESSAGES = 1_000_000
-"""That a stream or reader buffers for each shard; normally the limit of bytes is reached first."""
+"""Messages that a stream consumer or reader buffers per shard. Normally the byte limit is reached first."""
 
 FIRST_EPOCH = 1
 """The epoch of the layout of a topic whose shards were never split or merged."""
@@ -55,18 +55,20 @@ FIRST_EPOCH = 1
 HOST_CHARACTERS_MAX = 64
 
 SEALED_S_MAX = 2.0
-"""Opening a consumer waits this long for sealed shards. Later they open in the background: an old shard that is
-unavailable must not keep consumers out."""
+"""How long opening a consumer waits for sealed shards.
+
+After that they are opened in the background, because an unavailable old shard must not block consumers.
+"""
 
 OUT_OF_REACH_S = 1.0
-"""After this time without a connection to a shard, another consumer may have it."""
+"""After this long without a connection to a shard, the shard may have been assigned to another consumer."""
 
 
 log = logging.getLogger("magnetar.client")
 
 
 class FetcherFactory(Protocol):
-    """Creates the feed for a shard."""
+    """Creates the fetcher for a shard."""
 
     def __call__(
         self,
@@ -81,14 +83,17 @@ class FetcherFactory(Protocol):
 
 
 class TopicConsumer:
-    """See the module's docstring. Is the owner of its feeds.
+    """Owns the fetchers of a topic's shards and collects their batches in one receive queue.
 
-    prefetch   messages to buffer; None: as many as the bytes allow
-    only       the shards that a reader reads; None: all
-    shares_old   what waits long in the buffer goes to other consumers of a queue
-    stopped    set by `stop_delivery`: the user gets nothing more
-    changed    set when a delivery arrives, or a feed opens, ends or fails
-    failure    raised by the next call
+    Args:
+        prefetch: The number of messages to buffer, or None for as many as the byte limit allows.
+        only: The shards that a reader reads, or None for all shards.
+        shares_old: Whether messages that wait long in the buffer are released to other consumers of the queue.
+
+    Attributes:
+        stopped: Set by `stop_delivery`. After that the application receives no more messages.
+        changed: Set when a batch arrives, or when a fetcher opens, finishes or fails.
+        failure: The error that the application's next call raises.
     """
 
     def __init__(
@@ -120,7 +125,7 @@ class TopicConsumer:
         self.letters = letters
         self.has_deadlines = has_deadlines
         self.on_overdue: list[Callable[[int, int], None]] = []
-        """Workers' functions: each is called with shard and offset of a message whose time was over."""
+        """Worker callbacks, each called with the shard and offset of a message whose ack timeout has expired."""
         self.stop_at_end = stop_at_end
         self.only = only
         self.taken_at_once = 1
@@ -128,22 +133,22 @@ class TopicConsumer:
         self.run_in_loop: Callable[[Callable[[], object]], object] | None = None
         self.receive_queue = receive_queue
         self.behind: list[Callable[[TopicSlot], Iterable[Message]]] = []
-        """Workers' functions: each returns what waits there behind a message of this slot, and forgets it."""
+        """Worker callbacks. Each removes and returns the messages that wait in its worker for the given slot."""
         self.keyed_worker = asyncio.Lock()
-        """With key order, the worker that runs holds it: two could handle messages of a key at once."""
+        """Held by the running worker in key-ordered mode. Two workers could handle the same key concurrently."""
         self.changed = asyncio.Event()
         self.stopped = asyncio.Event()
         self.shares = None if on_shards is None else AssignmentTask(on_shards, self._shard_released)
         self.take_fetched: Callable[[], Iterable[Message]] = tuple
-        """Returns what a blocking consumer has fetched and its user has not got. The consumer forgets it."""
+        """Removes and returns the messages that a blocking consumer has fetched but not yet handed out."""
         self.fetched: Collection[Message] = ()
-        """The same, to look at."""
+        """The messages that `take_fetched` would return, for inspection only."""
         self.failure: MagnetarError | None = None
         self.fetchers: dict[int, ShardFetcher] = {}
         self.whole: TopicConsumer | None = None
-        """The intake of a consumer of several topics, if this is one of them."""
+        """The multi-topic consumer that this topic belongs to, if any."""
         self.starts: Mapping[int, metadata_pb2.StartPosition | None] = {}
-        """Where a reader starts in some shards; None: it skips the shard. In the other first ones it is `start`."""
+        """A reader's start position per shard, or None to skip the shard. Other initial shards use `start`."""
         self._cluster = cluster
         self._lifetime = lifetime
         self._kind = kind
@@ -162,10 +167,10 @@ class TopicConsumer:
         self._unlisten: Callable[[], None] | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
 
-    # --- life ---
+    # --- lifecycle ---
 
     async def open(self, check: Callable[[Layout], None]) -> None:
-        """Open at every open shard on return. Raises MagnetarError, or what `check` raises for the layout."""
+        """Connects to every open shard. Raises MagnetarError, or whatever `check` raises for the layout."""
         layout = await self._cluster.layouts.get(self.topic, create=self._create, timeout_s=self._cluster.timeout_s)
         check(layout)
         if self.letters is not None:
@@ -185,12 +190,12 @@ class TopicConsumer:
 
     @property
     def passed_messages(self) -> int:
-        """Before the place where a new subscription begins, if that is the end."""
+        """The number of messages that a new subscription skipped by starting at the end of the topic."""
         is_new = self._start == start_position(LATEST) and any(f.created_subscription for f in self.fetchers.values())
         return sum(fetcher.passed_messages for fetcher in self.fetchers.values()) if is_new else 0
 
     def _report_passed(self) -> None:
-        """A new subscription that begins at the end may surprise its user."""
+        """Warns if a new subscription skipped messages by starting at the end, which may surprise the user."""
         if passed := self.passed_messages:
             log.warning(
                 "the new subscription begins at the end: %s not delivered; start=EARLIEST delivers from the beginning: "
@@ -200,7 +205,10 @@ class TopicConsumer:
             )  # fmt: skip
 
     async def _opened(self, shards: Callable[[], Iterable[int]]) -> None:
-        """Returns when these shards are open, and none is missing that the subscription has. Raises MagnetarError."""
+        """Waits until these shards are open and the layout lacks none of the subscription's shards.
+
+        Raises MagnetarError.
+        """
         while True:
             self.raise_failure()
             if all(self.fetchers[shard_id].opened_once for shard_id in shards()):
@@ -212,7 +220,7 @@ class TopicConsumer:
                 await self.change()
 
     async def learn_layout(self, epoch: int) -> None:
-        """Returns when the layout is not older than this epoch. Raises ClusterUnavailable."""
+        """Waits until the layout has at least this epoch. Raises ClusterUnavailable."""
         delays = ExponentialBackoff(random.random)
         try:
             async with asyncio.timeout(self._cluster.timeout_s):
@@ -244,7 +252,7 @@ class TopicConsumer:
 
     @property
     def by_topic(self) -> Iterable[TopicConsumer]:
-        """What is open of each topic."""
+        """The topic consumer of each topic."""
         return (self,)
 
     @property
@@ -257,7 +265,7 @@ class TopicConsumer:
 
     @property
     def open_fetchers(self) -> list[SubscriptionFetcher]:
-        """Feeds of shards that take messages, as far as known."""
+        """The fetchers of the shards that accept new messages, as far as the client knows."""
         return [fetcher for fetcher in self.subscription_fetchers if fetcher.shard_id in self._open]
 
     def fetcher_of(self, shard_id: int) -> SubscriptionFetcher | None:
@@ -266,18 +274,18 @@ class TopicConsumer:
 
     @property
     def at_end(self) -> bool:
-        """Everything up to the stop was delivered."""
+        """Whether delivery was stopped, or a reader that stops at the end has finished every shard."""
         return self.stopped.is_set() or (
             self.stop_at_end and all(isinstance(f, ReaderFetcher) and f.finished for f in self.fetchers.values())
         )
 
     def is_caught_up(self, shard_id: int) -> bool:
-        """The shard's broker has nothing more for this consumer now; also if the topic has no such shard."""
+        """Returns True if the shard's broker has nothing more for this consumer now, or there is no such shard."""
         fetcher = self.fetchers.get(shard_id)
         return fetcher is None or (fetcher.is_caught_up and not self._ancestors.comes_later(shard_id))
 
     def stop_delivery(self) -> None:
-        """Nothing more goes to the user. What the user has can still be acknowledged."""
+        """Stops delivering to the application. Messages that it already holds can still be acknowledged."""
         if not self.stopped.is_set():
             self.stopped.set()
             self.release(self.take_fetched())
@@ -288,8 +296,10 @@ class TopicConsumer:
             self.changed.set()
 
     def release(self, messages: Iterable[Message]) -> None:
-        """Return messages of a queue that no caller has finished or tried to finish. With key order, those that are
-        buffered behind them go back, too."""
+        """Releases queue messages that no caller has acknowledged or nacked, or has tried to.
+
+        In key-ordered mode, the messages that are buffered behind them are released too.
+        """
         behind: dict[SubscriptionFetcher, set[int]] = {}
         for message in messages:
             batch, index, source = message.batch, message.index, message.batch.source
@@ -300,22 +310,26 @@ class TopicConsumer:
             source.withhold(slots)
 
     async def letters_ended(self, timeout_s: float) -> None:
-        """Returns when no copy of a dead letter is under way, at most after this time."""
+        """Waits until no dead-letter copy is in flight, for at most `timeout_s`."""
         if self.letters is not None:
             await self.letters.ended(timeout_s)
 
     async def acks_ended(self) -> None:
-        """Returns when every acknowledgement until now has its answer."""
+        """Waits until every acknowledgement made so far has received its response."""
         for completion in [one for fetcher in self.subscription_fetchers for one in fetcher.acks_ended()]:
             await EndOf(completion)
 
     async def change(self) -> None:
-        """Wait until `changed`."""
+        """Waits until `changed` is set again."""
         self.changed.clear()
         await self.changed.wait()
 
     def raise_failure(self, *, outages: bool = True) -> None:
-        """Raises `failure`, once. outages: also if it only says that a shard is out of reach."""
+        """Raises `failure`, if any, and clears it.
+
+        Args:
+            outages: Whether to raise a failure that only reports an unreachable shard.
+        """
         if self._unreachable is not None and not outages:
             return
         failure, self.failure, self._unreachable = self.failure, None, None
@@ -354,13 +368,17 @@ class TopicConsumer:
         self.changed.set()
 
     def _is_read(self, shard_id: int) -> bool:
-        """A reader that stops at the end of the topic leaves out shards that appear later."""
+        """Returns whether the shard is read. A reader that stops at the end skips shards that appear later."""
         if self.only is not None and shard_id not in self.only:
             return False
         return self.starts.get(shard_id, self._start) is not None and (shard_id in self._first or not self.stop_at_end)
 
     def positions(self) -> dict[int, ShardPosition]:
-        """Where a reader is. What its user has not got is in these shards, from there on, or in their children."""
+        """Returns a reader's position in each shard.
+
+        Every message that the application has not received is at or after these positions, or in a child of these
+        shards.
+        """
         found: dict[int, ShardPosition] = {}
         for shard_id, fetcher in self.fetchers.items():
             if (
@@ -369,7 +387,7 @@ class TopicConsumer:
                 and not self._ancestors.is_followed(shard_id)
             ):
                 position = fetcher.position
-                # The shards that continue it may have messages.
+                # The shard's children may have messages.
                 at_end = position.at_end and (fetcher.finished or not self._ancestors.has_end(shard_id))
                 found[shard_id] = position._replace(at_end=at_end)
         for message in reversed(self.created_messages()):
@@ -377,7 +395,7 @@ class TopicConsumer:
         return found
 
     def received(self) -> dict[int, ReceivedShard]:
-        """What the user of a stream consumer has got of each shard."""
+        """Returns how far the application of a stream consumer has received each shard."""
         waiting = {message.batch.shard for message in (self.whole or self).created_messages()}
         found: dict[int, ReceivedShard] = {}
         for shard in self._layout.shards:
@@ -388,12 +406,13 @@ class TopicConsumer:
         return found
 
     def created_messages(self) -> list[Message]:
-        """Message objects that the user has not got yet: the first one of each shard, and perhaps others."""
+        """Returns created message objects that the application has not received, at least the first of each shard."""
         first = self.receive_queue.first_message
         return [*self.fetched, *(() if first is None else (first,))]
 
     def may_have_had(self, shard_id: int) -> bool:
-        """The topic has this shard, or may have had it: shards that were split or merged are deleted in the end."""
+        """Returns whether the topic has this shard or may have had it. Split or merged shards are eventually
+        deleted."""
         return self._layout.shard(shard_id) is not None or self._layout.epoch > FIRST_EPOCH
 
     def _fetcher(self, location: ShardLocation, shards: int) -> ShardFetcher:
@@ -405,8 +424,8 @@ class TopicConsumer:
         return max(FETCHER_BYTES_MIN, BUFFER_BYTES // shards)
 
     def start_of(self, fetcher: ShardFetcher) -> metadata_pb2.StartPosition:
-        # A shard that appears later continues the ones that were read, so all of it is new. For a subscription the
-        # broker decides.
+        # A shard that appears later is a child of shards that were read, so all its messages are new. For a
+        # subscription, the broker decides.
         is_first = fetcher.shard_id in self._first and not fetcher.opened_once
         return self.starts.get(fetcher.shard_id) or (self._start if is_first else start_position(EARLIEST))
 
@@ -415,8 +434,11 @@ class TopicConsumer:
             self._in_background(self._look_for_shards(fetcher.shard_id))
 
     async def _look_for_shards(self, ended: int) -> None:
-        """Ask until the layout has those that continue this one: a broker may answer with an old layout, and brokers
-        push none to a client of very many topics."""
+        """Refreshes the layout until it contains the children of the shard that ended.
+
+        A broker may respond with a stale layout, and brokers do not push layouts to a client that uses very many
+        topics.
+        """
         delays = ExponentialBackoff(random.random)
         with suppress(TimeoutError):
             async with asyncio.timeout(self._cluster.timeout_s):
@@ -433,13 +455,13 @@ class TopicConsumer:
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
-    # --- shards that continue others ---
+    # --- parent and child shards ---
 
     def took_end(self, fetcher: ShardFetcher, end: TakenEnd) -> None:
         self._continue_with(self._ancestors.took_end(fetcher.shard_id, end))
 
     def _continue_with(self, shards: Iterable[int]) -> None:
-        """The user may have taken all ancestors of these shards."""
+        """Wakes the fetchers of these shards, because the application may now have taken all their ancestors."""
         for shard_id in tuple(shards):
             fetcher = self.fetchers.get(shard_id)
             if fetcher is not None:
@@ -482,7 +504,7 @@ class TopicConsumer:
             self._unfollow(self._ancestors.withdraw(fetcher.shard_id))
 
     def caught_up(self, fetcher: ShardFetcher) -> None:
-        """Only readers in the order of time, and consumers with priorities, need it."""
+        """Does nothing. Only readers in publish-time order and consumers with priorities override this."""
 
     def fetcher_moved(self, fetcher: ShardFetcher) -> None:
         self._unfollow(self._ancestors.moved(fetcher.shard_id))
@@ -495,7 +517,7 @@ class TopicConsumer:
         found = ((self.fetchers.get(shard_id), end) for shard_id, end in firsts)
         return [above.acknowledge_end(end) for above, end in found if isinstance(above, SubscriptionFetcher)]
 
-    # --- called by feeds ---
+    # --- called by fetchers ---
 
     def check_loop(self) -> None:
         self._lifetime.check_loop()
@@ -509,7 +531,7 @@ class TopicConsumer:
         return self.stopped.is_set() or (self.buffer_watch is not None and self.buffer_watch.is_on_demand)
 
     async def next_arrival(self) -> None:
-        """The user waits for a message."""
+        """Waits for a change while the application waits for a message, and resumes prefetching if it was paused."""
         if self.buffer_watch is not None and self.buffer_watch.is_on_demand:
             self.buffer_watch.is_on_demand = False
             for fetcher in self.all_fetchers:
@@ -517,7 +539,7 @@ class TopicConsumer:
         await self.change()
 
     def _release_buffered(self) -> bool:
-        """Returns False if a broker would go on delivering."""
+        """Releases all buffered messages. Does nothing and returns False if a broker would continue to deliver."""
         if not all(fetcher.stores_delays for fetcher in self.subscription_fetchers if fetcher.is_open):
             return False
         for batch in self.receive_queue.drop_all():
@@ -541,7 +563,7 @@ class TopicConsumer:
             self.changed.set()
 
     def _without_exhausted(self, letters: DeadLetters, batch: MessageBatch) -> MessageBatch | None:
-        """The messages for the user. Others had all their attempts, and become dead letters."""
+        """Returns the messages for the application. Messages that used up their attempts become dead letters."""
         source = batch.source
         assert isinstance(source, SubscriptionFetcher)
         kept = letters.without_exhausted(source, batch)
@@ -599,8 +621,10 @@ class TopicConsumer:
 
     @contextmanager
     def dropping_once(self) -> Iterator[None]:
-        """Several feeds move: what that makes void is dropped together. To look for it takes as long for one shard as
-        for hundreds. Await nothing within the context."""
+        """Defers dropping stale batches until the end of the block, while several fetchers seek.
+
+        Scanning for stale batches takes as long for one shard as for hundreds. Do not await inside the block.
+        """
         self._drops_once = True
         try:
             yield

@@ -1,11 +1,14 @@
-"""Which topics a consumer of several reads, and where it begins in those that appear. Pure.
+"""Decides which topics a multi-topic consumer reads, and where it starts in topics that appear.
 
-1. Names are read from the start. Patterns bring in others, as a broker reports them.
-2. A topic that is newer than the group of consumers begins at its first message: none of them has seen it. The group is
-   as old as the oldest subscription of its name. Ages are revisions of the metadata store, as clocks differ.
-3. Any other topic begins where the consumer says, also if another consumer has started a moment ago and has not
-   subscribed to it yet.
-4. A topic that is created again is another one.
+1. Named topics are read right away. Patterns add other topics as a broker reports them.
+2. A topic that is newer than the consumer group is read from its first message, because no consumer in the group has
+   seen it. The group is as old as the oldest subscription with its name. Ages are measured in revisions of the metadata
+   store, because clocks differ.
+3. Any other topic is read from the consumer's start position, even if another consumer started a moment ago and has not
+   yet subscribed to it.
+4. A topic that is deleted and created again counts as a different topic.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from typing import NamedTuple
 
 
 class FoundTopic(NamedTuple):
-    """`is_new`: it begins at its first message."""
+    """A topic to start reading. If `is_new` is true, reading starts at its first message."""
 
     topic: str
     is_new: bool
@@ -24,13 +27,13 @@ class FoundTopic(NamedTuple):
 class WantedTopics:
     def __init__(self, names: Iterable[str]) -> None:
         self._reported: dict[str, int] = {}
-        """The revision at which each was created."""
+        """The revision at which each reported topic was created."""
         self._unreported = set(names)
-        """Read by name before a broker has reported them."""
+        """Named topics that are being read but that no broker has reported yet."""
         self._knows_all = False
 
     def listed(self, topics: Mapping[str, int], oldest_subscription: int) -> tuple[list[str], list[FoundTopic]]:
-        """These are all that match. Returns the topics that ended, and those to begin."""
+        """Applies the full list of matching topics. Returns the topics to stop reading and the topics to start."""
         ended = [topic for topic in self._reported if topic not in topics]
         for topic in ended:
             del self._reported[topic]
@@ -39,13 +42,13 @@ class WantedTopics:
         return ended + again, found
 
     def changed(self, topics: Mapping[str, int], deleted: Iterable[str]) -> tuple[list[str], list[FoundTopic]]:
-        """Returns as `listed`."""
+        """Applies an incremental update. Returns the same as `listed`."""
         ended = [topic for topic in deleted if self._reported.pop(topic, None) is not None]
         again, found = self._report(topics, 0)
         return ended + again, found
 
     def exists(self, topic: str) -> bool:
-        """As the last broker reported it."""
+        """Returns whether the topic exists according to the latest report from a broker."""
         return topic in self._reported
 
     def _report(self, topics: Mapping[str, int], oldest_subscription: int) -> tuple[list[str], list[FoundTopic]]:
@@ -53,7 +56,7 @@ class WantedTopics:
         for topic, created in topics.items():
             known = self._reported.get(topic, 0)
             if created <= known:
-                continue  # A broker may know less than the one before.
+                continue  # This broker may have older metadata than the previous one.
             self._reported[topic] = created
             if known:
                 ended.append(topic)

@@ -1,4 +1,4 @@
-"""Follows which topics match, as one broker after the other reports it."""
+"""Watches which topics match a consumer's patterns, failing over from one broker to the next."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2
 
 Learned = Callable[[broker_pb2.WatchTopicsResponse, bool], None]
-"""Gets an answer, and whether it has all topics: else it has what changed."""
+"""Callback that receives a response and whether it lists all topics (True) or only the changes (False)."""
 
 
 class TopicWatch:
-    """`failure`: why there is no answer, as far as known."""
+    """Keeps a `WatchTopics` stream open. `failure` holds the last known reason why there is no response."""
 
     def __init__(self, brokers: Brokers, topics: Sequence[str], subscription: str, learned: Learned) -> None:
         self.failure = unavailable("no broker has answered which topics match")
@@ -27,10 +27,10 @@ class TopicWatch:
         self._responses = 0
 
     async def run(self) -> None:
-        """Returns only by raising: BrokerError if no broker can ever answer."""
+        """Runs indefinitely. Raises BrokerError if no broker will ever be able to respond."""
         delays = ExponentialBackoff(random.random)
         while True:
-            # In the midst of an upgrade some brokers may not know the call.
+            # During an upgrade, some brokers may not support the call.
             are_too_old = True
             for address in self._brokers.known():
                 responses = self._responses
@@ -48,7 +48,7 @@ class TopicWatch:
             await asyncio.sleep(delays.next_s())
 
     async def _follow(self, address: str) -> None:
-        """Raises BrokerError when this broker reports no more."""
+        """Reads updates from one broker, and raises BrokerError when that broker stops sending them."""
         stream = self._brokers.watch(address, BROKER_SERVICE + "WatchTopics", self._request)
         try:
             async with asyncio.timeout(ATTEMPT_S_MAX):

@@ -1,10 +1,14 @@
-"""Which messages a worker handles at once, and which of them wait. Pure.
+"""Decides which messages a worker handles concurrently and which must wait.
 
-1. At most `concurrency` messages are handled at the same time. Up to LEFT_RUNNING_MAX handlers that run on after their
-   messages were given back do not count: else a few jobs that hang would stop the worker.
-2. With key order, a message waits while an earlier one of its slot is handled. So each key has its order.
-3. When a message fails, those that wait behind it in its slot are given back with it: they come again after it.
-4. Once the worker stops, nothing new begins, and what waits is given back.
+1. At most `concurrency` messages are handled at the same time. Up to LEFT_RUNNING_MAX handlers that keep running after
+   their messages were released do not count, because otherwise a few hung jobs would stall the worker.
+2. In key-ordered mode, a message waits while an earlier message of its slot is being handled. This preserves the order
+   of each key.
+3. When a message fails, the messages that wait behind it in its slot are released with it, and are redelivered after
+   it.
+4. Once the worker stops, no new handler starts, and the waiting messages are released.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -14,46 +18,46 @@ from collections.abc import Hashable
 from typing import Generic, TypeVar
 
 WAITING_MAX = 1000
-"""Messages that wait behind others of their slots. With more, the worker takes none from its consumer."""
+"""Limit on messages that wait behind others in their slots. At the limit, the worker takes no more messages."""
 
 LEFT_RUNNING_MAX = 100
-"""Handlers that may never end, and take no place from others. Each is a thread."""
+"""Limit on handlers that may never finish and do not count against the concurrency. Each occupies a thread."""
 
 LEFT_RUNNING = "left running"
-"""The slot of such a handler: no message waits for it."""
+"""The placeholder slot of a handler that was left running. No message waits for this slot."""
 
 MessageT = TypeVar("MessageT")
 
 TopicSlot = tuple[str, int]
-"""A worker may have several topics, each with its own order."""
+"""A topic and a slot. A worker may consume several topics, each with its own ordering."""
 
 
 class Workload(Generic[MessageT]):
-    """The messages of one worker. A slot is None if their order does not matter."""
+    """Tracks the running and waiting messages of one worker. A message's slot is None if order does not matter."""
 
     def __init__(self, concurrency: int) -> None:
         self._concurrency = concurrency
         self._handled = 0
         self._waiting = 0
         self.left_running = 0
-        """Handlers that run on, although their messages were given back."""
+        """The number of handlers that are still running although their messages were released."""
         self._slots: dict[Hashable, deque[MessageT]] = {}
-        """For each slot of which a message is handled: what waits behind it."""
+        """For each slot with a message being handled, the messages that wait behind it."""
         self._stopped = False
 
     @property
     def has_capacity(self) -> bool:
-        """The worker can take another message."""
+        """Whether the worker can take another message."""
         places = self._concurrency + min(self.left_running, LEFT_RUNNING_MAX)
         return not self._stopped and self._handled < places and self._waiting < WAITING_MAX
 
     @property
     def is_stuck(self) -> bool:
-        """Handlers that were left running have every place."""
+        """Whether handlers that were left running use up all the capacity."""
         return self.left_running >= self._concurrency + LEFT_RUNNING_MAX
 
     def took(self, message: MessageT, slot: Hashable) -> bool:
-        """A message came. Returns whether its handling begins; else it waits. Call it only if there is room."""
+        """Adds a message, and returns True if its handler starts now or False if it waits. Requires `has_capacity`."""
         if slot is not None:
             if slot in self._slots:
                 self._slots[slot].append(message)
@@ -64,7 +68,7 @@ class Workload(Generic[MessageT]):
         return True
 
     def succeeded(self, slot: Hashable) -> MessageT | None:
-        """A message of this slot was handled. Returns the one that begins now."""
+        """Records that a message of this slot was handled. Returns the message to start next, if any."""
         if self._slots.get(slot):
             self._waiting -= 1
             return self._slots[slot].popleft()
@@ -72,11 +76,11 @@ class Workload(Generic[MessageT]):
         return None
 
     def failed(self, slot: Hashable) -> list[MessageT]:
-        """A message of this slot was given back. Returns those that have to follow it."""
+        """Records that a message of this slot was nacked or released. Returns the messages to release with it."""
         return self._end(slot)
 
     def release(self, slot: Hashable) -> list[MessageT]:
-        """A message of this slot was given back while its handler runs. Returns those that have to follow it."""
+        """Records that a message was released while its handler runs. Returns the messages to release with it."""
         behind = list(self._slots.get(slot, ()))
         if behind:
             self._slots[slot].clear()
@@ -84,9 +88,10 @@ class Workload(Generic[MessageT]):
         return behind
 
     def leave_running(self, slot: Hashable) -> list[MessageT]:
-        """A message of this slot was given back, and its handler may never end: the next one does not wait for it.
+        """Records that a message was released and its handler may never finish, and unblocks the message's slot.
 
-        Returns those that have to follow it. When the handler ends, call `failed` or `succeeded` with LEFT_RUNNING.
+        Returns the messages to release with it. When the handler finishes, call `failed` or `succeeded` with
+        LEFT_RUNNING.
         """
         self.left_running += 1
         behind = self.release(slot)
@@ -94,7 +99,7 @@ class Workload(Generic[MessageT]):
         return behind
 
     def stop(self) -> list[MessageT]:
-        """Returns what waits: it is given back."""
+        """Stops the workload and returns the waiting messages, which the caller releases."""
         self._stopped = True
         waiting = [message for behind in self._slots.values() for message in behind]
         self._slots = {slot: deque() for slot in self._slots}

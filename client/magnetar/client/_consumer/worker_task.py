@@ -1,6 +1,7 @@
 """Runs a handler for each message of a queue consumer, until the consumer is stopped.
 
-`worker.py` decides what is handled at once. This takes messages, calls the handler, and acknowledges or gives back.
+`worker.py` decides which messages are handled concurrently. This module takes messages, calls the handler, and then
+acknowledges, nacks or releases them.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ CONCURRENCY_MAX = 10_000
 GRACE_S_MAX = 86_400.0
 
 CANCEL_S = 5.0
-"""In which a cancelled handler has to end. Its message is given back in any case."""
+"""How long a cancelled handler has to finish. Its message is released in any case."""
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
@@ -87,14 +88,14 @@ class WorkerTask:
         )
         self._tasks: dict[asyncio.Task[None], tuple[Message, Coroutine[Any, Any, None]]] = {}
         self._tasks_of: dict[MessageId, list[asyncio.Task[None]]] = {}
-        """Several, if a message came again while a handler of it runs on."""
+        """The tasks of each message. There are several if a message was redelivered while its handler still runs."""
         self._overdue: set[asyncio.Task[None]] = set()
-        """Tasks of threads that run on after the time of their messages: others of their slots do not wait for them."""
+        """Tasks whose threads are still running after the ack timeout. They no longer block their slots."""
         self._capacity = asyncio.Event()
         self._signals = 0
 
     def signalled(self) -> None:
-        """The process was asked to end: the first time stop, the second time cancel the handlers."""
+        """Handles a termination signal. The first signal stops the consumer, and the second cancels the handlers."""
         self._signals += 1
         if self._signals == 1:
             log.info("stopping: handlers have %g s to end, subscription=`%s`", self._grace_s, self._queue.subscription)
@@ -103,8 +104,10 @@ class WorkerTask:
             self._cancel()
 
     async def run(self) -> None:
-        """Returns after the consumer was stopped, when every acknowledgement has its answer. Raises MagnetarError if
-        the consumer cannot be used."""
+        """Runs until the consumer is stopped and every acknowledgement has received its response.
+
+        Raises MagnetarError if the consumer cannot be used.
+        """
         if not self._topic_consumer.key_ordered:
             await self._run()
             return
@@ -166,14 +169,14 @@ class WorkerTask:
                 source.pause(message.batch, message.index)
 
     def _waiting_behind(self, slot: TopicSlot) -> list[Message]:
-        """What waits behind a message of this slot that was given back: it has to follow it."""
+        """Removes and returns the messages that wait behind a released message of this slot, to be released too."""
         self._capacity.set()
         return self._workload.release(slot)
 
     def _slot_of(self, message: Message) -> TopicSlot | None:
         return (message.topic, message.batch.slots[message.index]) if self._topic_consumer.key_ordered else None
 
-    # --- handling one ---
+    # --- handling a message ---
 
     def _begin(self, message: Message) -> None:
         work = self._work(message)
@@ -193,17 +196,17 @@ class WorkerTask:
         self._capacity.set()
 
     async def _work(self, message: Message) -> None:
-        """Handle the message, and the next one of its slot after it."""
+        """Handles the message, and then starts the next message of its slot."""
         try:
             await self._call(message)
         except asyncio.CancelledError as error:
             if is_cancelled():
                 self._release_with_rest(message, self._slot_kept_for(message))
                 raise
-            # Something in the handler was cancelled, not the handler.
+            # Something that the handler awaited was cancelled, not the handler's own task.
             self._failed(message, error)
         except (KeyboardInterrupt, GeneratorExit):
-            raise  # The program ends.
+            raise  # The program is exiting.
         except BaseException as error:
             self._failed(message, error)
         else:
@@ -218,7 +221,7 @@ class WorkerTask:
                 self._begin(following)
 
     def _slot_kept_for(self, message: Message) -> Hashable:
-        """The slot whose next message waits for the handler of this one, which is the current task."""
+        """Returns the slot that the current task, which handles this message, is blocking."""
         return LEFT_RUNNING if asyncio.current_task() in self._overdue else self._slot_of(message)
 
     async def _call(self, message: Message) -> None:
@@ -234,7 +237,7 @@ class WorkerTask:
         try:
             return self._handle(message)
         except (StopIteration, GeneratorExit, KeyboardInterrupt) as error:
-            # Futures of asyncio do not accept the first, and the others would end the event loop.
+            # An asyncio future does not accept StopIteration, and the other two would stop the event loop.
             raise RuntimeError(f"the handler raised {type(error).__name__}") from error
 
     def _failed(self, message: Message, error: BaseException) -> None:
@@ -250,17 +253,17 @@ class WorkerTask:
         self._topic_consumer.release(self._workload.failed(self._slot_kept_for(message)))
 
     def _finish(self, message: Message, error: BaseException | None = None) -> None:
-        """Acknowledge it or give it back. Calls of the consumer would raise an earlier failure, and not do it."""
-        if self._queue._lifetime.over is None:  # Else the consumer is closed, and the message comes again.
+        """Acknowledges or nacks the message, bypassing the consumer's methods, which would raise an earlier failure."""
+        if self._queue._lifetime.over is None:  # Otherwise the consumer is closed, and the message is redelivered.
             message._finish(error)
 
     def _release_with_rest(self, message: Message, slot: Hashable) -> None:
         self._topic_consumer.release([message, *self._workload.failed(slot)])
 
-    # --- the end ---
+    # --- shutdown ---
 
     async def _let_end(self, seconds: float) -> None:
-        """Wait until no handler runs, at most this time."""
+        """Waits until no handler is running, for at most `seconds`."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while self._tasks:
@@ -273,11 +276,11 @@ class WorkerTask:
     def _cancel_one(self, task: asyncio.Task[None]) -> None:
         message, work = self._tasks[task]
         if task.cancel() and getcoroutinestate(work) == CORO_CREATED:
-            # Nothing of it will run, not even what gives the message back.
+            # The coroutine will never start, so it cannot release the message itself.
             self._release_with_rest(message, self._slot_of(message))
 
     def _cancel_overdue(self, shard_id: int, offset: int) -> None:
-        """Cancel the handler of this message. A thread runs on, and may still acknowledge it."""
+        """Cancels the handler of this message. A thread keeps running and may still acknowledge the message."""
         for task in self._tasks_of.get(MessageId(shard_id, offset), ()):
             message, _ = self._tasks[task]
             if task in self._overdue:
@@ -296,7 +299,7 @@ class WorkerTask:
                     )  # fmt: skip
 
     def _give_up(self) -> None:
-        """Handlers that ignore that they were cancelled run on. Threads cannot be cancelled."""
+        """Abandons the handlers that are still running: tasks that ignored cancellation, and threads."""
         if self._tasks:
             log.warning("%d cancelled handlers run on: their messages are given back", len(self._tasks))
             self._topic_consumer.release([message for message, _ in self._tasks.values()])
@@ -306,10 +309,10 @@ class WorkerTask:
 
 @contextmanager
 def calling_on(signals: Sequence[signal.Signals], signalled: Callable[[], object]) -> Iterator[None]:
-    """Call the function for each of these signals, within the block. Then the former handlers are back.
+    """Calls `signalled` for each of these signals within the block, and then restores the previous handlers.
 
-    Only the main thread gets signals; in others this does nothing. The function must be safe in a signal handler.
-    Several blocks may overlap, and end in any order.
+    Only the main thread receives signals, so this does nothing in other threads. The function must be safe to call from
+    a signal handler. Several blocks may overlap and may exit in any order.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -331,10 +334,10 @@ def calling_on(signals: Sequence[signal.Signals], signalled: Callable[[], object
 
 
 _called: dict[int, list[Callable[[], object]]] = {}
-"""By signal: the functions of all workers that run now. Each of them has to stop."""
+"""The callbacks of all running workers, by signal. A signal must stop every worker."""
 
 _former: dict[int, Any] = {}
-"""The handlers of these signals before the first of them began."""
+"""The signal handlers that were installed before the first worker started."""
 
 
 def _call(number: int, frame: object) -> None:

@@ -1,8 +1,10 @@
-"""How often a consumer reads the clock to find out whether its turn is over. Pure.
+"""Limits how often a consumer reads the clock to check whether its time slice is over.
 
-Reading it takes a seventh of the time of a message that needs hardly any work. So while messages are that quick,
-several of them pass between two readings: a stride. Strides begin with one message and double, so that a handler that
-is slow for every few messages never gets long ones.
+Reading the clock costs a seventh of the time spent on a message that needs hardly any work. While messages are that
+fast, several of them are therefore received between two clock readings. Their number is the yield budget. The budget
+starts at one message and doubles, so a handler that is slow on every few messages never gets a large budget.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -14,30 +16,34 @@ from typing import Any, Generic, TypeVar
 T = TypeVar("T")
 
 YIELD_BUDGET_MESSAGES_MAX = 16
-"""So many slow messages can hold up other tasks, once, if they follow quick ones."""
+"""The largest budget. This many slow messages can delay other tasks, once, if they follow fast messages."""
 QUICK_S = 0.0002
-"""A stride that takes longer is followed by one of a single message."""
+"""If a budget takes longer than this to use up, the next budget is a single message."""
 
 _NONE: Iterator[Any] = iter(())
 
 
 class YieldBudget(Generic[T]):
-    """Its messages are received without any check. So it ends with its turn, and when something fails or is closed.
+    """A run of messages that are received without any check.
 
-    messages   those that may be received before the next `begin`. A counter would cost as much as the clock
+    Because nothing is checked, the budget is revoked when its time slice ends, and when something fails or is closed.
+
+    Attributes:
+        messages: The messages that may be received before the next `begin`. This is an iterator because a counter would
+            cost as much as reading the clock.
     """
 
     __slots__ = ("_in_turn", "_length", "_quick_until", "messages")
 
     def __init__(self, in_turn: list[Callable[[], None]]) -> None:
-        """`in_turn`: the `strides` of the client's `TimeSlice`."""
+        """Creates an empty budget. `in_turn` is the `strides` list of the client's `TimeSlice`."""
         self.messages: Iterator[T] = _NONE
         self._in_turn = in_turn
         self._length = 1
         self._quick_until = 0.0
 
     def begin(self, now: float, messages: Iterator[T]) -> None:
-        """Begins the next stride, within a turn. The caller takes its first message from the given ones."""
+        """Starts the next budget within a time slice. The caller takes the first message directly from `messages`."""
         if now >= self._quick_until:
             self._length = 1
         elif self._length < YIELD_BUDGET_MESSAGES_MAX:
