@@ -1,16 +1,18 @@
-"""The Consume stream: one per client and broker, with many subscriptions and readers.
+"""The Consume stream: one per client and broker, shared by many subscriptions and readers.
 
-One task reads frames and acts on them, one writes responses and deliveries. Opening may take long, because the shard
-may have to be taken over. So each opening is a task of its own, and requests for a handle that is still opening wait.
+One task reads and handles frames, and another task writes responses and deliveries. Opening a handle can take a long
+time, because the broker may have to take over the shard. Each open therefore runs in its own task, and requests for a
+handle wait until the handle is open.
 
 Rules:
 
-1. A client that does not read blocks only itself: its deliveries stop at the outbox's limit, and the broker stops
-   reading from it while more than RESPONSES_MAX answers wait to be sent, or more than STREAM_WAITING_MAX requests
-   wait for their handles to open.
-2. An error of one handle ends that handle. Later requests for it are dropped until the handle is opened again;
-   acknowledgements are answered with an error. A frame that cannot be parsed, or breaks the protocol, ends the stream.
-3. The end of a stream detaches its consumers; their unacknowledged messages go to others.
+1. A client that does not read blocks only itself. Its deliveries stop at the outbox's limit, and the broker stops
+   reading from the client while more than RESPONSES_MAX responses are unsent, or more than STREAM_WAITING_MAX requests
+   are waiting for their handles to open.
+2. An error on a handle closes only that handle. The broker drops later requests for the handle until it is opened
+   again, and responds to acknowledgements with an error. A frame that cannot be parsed or that violates the protocol
+   closes the stream.
+3. When a stream closes, its consumers are detached and their unacknowledged messages go to other consumers.
 """
 
 from __future__ import annotations
@@ -42,29 +44,31 @@ from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import kafka_records_of
 
 HANDLES_MAX = 10_000
-"""Handles of one stream, including closed ones that the client may still send requests for."""
+"""Maximum number of handles per stream, including closed handles for which the client may still send requests."""
 
 LET_IN_AT_ONCE = 64
-"""Handles that may deliver again when the outbox has room, before others run."""
+"""Number of handles resumed per event loop iteration once the outbox has capacity again."""
 
 WAITING_MAX = 1_000
-"""Requests for one handle that may wait until it is open."""
+"""Maximum number of requests that may wait for one handle to open."""
 
 STREAM_WAITING_MAX = 10_000
-"""The same for all handles of a stream. Above it the broker stops reading from the client."""
+"""Limit on waiting requests across all handles of a stream. Above it, the broker stops reading from the client."""
 
 ITEMS_MAX = 50_000
-"""Items of one frame. They are handled without a pause, while all other clients wait."""
+"""Maximum number of items per frame. The broker handles them without yielding, so all other clients wait."""
 
 RESPONSES_MAX = 10_000
-"""Answers not yet sent, and acknowledgements not yet durable. Above it the broker stops reading from the client."""
+"""Limit on unsent responses plus acknowledgements that are not yet durable. Above it, the broker stops reading from the
+client.
+"""
 
 RANGES_MAX = 100_000
-"""Ranges of one frame."""
+"""Maximum number of offset ranges per frame."""
 
 NAME_CHARACTERS_MAX = 250
 DRAIN_S = 10.0
-"""How long a stream that the client has ended stays open until its acknowledgements are stored."""
+"""How long a stream that the client has closed stays open while its acknowledgements are being stored."""
 
 log = structlog.get_logger("magnetar.consume")
 
@@ -82,7 +86,7 @@ class ConsumeBroker(Protocol):
 
 
 async def consume(stream: ServerStream, broker: ConsumeBroker) -> None:
-    """Serves the stream until the client is done. Raises Refused to end it with an error."""
+    """Serves the stream until the client closes it. Raises RpcError to close the stream with an error."""
     await ConsumeSession(stream, broker).run()
 
 
@@ -93,11 +97,12 @@ class OpenConsumerState(Enum):
 
 
 class OpenConsumer:
-    """A consumer or reader opened on a stream: the ConsumerPort of a Subscription or ShardReader.
+    """A consumer or reader opened on a stream. Implements ConsumerPort for a Subscription or ShardReader.
 
-    waiting     requests that arrived while it was being opened
-    shard       that is delivered to it
-    reads       what its client needs the right for; None: that is not known yet
+    Attributes:
+        waiting: Requests that arrived while the handle was being opened.
+        shard: The shard whose messages are delivered to this consumer.
+        reads: The resource for which the client needs permission, or None if it is not known yet.
     """
 
     __slots__ = (
@@ -147,7 +152,10 @@ class OpenConsumer:
         self._session.deliver(self.handle, delivery)
 
     def _cannot_read(self, delivery: Deliver) -> bool:
-        """An older client cannot decode what Kafka clients have published. It gets nothing from there on, and ends."""
+        """Returns whether delivery must stop because an older client cannot decode batches published by Kafka clients.
+
+        From the first such batch onward the consumer receives nothing, and it is closed with an error.
+        """
         if not self._is_outdated and kafka_records_of(delivery.batch.data) is not None:
             self._is_outdated = True
             asyncio.get_running_loop().call_soon(self._end_outdated)
@@ -221,7 +229,10 @@ class OpenConsumer:
             request()
 
     def take_requests(self) -> list[Callable[[], None]]:
-        """Those that waited for the opening. Call them: each acts now, or is refused if the handle is closed."""
+        """Removes and returns the requests that were waiting for the handle to open.
+
+        The caller should invoke each request, which is then handled, or rejected if the handle is closed.
+        """
         waiting, self.waiting = self.waiting, []
         self._session.stopped_waiting(len(waiting))
         return waiting
@@ -239,7 +250,10 @@ class OpenConsumer:
             self.reader.has_capacity(capacity)
 
     def close(self, taken: Sequence[Range] | None = None) -> None:
-        """Drops deliveries that were not sent; its unacknowledged messages go to others. `taken`: as in `detach`."""
+        """Closes the handle, drops its unsent deliveries and releases its unacknowledged messages to other consumers.
+
+        `taken` has the same meaning as in `Subscription.detach`.
+        """
         self.state = OpenConsumerState.CLOSED
         self.take_requests()
         if self.subscription is not None:
@@ -249,14 +263,14 @@ class OpenConsumer:
         self.drop_deliveries()
 
     def of_subscription(self) -> Subscription:
-        """Raises Refused(INVALID_ARGUMENT) for a reader."""
+        """Returns the consumer's subscription. Raises RpcError(INVALID_ARGUMENT) if this handle is a reader."""
         if self.subscription is None:
             raise invalid_argument(f"a reader cannot acknowledge or seek: open a subscription handle=`{self.handle}`")
         return self.subscription
 
 
 class ConsumeSession:
-    """See the module's rules."""
+    """The broker's side of one Consume stream. Implements the rules in the module docstring."""
 
     def __init__(self, stream: ServerStream, broker: ConsumeBroker) -> None:
         self.outbox = Outbox(self._wake_writer, self._capacity_changed)
@@ -266,16 +280,19 @@ class ConsumeSession:
         self.can_release = False
         self.reads_kafka_records = False
         self._client = ""
-        # None: closed; requests that are still on their way to it are dropped.
+        # None marks a closed handle. Requests that are still in flight for it are dropped.
         self._consumers: dict[int, OpenConsumer | None] = {}
         self._held_back: dict[int, None] = {}
-        """Handles that wait until the outbox has room, in their order. All of them while it is full."""
+        """Handles waiting for outbox capacity, in the order in which they will resume. While the outbox is full, this
+        includes every handle.
+        """
         self._free: dict[int, None] = {}
-        """Those that were let in since then, in their order."""
+        """Handles that have resumed since the outbox was last full, in order."""
         self._had_turn: dict[int, None] = {}
-        """Handles that have delivered something since the outbox was full."""
+        """Handles that have delivered messages since the outbox was last full."""
         self._letting_in: asyncio.Handle | None = None
-        # In the order of their starts. Cancelled in this order, each is the first that a lock finds among its waiters.
+        # Kept in start order. When tasks are cancelled in this order, a lock finds each one at the front of its
+        # waiters.
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._unanswered_acks = 0
         self._waiting_requests = 0
@@ -329,7 +346,7 @@ class ConsumeSession:
             await self._progress.wait()
 
     def stopped_waiting(self, count: int) -> None:
-        """This many requests no longer wait for their handle to open."""
+        """Records that `count` requests are no longer waiting for their handle to open."""
         self._waiting_requests -= count
         self._progress.set()
 
@@ -360,7 +377,10 @@ class ConsumeSession:
     def _to_handle(
         self, handle: int, act: Callable[[OpenConsumer, Any], None], request: Any, request_id: int = 0
     ) -> None:
-        """Acts now, or when the handle is open. A refusal is the answer; without a request id it ends the handle."""
+        """Handles a request immediately, or as soon as its handle is open.
+
+        An error is sent as the response to the request. If the request has no ID, the error closes the handle instead.
+        """
         consumer = self._consumers.get(handle)
         if consumer is None:
             if handle not in self._consumers:
@@ -393,7 +413,8 @@ class ConsumeSession:
         positions = nack.positions if nack.HasField("positions") else None
         durable = consumer.of_subscription().nack(consumer, _given_back(nack), positions)
         if nack.request_id:
-            # In order with deliveries: what arrives before the answer was sent before the broker knew.
+            # The response is ordered with deliveries, so any delivery that arrives before it was sent before the broker
+            # knew of the nack.
             self._respond_when(
                 durable, nack.request_id, lambda result: self.outbox.respond_in_order(nack.handle, result)
             )
@@ -451,15 +472,17 @@ class ConsumeSession:
             )
         shard = await self._broker.shard(topic, request.shard_id)
         if consumer.state is not OpenConsumerState.OPENING:
-            return  # Its client has closed it, and may have deleted the subscription: nothing would use a new one.
+            return  # The client closed the consumer and may have deleted the subscription. A new one would be unused.
         start = start_position_from_message(request.start)
         subscription = await shard.subscription(name, kind, start, create=True, former=request.subscription_id)
         if request.positions > subscription.positions:
-            # The consumer has seen a seek that this broker has not. A former owner would deliver from the old position.
-            # The present one knows fewer seeks after a restore, or if its predecessor did not store the last one.
+            # The consumer has seen a seek that this broker has not. If this broker is a former owner, it would deliver
+            # from the old position. The current owner can also know of fewer seeks: after a restore, or if the previous
+            # owner did not store the last seek.
             await shard.confirm_owner()
         await subscription.until_turn(request.consumer, stands_by=request.stands_by)
-        # The shard may have moved meanwhile, or the subscription been deleted, which ends only attached consumers.
+        # During the wait, the shard may have moved or the subscription may have been deleted. Those events close only
+        # consumers that are already attached.
         shard.check_served()
         if shard.subscriptions.get(name) is not subscription:
             raise subscription_not_found(topic, name)
@@ -486,7 +509,7 @@ class ConsumeSession:
             consumer.opened(reader.start())
 
     def _check_permissions(self) -> None:
-        """Ends the consumers that the client may not have, also those that are still opening. The others go on."""
+        """Closes the consumers that the client is no longer permitted to use, including any that are still opening."""
         for consumer in list(self._consumers.values()):
             if consumer is None or consumer.reads is None:
                 continue
@@ -535,9 +558,10 @@ class ConsumeSession:
     # --- closing ---
 
     def _close(self, close: broker_pb2.CloseConsumer) -> None:
-        """Answered when earlier acknowledgements are durable. Unacknowledged messages go to others at once.
+        """Closes a handle and responds once its earlier acknowledgements are durable.
 
-        Without a request id the client opens the consumer again, and names what it has, as after a lost connection.
+        Unacknowledged messages go to other consumers immediately. A request without an ID means that the client will
+        reopen the consumer and report the messages it holds, as it does after a lost connection.
         """
         handle = close.handle
         if handle not in self._consumers:
@@ -567,7 +591,8 @@ class ConsumeSession:
                 consumer.close()
 
     async def _drain(self) -> None:
-        """The client has ended its side: its acknowledgements are answered before the stream ends."""
+        """Waits for pending acknowledgements to get their responses after the client has closed its side of the
+        stream."""
         with suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_S):
                 while self._unanswered_acks:
@@ -634,7 +659,7 @@ class ConsumeSession:
         self._free, self._had_turn = {}, {}
 
     def _let_in(self) -> None:
-        """Some of the handles at a time: a few may fill the outbox again, and each has to look at its shard."""
+        """Resumes held-back handles in groups, since a few may refill the outbox and each has to check its shard."""
         self._letting_in = None
         for handle in list(islice(self._held_back, LET_IN_AT_ONCE)):
             del self._held_back[handle]
@@ -699,7 +724,7 @@ def _given_back(given: broker_pb2.Nack | broker_pb2.ReturnedMessages) -> GivenBa
 
 
 def _subscription_type(value: int) -> SubscriptionType:
-    """Raises Refused(INVALID_ARGUMENT)."""
+    """Converts a wire value to a subscription type. Raises RpcError(INVALID_ARGUMENT) for an unknown value."""
     if value not in (SubscriptionType.STREAM.value, SubscriptionType.QUEUE.value):
         raise invalid_argument(f"unknown subscription type: use stream or queue type=`{value}`")
     return SubscriptionType(value)

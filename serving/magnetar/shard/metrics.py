@@ -1,4 +1,5 @@
-"""The metrics of a broker. Labels are bounded: only those of consumer lag name topics, and only a few of them."""
+"""Broker metrics. Label cardinality is bounded: only the lag metrics are labelled by topic, and only for a few
+topics."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ PAUSE_BUCKETS_S = (0.005, 0.01, 0.02, 0.03, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
 
 
 class LagMetrics:
-    """Consumer lag of the subscriptions that are behind most. The others have no series."""
+    """Consumer lag of the subscriptions that are furthest behind. Other subscriptions have no time series."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         def gauge(name: str, text: str) -> Gauge:
@@ -29,9 +30,12 @@ class LagMetrics:
         self._shown: set[tuple[str, str]] = set()
 
     def show(self, lags: Mapping[tuple[str, str], tuple[float, float, float]]) -> None:
-        """Lags by topic and subscription: messages, bytes, seconds. The series of all others vanish.
+        """Sets the lag gauges and removes the series of all subscriptions that are not in `lags`.
 
-        Series that stay are never removed in between: a scrape may happen at any time.
+        A series that remains is never removed temporarily, because a scrape can happen at any time.
+
+        Args:
+            lags: Lag in messages, bytes and seconds, by topic and subscription.
         """
         for labels, values in lags.items():
             for gauge, value in zip(self._gauges, values, strict=True):
@@ -43,7 +47,7 @@ class LagMetrics:
 
 
 class ReshardMetrics:
-    """Splits and merges of shards that this broker owns, and what is left of them."""
+    """Metrics for splits and merges of this broker's shards, and for the sealed shards that they leave behind."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._outcomes = Counter(
@@ -89,7 +93,7 @@ class ReshardMetrics:
 
 
 class RedeliveryMetrics:
-    """Messages that are delivered again, or late."""
+    """Metrics for messages that are redelivered or delayed."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self.stalled_seconds = Counter(
@@ -113,12 +117,18 @@ class RedeliveryMetrics:
         self._delayed.set_function(delayed_messages)
 
     def add(self, cause: str, messages: int) -> None:
-        """`cause`: nack, close (their user had them), or lost (with their consumer)."""
+        """Counts messages that were released for redelivery.
+
+        Args:
+            cause: "nack", "close" (the application held the messages when it closed the consumer) or "lost" (the
+                consumer disconnected while holding them).
+            messages: The number of messages.
+        """
         self._returned.labels(cause).inc(messages)
 
 
 class ScheduleMetrics:
-    """Messages that wait for their time."""
+    """Metrics for scheduled messages that are waiting for their due time."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._messages = Gauge(
@@ -138,7 +148,7 @@ class ScheduleMetrics:
 
 
 class RetentionMetrics:
-    """What shards drop, and refuse, as the policies of their topics say."""
+    """Metrics for the data that shards drop or reject because of topic policies."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         def counter(name: str, text: str) -> Counter:
@@ -227,7 +237,7 @@ class BrokerMetrics:
             registry=registry,
         )
         self.hand_offs.labels("stayed")
-        self.refusals.labels("internal")  # An alert sees the first one only if the series was there before.
+        self.refusals.labels("internal")  # An alert detects the first increment only if the series already exists.
         self._add_groups(registry)
 
     def _add_groups(self, registry: CollectorRegistry) -> None:

@@ -1,13 +1,16 @@
-"""The outgoing items of a Consume stream, packed into frames.
+"""Queues the outgoing items of a Consume stream and packs them into frames.
 
 Rules:
 
-1. A frame has at most FRAME_BYTES_MAX, or exactly one delivery. Clients read a frame kind by kind (see `Kind`). So the
-   items of one handle share a frame only as long as they are in this order; the rest waits for the next frame.
-2. Answers to acknowledgements need no order, and go into any frame.
-3. Deliveries count until they are written. At BUFFER_BYTES_MAX the outbox is full until half of that is written.
-4. A caught-up notice that was not sent yet is dropped when a message is delivered on its handle.
-5. Where deliveries are dropped, no notice may say that they arrived: a client would take the shard for read.
+1. A frame holds at most FRAME_BYTES_MAX bytes, or exactly one delivery. Clients process a frame one kind of item at a
+   time (see `Kind`). Items of the same handle therefore share a frame only while they are in that order, and the
+   remaining items wait for the next frame.
+2. Responses to acknowledgements are unordered and can go into any frame.
+3. Deliveries count toward the buffer size until they are written. The outbox becomes full at BUFFER_BYTES_MAX and stays
+   full until half of that amount has been written.
+4. An unsent caught-up notice is dropped when a message is delivered on its handle.
+5. When deliveries are dropped, no notice may imply that they arrived. Otherwise the client would consider the shard
+   fully read.
 """
 
 from __future__ import annotations
@@ -63,8 +66,12 @@ class _Item:
 
 
 class Outbox:
-    """See the module. `on_item` is called for each new item, `on_capacity` when the outbox gets full or has room
-    again."""
+    """The queue of deliveries, notices and responses waiting to be sent on one Consume stream.
+
+    Args:
+        on_item: Called for each new item.
+        on_capacity: Called with False when the outbox becomes full, and with True when it has capacity again.
+    """
 
     def __init__(self, on_item: Callable[[], None], on_capacity: Callable[[bool], None]) -> None:
         self._on_item = on_item
@@ -73,14 +80,17 @@ class Outbox:
         self._responses: deque[broker_pb2.AckResult] = deque()
         self._caught_up: dict[int, _Item] = {}
         self._ends: dict[int, _Item] = {}
-        """By handle: the notice that its shard ends, until it is sent."""
+        """Unsent end-of-shard notices, by handle."""
         self._deliveries: dict[int, deque[_Item]] = {}
         self._dropped = 0
         self._others = 0
         self._marks = Watermarks(BUFFER_BYTES_MAX, BUFFER_BYTES_MAX // 2)
 
     def __len__(self) -> int:
-        """Items in memory, including dropped ones that were not removed yet; without answers to acknowledgements."""
+        """Returns the number of items in memory, including dropped items that have not been removed yet.
+
+        Responses to acknowledgements are not counted.
+        """
         return len(self._items)
 
     @property
@@ -94,7 +104,7 @@ class Outbox:
 
     @property
     def responses(self) -> int:
-        """How many items other than deliveries wait to be sent."""
+        """The number of unsent items other than deliveries."""
         return self._others + len(self._responses)
 
     # --- adding ---
@@ -126,7 +136,7 @@ class Outbox:
         self.notify(broker_pb2.ConsumerNotice(handle=handle, active=True))
 
     def notify(self, notice: broker_pb2.ConsumerNotice) -> None:
-        """Any notice but that everything was delivered."""
+        """Queues a notice. Not for notices that say that everything has been delivered."""
         self._enqueue(_Item(notice.handle, Kind.NOTICE, lambda frame: frame.notices.append(notice)))
 
     def failed(self, handle: int, refused: RpcError) -> None:
@@ -134,16 +144,16 @@ class Outbox:
         self._enqueue(_Item(handle, Kind.ERROR, lambda frame: frame.errors.append(error)))
 
     def response(self, result: broker_pb2.AckResult) -> None:
-        """Answers an acknowledgement or a close request."""
+        """Queues the response to an acknowledgement or a close request."""
         self._responses.append(result)
         self._on_item()
 
     def respond_in_order(self, handle: int, result: broker_pb2.AckResult) -> None:
-        """Answers a seek or a nack: after the deliveries before it, and before the deliveries after it."""
+        """Queues the response to a seek or a nack, after earlier deliveries and before later deliveries."""
         self._enqueue(_Item(handle, Kind.RESPONSE, lambda frame: frame.acks.append(result)))
 
     def drop_deliveries(self, handle: int) -> tuple[int, int]:
-        """Drops the deliveries of the handle that are in no frame yet; returns their messages and bytes of batches."""
+        """Drops the handle's deliveries that are not in a frame yet. Returns their message count and batch bytes."""
         messages = size_bytes = freed = 0
         dropped = self._deliveries.pop(handle, ())
         if dropped:
@@ -157,7 +167,7 @@ class Outbox:
             item.content = None
         self._dropped += len(dropped)
         if 2 * self._dropped > len(self._items):
-            # Removing them at each drop would cost handles times items on a stream with many handles.
+            # Dropped items are removed lazily. Removing them on every drop would cost O(handles * items).
             self._items = deque(
                 item for item in self._items if item.kind is not Kind.DELIVERY or item.content is not None
             )
@@ -168,7 +178,9 @@ class Outbox:
     # --- sending ---
 
     def next_frame(self) -> tuple[bytes, int] | None:
-        """A frame, and the bytes to report to `written` once it is written; None if nothing waits."""
+        """Returns the next frame and the byte count to pass to `written` after writing it, or None if nothing is
+        queued.
+        """
         if not self._items and not self._responses:
             return None
         frame = broker_pb2.ConsumeResponse()
@@ -211,7 +223,7 @@ class Outbox:
         return delivered
 
     def _sent(self, handle: int) -> None:
-        """The oldest delivery on the handle is in a frame."""
+        """Records that the handle's oldest delivery has been put into a frame."""
         waiting = self._deliveries[handle]
         waiting.popleft()
         if not waiting:
@@ -229,12 +241,16 @@ def _drop(notices: dict[int, _Item], handle: int) -> None:
 
 
 def _delivery_bytes(delivery: Deliver) -> int:
-    """A selection can be far larger than its batch: the number of messages is only what the producer claimed."""
+    """Estimates the size of a delivery.
+
+    The selection is counted because it can be far larger than its batch: its size depends on the message count, which
+    is only what the producer claimed.
+    """
     return len(delivery.batch.data) + len(delivery.selection) + NUMBER_BYTES * len(delivery.redeliveries) + ITEM_BYTES
 
 
 def _delivery_field(handle: int, delivery: Deliver) -> Pieces:
-    """A field of ConsumeResponse."""
+    """Encodes a delivery as a field of ConsumeResponse."""
     batch = delivery.batch
     rest = broker_pb2.Delivery(
         handle=handle,

@@ -1,15 +1,16 @@
-"""The Produce stream: one per client and broker, with many producers.
+"""The Produce stream: one per client and broker, shared by many producers.
 
-One task reads: it checks each batch and appends it to the log of its shard. One task writes: it sends all waiting
-responses in one frame, so that an idle client gets an answer at once, and a busy one gets large frames. Opening a
-producer may take long, because the shard may have to be taken over. So each opening is a task of its own.
+A reader task checks each batch and appends it to the log of its shard. A writer task sends all waiting responses in one
+frame, so an idle client gets its response immediately and a busy client gets large frames. Opening a producer can take
+a long time, because the broker may have to take over the shard. Each open therefore runs in its own task.
 
 Rules:
 
-1. A handle's answers come in the order of its batches. A refused batch closes its handle; the error is sent after the
-   answers to all batches pushed before it. Batches that are still on their way to a closed handle are dropped.
-2. A client keeps at most the window's bytes of a handle unanswered. Twice that is a violation, and ends the stream.
-3. Reading stops while the broker, or a shard that this stream writes to, holds its limit of bytes not yet stored.
+1. Responses on a handle follow the order of its batches. A rejected batch closes its handle, and the error is sent
+   after the responses to all batches pushed before it. Batches still in flight to a closed handle are dropped.
+2. A client keeps at most one window of bytes per handle awaiting a response. Exceeding twice the window is a protocol
+   violation and closes the stream.
+3. Reading stops while the broker, or a shard that this stream writes to, is at its limit of bytes not yet stored.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ from magnetar.wire.batch import BODY_BYTES_MAX, BatchHeader, MalformedBatch, kaf
 from magnetar.wire.framing import Pieces, message_field
 
 HANDLES_MAX = 10_000
-"""Handles of one stream, including those closed by an error until the client closes them, too."""
+"""Maximum number of handles per stream. A handle closed by an error counts until the client also closes it."""
 
 WINDOW_BYTES_MAX = 4 << 20
 WINDOW_BYTES_MIN = 64 << 10
 WINDOW_EXCESS = 2
-"""How many windows of unanswered bytes a handle may have; more is a violation."""
+"""How many windows of bytes a handle may have awaiting a response. More is a protocol violation."""
 
 QUOTA_RETRY_MS = 1_000
 
@@ -50,7 +51,7 @@ BATCH_BYTES_MAX = (8 << 20) - (64 << 10)
 """A batch with its envelope must fit into a frame to a bookie."""
 
 COLUMN_BYTES_MAX = 64 << 10
-"""Room for the columns of a message beside its payload, key and properties."""
+"""Allowance for the columns of a message in addition to its payload, key and properties."""
 
 RESPONSES_PER_FRAME_MAX = 10_000
 OPENED_PER_FRAME_MAX = 4_000
@@ -58,7 +59,7 @@ UNSENT_RESPONSES_MAX = 50_000
 """Maximum number of unsent responses. At this limit the broker stops reading from the client."""
 
 DRAIN_S = 10.0
-"""How long a stream that the client has ended stays open until its batches are stored."""
+"""How long a stream that the client has closed stays open while its batches are being stored."""
 
 _STORED_FIELD = 3
 """The number of the field in ProduceResponse."""
@@ -83,9 +84,11 @@ class OpenProducerState(Enum):
     OPENING = 1
     OPEN = 2
     PAUSED = 5
-    """The shard may be cut: batches are dropped until that is known, and then the handle ends."""
+    """The shard may be about to be split or merged. Batches are dropped until that is decided; then the handle is
+    closed.
+    """
     FAILING = 3
-    """A batch was refused; the error waits for the answers to the batches pushed before it."""
+    """A batch was rejected. The error is held until the batches pushed before it have their responses."""
     CLOSED = 4
 
 
@@ -93,11 +96,13 @@ _OPEN, _CLOSED, _APPEND = OpenProducerState.OPEN, OpenProducerState.CLOSED, Verd
 
 
 class OpenProducer:
-    """A producer opened at a shard through this stream.
+    """A producer opened on a shard through this stream.
 
-    in_flight         batches pushed and unanswered
-    unanswered_bytes  of batches received and not answered
-    resent            first sequence, last sequence and size of batches received again while in flight, in order
+    Attributes:
+        in_flight: The number of batches that were pushed to the log and have no response yet.
+        unanswered_bytes: The total size of the received batches that have no response yet.
+        resent: The first sequence, last sequence and size of each batch that was received again while in flight, in
+            order.
     """
 
     __slots__ = (
@@ -165,7 +170,7 @@ class OpenProducer:
     # --- called by the stream ---
 
     def fail(self, refused: RpcError, sequence: int = NO_SEQUENCE) -> None:
-        """The handle accepts no more batches. The client gets this error after the answers that it still waits for."""
+        """Stops accepting batches on the handle. The client receives the error after its outstanding responses."""
         self.failure = refused
         self.failure_sequence = sequence
         self.state = OpenProducerState.FAILING
@@ -188,7 +193,10 @@ class OpenProducer:
 
 
 class ProduceSession:
-    """See the module's rules. `run` returns when the client has ended the stream, or raises Refused to end it."""
+    """The broker's side of one Produce stream. Implements the rules in the module docstring.
+
+    `run` returns when the client has closed the stream, or raises RpcError to close the stream with an error.
+    """
 
     def __init__(self, stream: ServerStream, broker: ProduceBroker) -> None:
         self.older_client = ""
@@ -255,13 +263,16 @@ class ProduceSession:
         return None if data is None else parse(broker_pb2.ProduceRequest, data)
 
     async def _wait_for_crowded_shards(self) -> None:
-        """A shard that cannot write must not use up the budget of the broker: only its own streams wait for it."""
+        """Waits until the shards that this stream has filled have capacity again.
+
+        A shard that cannot write must not use up the broker's budget, so only the streams that write to it wait.
+        """
         for shard in [shard for shard in self._crowded if shard.pending.exhausted]:
             await shard.pending.capacity()
         self._crowded.clear()
 
     async def _drain(self) -> None:
-        """The client has ended its side: its batches are answered before the stream ends."""
+        """Waits for pending batches to get their responses after the client has closed its side of the stream."""
         with suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_S):
                 while any(
@@ -271,7 +282,7 @@ class ProduceSession:
                     await self._answered.wait()
 
     def _accept_batches(self, frame: broker_pb2.ProduceBatches) -> None:
-        # Slices: to protobuf, the end of an iteration costs as much as ten values.
+        # Slicing is faster than iterating: in protobuf, ending an iteration costs as much as reading ten values.
         handles, batches = frame.handles[:], frame.batches[:]
         if len(handles) != len(batches):
             raise malformed(f"a frame must have one handle per batch handles=`{len(handles)}` batches=`{len(batches)}`")
@@ -338,7 +349,7 @@ class ProduceSession:
             self._refuse(producer, _refusal(verdict, header), header)
 
     def _why_unfit(self, shard: ServedShard, header: BatchHeader) -> RpcError | None:
-        """Why a batch that continues its chain cannot be stored in this shard."""
+        """Returns the error that prevents a correctly sequenced batch from being stored in this shard, or None."""
         if header.first_sequence <= header.previous:
             return malformed(
                 f"the batch overlaps the previous one previous=`{header.previous}` first=`{header.first_sequence}`"
@@ -385,7 +396,7 @@ class ProduceSession:
         self._opening.spawn(self._open_at_shard(producer, request), name=f"open producer {handle}")
 
     def _check_permissions(self) -> None:
-        """Ends the producers that the client may not have, after the answers that they wait for."""
+        """Closes the producers that the client is no longer permitted to use, after their outstanding responses."""
         for producer in list(self._producers.values()):
             if producer is None or producer.shard is None or producer.state is OpenProducerState.FAILING:
                 continue
@@ -410,7 +421,7 @@ class ProduceSession:
             if request.name and not shard.producers.knows(producer.producer_id, producer.epoch):
                 await self._check_epoch(topic, request, shard)
             await shard.may_open_producers()
-            self._stream.check(Rule.PRODUCE, Resource(topic))  # It may have changed meanwhile.
+            self._stream.check(Rule.PRODUCE, Resource(topic))  # Permissions may have changed during the wait.
             if producer.state is not OpenProducerState.OPENING:
                 return
             producer.shard = shard
@@ -424,19 +435,21 @@ class ProduceSession:
             producer.end(refused)
 
     async def _check_epoch(self, topic: str, request: broker_pb2.OpenProducer, shard: ServedShard) -> None:
-        """Checks that this epoch is the newest of its name. From here on this owner and later ones refuse lower epochs.
+        """Checks that the request has the newest epoch of its producer name.
 
-        After a takeover the table knows the epochs of stored batches, but not those that were only opened. So:
+        From then on, this owner and all later owners reject lower epochs. After a takeover, the producer table knows
+        the epochs of stored batches, but not epochs that were only opened. The steps are therefore:
 
-        1. The shard was taken over, which created its table.
-        2. The name's record is read: a connection that was replaced before this is refused.
-        3. The shard's owner is read. A broker that was replaced without noticing would open the new connection, while
-           the old one continues at the next owner.
+        1. The broker takes over the shard, which creates the producer table.
+        2. The broker reads the record of the producer name and rejects a connection that has already been replaced.
+        3. The broker reads the shard's owner. Otherwise, a broker that had been replaced without noticing would open
+           the new connection while the old connection continues on the next owner.
 
-        The order matters: the record shows that the epoch was registered, and the shard was still ours after that. At a
-        later owner no epoch counts as opened, so an older connection is refused in its step 2. An epoch that was opened
-        at this table has passed the check, and so has one that this broker had opened at a parent when it made the cut.
-        If the store does not answer, the client tries again.
+        The order matters: the record shows that the epoch was registered, and this broker still owned the shard after
+        that. On a later owner no epoch counts as opened, so that owner rejects an older connection in its own step 2.
+        An epoch that was opened in this table has already passed the check, and so has an epoch that this broker had
+        opened on a parent shard when it performed the split or merge. If the metadata store does not respond, the
+        client retries.
         """
         newest = await self._broker.producer_epoch(topic, request.name)
         if newest < request.epoch:
@@ -527,14 +540,14 @@ class ProduceSession:
             reader.cancel()
 
     def _next_frame(self) -> bytes | None:
-        """The responses that wait, up to the limit; None if there are none."""
+        """Returns a frame with the waiting responses, up to the per-frame limits, or None if there are none."""
         if not (self._opened or self._stored or self._errors):
             return None
         opened, self._opened = self._opened[:OPENED_PER_FRAME_MAX], self._opened[OPENED_PER_FRAME_MAX:]
         stored, self._stored = self._stored[:RESPONSES_PER_FRAME_MAX], self._stored[RESPONSES_PER_FRAME_MAX:]
         errors: list[broker_pb2.ProducerError] = []
         if not (self._opened or self._stored):
-            # An error closes its handle, so it must not overtake an answer.
+            # An error closes its handle, so it must not overtake a response.
             errors, self._errors = self._errors[:OPENED_PER_FRAME_MAX], self._errors[OPENED_PER_FRAME_MAX:]
         pieces: Pieces = []
         if opened or errors:

@@ -1,6 +1,7 @@
-"""A reader: reads a shard from a position on, as a stream without a stored cursor.
+"""Readers: deliver a shard's messages from a given position, like a stream subscription without a stored cursor.
 
-It does not keep messages from being trimmed. If the log is trimmed beyond its position it ends with OFFSET_TRIMMED.
+A reader does not prevent messages from being trimmed. If the log is trimmed past its position, the reader fails with
+OFFSET_TRIMMED.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _ONLY_CONSUMER = 0
 
 
 class Unacknowledged:
-    """The cursor of a reader: no message from its start on is ever acknowledged."""
+    """The cursor of a reader, in which every message from the start offset onward stays unacknowledged."""
 
     seeks = 0
 
@@ -44,7 +45,7 @@ class Unacknowledged:
 
 
 class ShardReader:
-    """Delivers to its consumer from `open` until `close`, or until it ends the consumer with an error."""
+    """Delivers messages to one consumer from `open` until `close`, or until an error closes the consumer."""
 
     def __init__(self, shard: ServedShard, port: ConsumerPort, start_offset: int) -> None:
         self._shard = shard
@@ -56,11 +57,16 @@ class ShardReader:
 
     @classmethod
     async def open(cls, shard: ServedShard, port: ConsumerPort, start: StartPosition) -> ShardReader:
-        """Raises Refused: OFFSET_TRIMMED, INVALID_ARGUMENT beyond the end, UNAVAILABLE, NOT_OWNER."""
+        """Creates a reader at the given start position.
+
+        Raises:
+            RpcError: OFFSET_TRIMMED, INVALID_ARGUMENT if the position is beyond the end of the log, UNAVAILABLE or
+                NOT_OWNER.
+        """
         shard.check_served()
         log = shard.log
         try:
-            # The reader gets the end of the log, and may stop there.
+            # The client is told the end offset of the log and may stop reading there.
             await shard.check_end()
             offset = await offset_of(log, start)
         except LogReleased as error:
@@ -76,7 +82,7 @@ class ShardReader:
         return cls(shard, port, offset)
 
     def start(self) -> Attached:
-        """Start delivering, within the credit."""
+        """Starts delivering messages, within the consumer's credit."""
         self._core.pause(_ONLY_CONSUMER, self._port.full)
         self._task.start()
         self._shard.readers += 1
@@ -84,7 +90,7 @@ class ShardReader:
         return Attached(self._core.next_offset(), self._shard.log.end_offset, True, self._core.cursor_epoch)
 
     def credit(self, messages: int, size_bytes: int) -> None:
-        """Raises Refused(INVALID_ARGUMENT)."""
+        """Adds flow control credit. Raises RpcError(INVALID_ARGUMENT) if the credit is invalid."""
         try:
             self._core.credit(_ONLY_CONSUMER, messages, size_bytes)
         except InvalidCredit as error:
@@ -92,7 +98,7 @@ class ShardReader:
         self._task.wake()
 
     def stop(self) -> None:
-        """Nothing more is delivered."""
+        """Stops delivering messages."""
         self._core.stop(_ONLY_CONSUMER)
 
     def has_capacity(self, capacity: bool) -> None:

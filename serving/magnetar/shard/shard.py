@@ -1,8 +1,8 @@
-"""A shard while this broker serves it: its log, the table of its producers, its subscriptions
-(`subscriptions/shard_subscriptions.py`).
+"""A shard served by this broker: its log, its producer table and its subscriptions.
 
-This connects the three and decides nothing. The table is rebuilt from the log when the shard is opened, and follows it:
-a group of batches that became durable is added to the table first, and then reported to its producers.
+The subscriptions are in `subscriptions/shard_subscriptions.py`. This module connects the three parts and makes no
+decisions itself. The producer table is rebuilt from the log when the shard is opened, and then tracks the log: when a
+group of batches becomes durable, it is first added to the table and then reported to its producers.
 """
 
 from __future__ import annotations
@@ -35,14 +35,15 @@ from magnetar.v1 import common_pb2
 from magnetar.wire.batch import parse_header, slots
 
 RETURN_S = 300.0
-"""After a shard was opened, its former producers have so long to come back before they may be forgotten. They may send
-again what is stored, and seem to have been idle for long if this broker's clock is ahead."""
+"""How long producers have to reconnect after a shard is opened, before the broker may forget them. They may resend
+batches that are already stored, and they appear to have been idle for a long time if this broker's clock is ahead.
+"""
 
 log = structlog.get_logger("magnetar.shard")
 
 
 class ProducerPort(Protocol):
-    """The producer's side of a shard: an open handle on a stream, which is notified."""
+    """The interface through which a shard notifies a producer, which is an open handle on a stream."""
 
     @property
     def producer_id(self) -> bytes: ...
@@ -52,22 +53,22 @@ class ProducerPort(Protocol):
     def opening(self) -> int: ...
     @property
     def older_client(self) -> str:
-        """The address of its client if that does not follow shards that split and merge, else empty."""
+        """The client's address if the client does not support shard splits and merges, otherwise an empty string."""
 
     def opened(self, stored: LastStored) -> None:
-        """The producer is open: nothing sent before can be stored from now on."""
+        """Reports that the producer is open. No batch that was sent earlier can be stored from now on."""
 
     def stored(self, first_sequence: int, last_sequence: int, first_offset: int, size_bytes: int) -> None:
-        """A pushed batch is durable."""
+        """Reports that a pushed batch is durable."""
 
     def pause(self) -> None:
-        """Batches that arrive from now on are dropped without an answer. `end` follows."""
+        """Makes the producer drop further batches without a response. A call to `end` follows."""
 
     def fail(self, refused: RpcError) -> None:
-        """The shard accepts no more batches. The client gets the answers to pushed batches before this error."""
+        """Stops accepting batches. The client receives the responses to already pushed batches before this error."""
 
     def end(self, refused: RpcError) -> None:
-        """No more answers will come: pushed batches that are not stored have an unknown outcome."""
+        """Reports that no more responses will come. Pushed batches that are not yet stored have an unknown outcome."""
 
 
 class NewBatch(ChainLink, Protocol):
@@ -90,12 +91,18 @@ class Pushed(NamedTuple):
 
 
 class ServedShard(SubscribedShard):
-    """`released` is set, and `on_released` called, once the shard is no longer served; `release_reason` is the cause.
+    """A shard that this broker has open and serves to producers, consumers and readers.
 
-    `owner` is the address of the new owner, as soon as a hand-off to it has begun. `used_at`: the loop's time when a
-    client last requested the shard, or was last seen using it. `is_resharding`: it is not moved or closed meanwhile.
-    `taken_at`: the loop's time when this broker took the shard; -inf if it was closed here alone, because it was idle.
-    `schedule`: of a shard whose messages wait for their time, what publishes them.
+    Attributes:
+        released: Set once the shard is no longer served.
+        on_released: Callbacks that are called once the shard is no longer served.
+        release_reason: Why the shard is no longer served.
+        owner: The address of the new owner, set as soon as a hand-off begins.
+        used_at: The event loop time at which a client last requested the shard or was last seen using it.
+        is_resharding: Whether a split or merge is in progress. The shard is not moved or closed during that time.
+        taken_at: The event loop time at which this broker took over the shard, or -inf if the shard had only been
+            closed on this broker because it was idle.
+        schedule: The task that publishes due messages, if this shard holds scheduled messages.
     """
 
     def __init__(
@@ -145,9 +152,12 @@ class ServedShard(SubscribedShard):
     # --- producers ---
 
     def open_producer(self, producer: ProducerPort) -> None:
-        """Fences earlier openings; calls `opened` now, or when none of the producer's batches is in flight.
+        """Opens a producer and fences its earlier openings.
 
-        Raises Refused if a newer connection opened the producer before, or the shard is sealed or released.
+        Calls `producer.opened` immediately, or as soon as none of the producer's batches is in flight.
+
+        Raises:
+            RpcError: A newer connection has already opened the producer, or the shard is sealed or released.
         """
         self.check_served()
         if self.is_sealed:
@@ -156,7 +166,7 @@ class ServedShard(SubscribedShard):
             self._metrics.keeping.quota_refusals.inc()
             raise self.quota.refusal()
         if self.log.record.parents and producer.older_client:
-            # It would send again what the parents have stored.
+            # The older client would resend batches that the parent shards have already stored.
             raise RpcError(
                 common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
                 f"the topic's shards were split or merged, which this client does not know: upgrade it "
@@ -177,24 +187,27 @@ class ServedShard(SubscribedShard):
             self._waiting_openings[producer.opening] = producer
 
     def older_client(self, within_s: float = 0.0) -> str:
-        """The address of one that produces here and would not follow a cut, or did so `within_s` ago; or empty."""
+        """Returns the address of a producing client that does not support splits and merges, or an empty string.
+
+        A client that stopped producing within the last `within_s` seconds also counts.
+        """
         client = next((one for producer in self._open_producers if (one := producer.older_client)), "")
         if client or asyncio.get_running_loop().time() - self._older_left_at >= within_s:
             return client
         return self._older_that_left
 
     async def may_open_producers(self) -> None:
-        """Waits while it is not known whether the shard is cut."""
+        """Waits until any pending split or merge of the shard has been decided."""
         await self._takes_openings.wait()
 
     def pause_producers(self) -> None:
-        """Batches that arrive from now on are dropped, and openings wait, until `end_producers` or `release`."""
+        """Drops incoming batches and makes new producers wait to open, until `end_producers` or `release` is called."""
         self._takes_openings.clear()
         for producer in self._open_producers:
             producer.pause()
 
     def close_producer(self, producer: ProducerPort) -> None:
-        """Batches in flight are still stored, without a notification."""
+        """Closes a producer. Its batches in flight are still stored, but the producer is not notified."""
         if producer not in self._open_producers:
             return
         del self._open_producers[producer]
@@ -212,7 +225,10 @@ class ServedShard(SubscribedShard):
         self.log.append(PendingBatch(data, header.count, Pushed(producer, header.first_sequence, header.last)))
 
     def end_producers(self) -> None:
-        """The shard was sealed, with every batch persisted: its producers go on at its children, which know them."""
+        """Closes all producers after the shard has been sealed and every batch persisted.
+
+        The producers continue on the child shards, which have inherited their state.
+        """
         producers, self._open_producers = self._open_producers, {}
         self._waiting_openings.clear()
         self.producers = ProducerTable(self.log.end_offset)
@@ -223,7 +239,10 @@ class ServedShard(SubscribedShard):
         self._end_subscriptions()
 
     def forget_producers(self) -> None:
-        """Forgets those that were idle for too long; soon after the opening only those beyond the limit."""
+        """Forgets producers that have been idle too long.
+
+        Shortly after the shard is opened, only producers in excess of the table's limit are forgotten.
+        """
         is_new = asyncio.get_running_loop().time() - self._opened_at < RETURN_S
         self._metrics.forgotten_producers.inc(self.producers.forget(0 if is_new else self.log.age_time_us()))
 
@@ -279,7 +298,7 @@ class ServedShard(SubscribedShard):
         )
 
     def begin_idle_close(self) -> None:
-        """The shard is idle, and from now on refuses clients."""
+        """Makes the idle shard reject clients from now on."""
         self._stop_accepting("the idle shard is being closed", "")
 
     async def close_idle(self) -> None:
@@ -288,41 +307,46 @@ class ServedShard(SubscribedShard):
         self.release(self.release_reason)
 
     def expect_no_consumers(self) -> None:
-        """The shard was idle when it was closed: its queues need not wait for consumers to reconnect."""
+        """Tells the queues not to wait for consumers to reconnect, because the shard was idle when it was closed."""
         self.taken_at = -math.inf
         self.expect_consumers({})
 
     # --- release ---
 
     def check_served(self) -> None:
-        """Raises Refused(NOT_OWNER) once the shard is released."""
+        """Raises RpcError(NOT_OWNER) once the shard is released."""
         if self._closing or self.released.is_set():
             raise self.refusal()
 
     async def check_owned(self) -> None:
-        """Reads that no other broker had claimed the shard before this was called; one that is lost is released.
+        """Verifies in the metadata store that no other broker claimed the shard before this call.
 
-        Raises Refused(NOT_OWNER), MetadataUnavailable.
+        If another broker has claimed the shard, the shard is released.
+
+        Raises:
+            RpcError: NOT_OWNER, if this broker no longer serves the shard.
+            MetadataUnavailable: The metadata store did not respond.
         """
         with suppress(LogReleased):
             await self.log.check_owned()
         self.check_served()
 
     def refusal(self) -> RpcError:
-        """The answer to requests for a released shard."""
+        """Returns the error for requests to a released shard."""
         return not_owner(self.shard_id, self.owner, self.release_reason)
 
     async def close(self) -> None:
-        """Stops accepting batches, stores and answers the accepted ones, closes the log, and releases the shard."""
+        """Stops accepting batches, stores and confirms the accepted batches, closes the log and releases the shard."""
         self._stop_accepting("the broker is stopping", "")
         await self.log.close()
         self.release(self.release_reason)
 
     async def hand_off(self, new_owner: Owner, address: str, ledger: LedgerRecord | None) -> Inheritance:
-        """As `close`, but hands the shard off to a new owner that expects it. Clients are sent to its address at once.
+        """Closes the shard like `close`, but hands it off to a new owner that is expecting it.
 
-        Producers are sent there after the answers to their accepted batches. Acknowledgements are stored and answered.
-        Raises as `ManagedLog.hand_off`; the shard is released in this case, too.
+        Clients are redirected to the new owner's address immediately, except that producers first receive the responses
+        to their accepted batches. Pending acknowledgements are stored and confirmed. Raises the same errors as
+        `ManagedLog.hand_off`; the shard is released in that case too.
         """
         self._stop_accepting("the shard is moving to another broker", address)
         for subscription in self.subscriptions.values():
@@ -342,7 +366,7 @@ class ServedShard(SubscribedShard):
         self._closing = True
 
     def release(self, reason: str, owner: str = "") -> None:
-        """Ends the handles of all clients, with this reason. Batches in flight have an unknown outcome."""
+        """Closes the handles of all clients with the given reason. Batches in flight have an unknown outcome."""
         if self.released.is_set():
             return
         self.release_reason = reason
@@ -368,19 +392,22 @@ class ServedShard(SubscribedShard):
 
 
 async def rebuild_producers(shard_log: ManagedLog) -> ProducerTable:
-    """The table from its last snapshot and the batches stored since. A sealed shard has no producers."""
+    """Rebuilds the producer table from its last snapshot and the batches stored since then.
+
+    A sealed shard has no producers.
+    """
     if shard_log.record.state is ShardState.SEALED:
         return ProducerTable(shard_log.end_offset)
     table = ProducerTable(max(shard_log.producers_covered_offset, shard_log.start_offset))
     for chunk in shard_log.producer_chunks:
         table.restore(decode_states([chunk]))
-        await asyncio.sleep(0)  # With many producers the chunks take seconds.
+        await asyncio.sleep(0)  # With many producers, decoding all the chunks takes seconds.
     while table.covered_offset < shard_log.end_offset:
         entries = await shard_log.read(table.covered_offset, tail=False)
         for entry in entries:
             for batch in entry.batches:
                 if batch.selection:
-                    continue  # The cluster itself stores parts of batches; they are outside any producer's chain.
+                    continue  # Partial batches are written by the cluster itself and are in no producer's chain.
                 header = parse_header(batch.batch, check=False)
                 stored = PersistedBatch(
                     header.producer_id, header.epoch, header.first_sequence, header.last, batch.first_offset

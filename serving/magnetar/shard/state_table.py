@@ -1,11 +1,12 @@
-"""A table of bytes in the log of a shard: the shard's owner changes it, and the next owner finds it as it was.
+"""A key-value table of bytes stored in a shard's log. The shard's owner updates it, and the next owner recovers it.
 
-1. A change is a message: its key, and the value behind one byte. Without that byte the key is deleted.
-2. A value is in `table` when it is durable. So no reader sees what a new owner would not find.
-3. A full table takes no new keys. Those that it has can still be changed, in a reserve: who fills it does not stop the
-   others.
-4. When the log has several times the size of the table, each value is written again. Then what came before is
-   acknowledged in the topic's only subscription, and trimming frees it.
+1. Each change is a message with the key and a payload of one marker byte followed by the value. A payload without the
+   marker byte deletes the key.
+2. A value appears in `table` only once it is durable, so readers never see a value that a new owner would not find.
+3. A full table accepts no new keys. Existing keys can still be updated using reserve capacity, so a client that fills
+   the table does not block other clients.
+4. When the log grows to several times the size of the table, every value is written again. The earlier messages are
+   then acknowledged in the topic's only subscription, and trimming frees them.
 """
 
 from __future__ import annotations
@@ -29,27 +30,28 @@ from magnetar.wire.batch import PRODUCER_ID_SIZE, Columns, decode_batch, encode_
 
 TABLE_BYTES_MAX = 256 << 20
 KEYS_MAX = 500_000
-"""The objects of small keys and values take more memory than their bytes."""
+"""Maximum number of keys. For small keys and values, object overhead takes more memory than the data."""
 
 RESERVE_BYTES = 64 << 20
-"""For larger values of keys that are there."""
+"""Extra capacity that lets the values of existing keys grow when the table is full."""
 
 CHANGE_BYTES_MAX = 6 << 20
-"""Bytes of one change: a larger message fits into no entry, and the log would never go on."""
+"""Maximum size of one change. A larger message would not fit into an entry and would block the log forever."""
 
 WAITING_MAX = 10_000
 WAITING_BYTES_MAX = 16 << 20
-"""Bytes of changes that are being stored. Clients repeat theirs every few seconds while bookies do not answer."""
+"""Maximum bytes of changes being stored. Clients resend their changes every few seconds while bookies do not respond.
+"""
 
 KEY_OVERHEAD_BYTES = 32
-"""What each value takes in a message beside its bytes, at most."""
+"""Upper bound on the bytes that each value adds to a message beyond its own size."""
 
 REWRITE_FACTOR = 4
-"""The log is rewritten when it has so many times the bytes of the table."""
+"""The log is rewritten when it exceeds this multiple of the table's size."""
 
 REWRITE_BYTES_MIN = 4 << 20
 REWRITE_CHUNK_BYTES = 256 << 10
-"""So other changes wait shortly."""
+"""Bytes rewritten at a time, kept small so that other changes wait only briefly."""
 
 _VALUE = b"\1"
 
@@ -57,9 +59,10 @@ log = structlog.get_logger("magnetar.kafka")
 
 
 class StateLog:
-    """See the module. It is a producer of the shard while changes are being stored.
+    """A key-value table backed by a shard's log. It acts as a producer on the shard while changes are being stored.
 
-    rewrite_bytes_min   a smaller log is not rewritten
+    Args:
+        rewrite_bytes_min: The log size below which the log is not rewritten.
     """
 
     older_client = ""
@@ -110,9 +113,14 @@ class StateLog:
         )
 
     def put(self, changes: Mapping[bytes, bytes | None]) -> asyncio.Future[None]:
-        """Changes values, and deletes those that are None. The future completes when `table` has them.
+        """Writes the given values and deletes the keys whose value is None.
 
-        Raises Refused, and so does the future: then the next owner may find the changes, or not.
+        Returns:
+            A future that completes when `table` reflects the changes. If the future fails with RpcError, the next owner
+            may or may not find the changes.
+
+        Raises:
+            RpcError: The changes were rejected.
         """
         if self._is_full_for(changes):
             if not self._has_warned:
@@ -187,7 +195,7 @@ class StateLog:
     # --- called by the shard ---
 
     def opened(self, stored: LastStored) -> None:
-        """At once, because nothing of this producer is in flight when it opens."""
+        """Called immediately on opening, because this producer has no batches in flight when it opens."""
         self._last = stored.sequence
 
     def stored(self, first_sequence: int, last_sequence: int, first_offset: int, size_bytes: int) -> None:
@@ -209,7 +217,7 @@ class StateLog:
             asyncio.get_running_loop().call_soon(self._rewrite, list(self.table), first_offset)
 
     def pause(self) -> None:
-        """The topic's shards are never cut."""
+        """Does nothing, because the shards of this topic are never split or merged."""
 
     def fail(self, refused: RpcError) -> None:
         self._refused = refused
@@ -225,10 +233,10 @@ class StateLog:
     # --- rewriting ---
 
     def _rewrite(self, keys: list[bytes], begin: int) -> None:
-        """Writes the next of these values again. After the last one, nothing before `begin` is needed.
+        """Rewrites the values of the next chunk of `keys`. After the last chunk, the log before `begin` is not needed.
 
-        A value that is being changed is written after `begin` anyway, and this one would replace it. The old one is
-        needed until that change is stored.
+        A key with a change in flight is skipped: the change is written after `begin` anyway, and rewriting the old
+        value would overwrite it. The old value must stay in the log until that change is stored.
         """
         chunk: dict[bytes, bytes | None] = {}
         size_bytes, skips = 0, False
