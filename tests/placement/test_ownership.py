@@ -206,7 +206,7 @@ async def test_claims_at_the_same_time_have_one_winner(
     results = await asyncio.gather(
         *(member.ownership.claim(mine, preferred_or_not=True) for member in members.values()), return_exceptions=True
     )
-    assert sorted(type(result).__name__ for result in results) == ["Refused", "ShardMetadata"]
+    assert sorted(type(result).__name__ for result in results) == ["RpcError", "ShardMetadata"]
 
 
 async def test_claiming_a_shard_that_does_not_exist_fails(members: dict[str, Member]) -> None:
