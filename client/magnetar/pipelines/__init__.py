@@ -1,10 +1,11 @@
-"""Pipelines: functions and SQL between topics, with state that survives restarts, exactly once.
+"""Pipelines: exactly-once stream processing with Python functions and SQL, with state that survives restarts.
 
-pipeline = Pipeline("alerts")
+Example:
+    pipeline = Pipeline("alerts")
 
-@pipeline.each("clicks", to="suspicious")
-def many_clicks(click, state):
-    ...
+    @pipeline.each("clicks", to="suspicious")
+    def many_clicks(click, state):
+        ...
 """
 
 from importlib import import_module
@@ -21,7 +22,8 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Tables need pyarrow, which `magnetar.pipelines.dlt` and `spark` do without."""
+        """Imports a sink on first use. Sinks need pyarrow, which `magnetar.pipelines.dlt` and `spark` do not
+        require."""
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         return getattr(import_module(f"{__name__}.sinks.{name.lower()}"), name)

@@ -1,7 +1,8 @@
-"""dlt beside pipelines: its sources fill topics, and its destinations get the rows of topics.
+"""Integration with dlt: loads dlt sources into topics, and loads topics into dlt destinations.
 
-dlt.pipeline("crm", destination=topics()).run(source)
-dlt.pipeline("warehouse", destination="snowflake", dataset_name="shop").run(rows("orders"))
+Example:
+    dlt.pipeline("crm", destination=topics()).run(source)
+    dlt.pipeline("warehouse", destination="snowflake", dataset_name="shop").run(rows("orders"))
 """
 
 from __future__ import annotations
@@ -28,43 +29,54 @@ from magnetar.pipelines._runtime.rows import row_of
 __all__ = ["rows", "topics"]
 
 SEND_ROWS = 1000
-"""At once."""
+"""Number of rows sent in one call."""
 
 READ_S = 30.0
-"""A topic that sends nothing for so long, before its end, is not read on. The next run begins there."""
+"""Read timeout. If a topic delivers nothing for this long before its end, the run stops and the next resumes there."""
 
 SHARD, OFFSET, KEY, PAYLOAD = "_shard", "_offset", "_key", "_payload"
 """Columns that `rows` adds."""
 
 
 def topics(prefix: str = "", **connection: Any) -> Any:
-    """A destination: each row of a table becomes a message of the topic that has the table's name.
+    """Creates a dlt destination that publishes each row of a table to the topic named after the table.
 
-    prefix       before this name: `crm-`, or `tenant/namespace/` for topics that are not in `public/default`
-    connection   arguments of `connect`, such as `servers="broker0.example:7650"`
+    The value of the primary key becomes the message key. A load that is repeated after a crash stores no duplicates.
 
-    The value of a primary key becomes the message's key. A load that is repeated after a crash stores no row twice.
+    Args:
+        prefix: Text put before the table name, such as `crm-`, or `tenant/namespace/` for topics outside
+            `public/default`.
+        **connection: Arguments for `connect`, such as `servers="broker0.example:7650"`.
+
+    Returns:
+        A destination to pass to `dlt.pipeline`.
     """
 
     def magnetar(file: str, table: Mapping[str, Any]) -> None:
         try:
             _publish(Path(file), table, prefix, connection)
-        except (InvalidArgument, MessageTooLarge, TypeError, ValueError) as error:  # dlt tries again after others.
+        except (InvalidArgument, MessageTooLarge, TypeError, ValueError) as error:  # dlt retries other errors.
             raise DestinationTerminalException(f"{error}: table=`{table['name']}`") from error
 
     return dlt.destination(magnetar, loader_file_format="typed-jsonl", batch_size=0)()
 
 
 def rows(topic: str, *, name: str | None = None, start: Start | None = None, **connection: Any) -> Any:
-    """A resource: the rows of a topic that earlier runs of the pipeline have not loaded, up to its present end.
+    """Creates a dlt resource with the rows of a topic that earlier runs have not loaded, up to the topic's current end.
 
-    name         of the table; else that of the topic
-    start        where to begin; None: where the last run ended, and the first run with the first message
-    connection   arguments of `connect`
+    Each row has the columns `_shard` and `_offset`. dlt merges on these columns, so loading a row again changes
+    nothing. `_key` holds the message key. If a message is not a JSON object, or has a value that dlt cannot store, its
+    text is put in `_payload`.
 
-    Rows have the columns `_shard` and `_offset`, by which dlt merges them: one that comes again changes nothing. `_key`
-    is the message's key. A message that is not a JSON object, or has a value that dlt cannot store, has its text in
-    `_payload`.
+    Args:
+        topic: The topic to read.
+        name: The name of the destination table. Defaults to the name of the topic.
+        start: Where to start reading. By default, a run resumes where the last run stopped, and the first run starts at
+            the first message.
+        **connection: Arguments for `connect`.
+
+    Returns:
+        A resource to pass to the `run` method of a dlt pipeline.
     """
 
     def new_rows() -> Iterator[list[dict[str, Any]]]:
@@ -77,7 +89,7 @@ def rows(topic: str, *, name: str | None = None, start: Start | None = None, **c
         ):
             while messages := reader.receive_batch(timeout=READ_S):
                 yield [_row(message) for message in messages]
-            # dlt stores it together with the rows.
+            # dlt stores the state together with the rows.
             state["next"] = {str(shard): position.next_offset for shard, position in reader.shards().items()}
 
     table = name or topic.rpartition("/")[2]
@@ -86,9 +98,10 @@ def rows(topic: str, *, name: str | None = None, start: Start | None = None, **c
 
 
 def _publish(file: Path, table: Mapping[str, Any], prefix: str, connection: Mapping[str, Any]) -> None:
-    """Send the rows of a file. dlt loads the files of a load in any order, and one again after a crash.
+    """Publishes the rows of one load file.
 
-    So each file has a producer of its own, and a row the number of its line: brokers drop those that they know.
+    dlt loads the files of a load in any order, and may load a file again after a crash. Each file therefore gets its
+    own producer, and each row uses its line number as its sequence number, so that the brokers drop duplicates.
     """
     load = file.parent.parent.name
     producer_name = f"dlt-{load}-{ParsedLoadJobFileName.parse(file.name).file_id}"
@@ -105,7 +118,7 @@ def _publish(file: Path, table: Mapping[str, Any], prefix: str, connection: Mapp
 
 
 def _key(row: Mapping[str, Any], columns: Sequence[str]) -> str | None:
-    """One column as text, several as a JSON list."""
+    """Returns the message key: the value of a single key column as text, or a JSON list for several columns."""
     values = [row.get(name) for name in columns]
     if not values:
         return None
@@ -118,7 +131,7 @@ def _row(message: Message) -> dict[str, Any]:
     payload = row_of(message).payload
     try:
         row = json.loads(payload, parse_int=_integer)
-        dlt_json.typed_dumps(row)  # It refuses half of a surrogate pair, and what is nested too deep.
+        dlt_json.typed_dumps(row)  # Rejects lone surrogates and values that are nested too deeply.
     except (TypeError, ValueError, RecursionError):
         row = None
     if isinstance(row, dict):
@@ -127,7 +140,7 @@ def _row(message: Message) -> dict[str, Any]:
 
 
 def _integer(text: str) -> int:
-    """Raises ValueError for one that databases have no type for."""
+    """Parses an integer. Raises ValueError if it does not fit the signed 64-bit type of databases."""
     number = int(text)
     if not -(1 << 63) <= number < 1 << 63:
         raise ValueError
@@ -135,7 +148,7 @@ def _integer(text: str) -> int:
 
 
 def _plain(value: object) -> Any:
-    """What JSON has no type for."""
+    """Converts a value that JSON has no type for."""
     match value:
         case Decimal():
             if value == value.to_integral_value():

@@ -1,4 +1,7 @@
-"""What users declare: a pipeline and its steps. Pure."""
+"""The API with which users declare a pipeline and its steps.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -22,33 +25,44 @@ FunctionT = TypeVar("FunctionT", bound=Function)
 
 STEPS_MAX = 100
 SAMPLE_ROWS = 1000
-"""The first rows of a topic, which decide about the columns that queries see."""
+"""Number of rows at the start of a topic from which the columns that queries see are inferred."""
 
 WINDOW_US_MIN = 1_000_000
 WINDOWS_OF_A_ROW_MAX = 1000
 
 
 class Pipeline:
-    """Steps that read topics and write results to topics. `magnetar run FILE` runs the pipeline of a file.
+    """A set of steps that read topics and write results to topics or sinks.
 
-    name   its state belongs to it: the next start goes on where the last one stopped, on any machine
+    `magnetar run FILE` runs the pipeline that a file defines.
+
+    Attributes:
+        name: The name under which the pipeline's state is stored. A later run with the same name resumes where the last
+            run stopped, on any machine.
     """
 
     def __init__(self, name: str) -> None:
-        """Raises InvalidArgument."""
+        """Creates a pipeline without steps.
+
+        Args:
+            name: The name under which the pipeline's state is stored.
+
+        Raises:
+            InvalidArgument: The name is not valid.
+        """
         self.name = checked_name("pipeline", name)
         self.steps: list[EachStep | SqlStep] = []
         self.sinks: dict[str, Sink] = {}
-        """Databases and lakes to which it writes, by name."""
+        """The databases and data lakes that the pipeline writes to, by name."""
         self._inputs: dict[str, StreamInput | TableInput] = {}
-        """Declared by `stream` and `table`, or read by a query. Keys are names in lower case, as SQL compares them."""
+        """Inputs declared by `stream` and `table`, or read by a query. Keys are lowercase because SQL ignores case."""
 
     def __repr__(self) -> str:
         return f"<Pipeline {self.name} with {len(self.steps)} steps>"
 
     @property
     def topics(self) -> list[str]:
-        """The topics that it reads, as `tenant/namespace/topic`."""
+        """The topics that the pipeline reads, as `tenant/namespace/topic`."""
         return list(dict.fromkeys(topic for step in self.steps for topic in step.topics))
 
     @property
@@ -61,18 +75,28 @@ class Pipeline:
 
     @property
     def targets(self) -> list[str]:
-        """The topics to which it may write, dead letters included, as `tenant/namespace/topic`."""
+        """The topics that the pipeline may write to, including dead-letter topics, as `tenant/namespace/topic`."""
         return list(dict.fromkeys(target for step in self.steps for target in self._targets_of(step)))
 
     @property
     def tables(self) -> list[str]:
-        """Topics of which queries see the newest row of each key."""
+        """The topics that queries read as tables, seeing only the newest row of each key."""
         return list(dict.fromkeys(one.topic for step in self.queries for one in step.tables))
 
     def dead_letters_of(self, topic: str) -> str:
-        """Where rows go that do not fit a query, or that a step with `errors="dead-letter"` cannot handle.
+        """Returns the dead-letter topic for an input topic.
 
-        Raises InvalidArgument if the names are too long for one.
+        The dead-letter topic receives rows that do not fit a query, and rows that a step with `errors="dead-letter"`
+        cannot handle.
+
+        Args:
+            topic: The input topic.
+
+        Returns:
+            The full name of the topic `<topic>.<pipeline>.dead`.
+
+        Raises:
+            InvalidArgument: The topic and pipeline names together are too long for a topic name.
         """
         return full_topic(f"{topic}.{self.name}.dead")
 
@@ -82,13 +106,14 @@ class Pipeline:
         return dead if step.target is None or step.target in self.sinks else [step.target, *dead]
 
     def _target(self, to: str | Sink | None) -> str | None:
-        """As it is named in the state. Raises InvalidArgument."""
+        """Returns the name of a target in the pipeline's state, and registers a sink. Raises InvalidArgument."""
         if to is None:
             return None
         if isinstance(to, str) or not hasattr(to, "write"):
             return full_topic(to)  # type: ignore[arg-type]  # It raises InvalidArgument for what is not text.
         for other in self.sinks.keys() - {to.name}:
-            if _place(other) == _place(to.name):  # Each would take the other's numbers for its own, and lose results.
+            # Each sink would mistake the other's result numbers for its own, and lose results.
+            if _place(other) == _place(to.name):
                 raise InvalidArgument(f"two targets are one table: write their paths alike: {other}, {to.name}")
         if vars(self.sinks.setdefault(to.name, to)) != vars(to):
             raise InvalidArgument(
@@ -106,14 +131,20 @@ class Pipeline:
         late: str | timedelta = LATE,
         columns: Mapping[str, str] | None = None,
     ) -> None:
-        """Say how queries see a topic. Those that are read with these defaults need no declaration.
+        """Declares how queries see a topic as a stream. A topic that is read with the defaults needs no declaration.
 
-        name      in SQL; else the topic's last name, with `_` for `-` and `.`
-        time      column with the event time: ISO 8601 text, or Unix time in s, ms or us. Else the messages have it
-        late      how long after newer rows of its shard a row may come
-        columns   name -> DuckDB's type, for columns that the first rows do not have, or have with another type
+        Args:
+            topic: The topic to read.
+            name: The name of the stream in SQL. Defaults to the last part of the topic name, with `-` and `.` replaced
+                by `_`.
+            time: The column that holds the event time, as ISO 8601 text or as Unix time in s, ms or us. By default, the
+                time is taken from the message.
+            late: The allowed lateness: how long after newer rows of the same shard a row may arrive.
+            columns: DuckDB types by column name, for columns that are missing from the first rows of the topic or have
+                a different type there.
 
-        Raises InvalidArgument.
+        Raises:
+            InvalidArgument: An argument is not valid, or the name is already declared or used by a query.
         """
         full = full_topic(topic)
         late_us = microseconds("late", late)
@@ -128,11 +159,19 @@ class Pipeline:
         time: str | None = None,
         columns: Mapping[str, str] | None = None,
     ) -> None:
-        """Let queries see the newest row of each key of a topic. An empty payload deletes its key.
+        """Declares a topic as a table, in which queries see the newest row of each key.
 
-        key   column that is the key; else the key of the message
+        A message with an empty payload deletes its key.
 
-        The other arguments are those of `stream`. Raises InvalidArgument.
+        Args:
+            topic: The topic to read.
+            name: The name of the table in SQL, as in `stream`.
+            key: The column that holds the key. Defaults to the message key.
+            time: The column that holds the event time, as in `stream`.
+            columns: DuckDB types by column name, as in `stream`.
+
+        Raises:
+            InvalidArgument: An argument is not valid, or the name is already declared or used by a query.
         """
         full = full_topic(topic)
         self._declare(TableInput(_sql_name(full, name), full, _column(key), _column(time), _checked_columns(columns)))
@@ -149,22 +188,30 @@ class Pipeline:
         name: str | None = None,
         errors: Errors = "stop",
     ) -> None:
-        """Publish the results of a query: `pipeline.sql("SELECT * FROM clicks WHERE user_id = 7", to="mine")`.
+        """Adds a step that publishes the results of a query.
 
-        Without `every` it works row by row: each row of a stream gives its results once, and what needs several rows is
-        refused. With `every="1 minute"` it runs once for each minute, and sees only its rows.
+        Without `every`, the query runs row by row: each row of a stream produces its results once, and a query that
+        needs several rows is rejected. With `every="1 minute"`, the query runs once for each minute and sees only the
+        rows of that minute.
 
-        query    a SELECT of DuckDB. Its tables are topics
-        to       topic of the results, or a table, as in `each`
-        every    windows begin so far apart
-        over     length of a window, a multiple of `every`
-        within   stream -> how long before and after a window its rows are seen. All streams but one need it
-        key      column whose value becomes the key of a result; without it results have none, and stay in order
-        name     of the step; else that of the target
-        errors   "stop": a row for which the query fails, or whose result the target cannot take, ends the run.
-                 "dead-letter": it goes to the topic `<stream>.<pipeline>.dead`. Only without `every`
+        Example:
+            pipeline.sql("SELECT * FROM clicks WHERE user_id = 7", to="mine")
 
-        Raises InvalidArgument.
+        Args:
+            query: A SELECT statement in DuckDB's dialect. Its table names refer to topics.
+            to: The topic or sink that receives the results, as in `each`.
+            every: The interval between the starts of consecutive windows.
+            over: The length of a window. Must be a multiple of `every`, which is the default.
+            within: For each stream name, how long before and after a window the stream's rows are visible. Required for
+                all streams of the query except one.
+            key: The column whose value becomes the key of a result. By default, results have no key and stay in order.
+            name: The name of the step. Defaults to the name of the target.
+            errors: What happens to a row for which the query fails, or whose result the target cannot accept. "stop"
+                ends the run. "dead-letter" sends the row to the topic `<stream>.<pipeline>.dead`, and is allowed only
+                without `every`.
+
+        Raises:
+            InvalidArgument: The query or another argument is not valid, or the step conflicts with another step.
         """
         from magnetar.pipelines._model.plan import row_by_row, tables_in
 
@@ -203,7 +250,7 @@ class Pipeline:
         self._inputs[new.name.lower()] = new
 
     def _check_names(self, inputs: Sequence[StreamInput | TableInput]) -> None:
-        """Raises InvalidArgument if queries mean a topic by two of them."""
+        """Raises InvalidArgument if queries would read one topic as two different inputs."""
         known = {one.topic: one for step in self.queries for one in step.inputs}
         for one in inputs:
             if (other := known.setdefault(one.topic, one)) != one:
@@ -213,11 +260,11 @@ class Pipeline:
                 )
 
     def _input(self, name: str) -> StreamInput | TableInput:
-        """What a query means by this name."""
+        """Returns the input that a name in a query refers to."""
         return self._inputs.get(name.lower()) or StreamInput(name, full_topic(name))
 
     def _history(self, name: str) -> TableInput | None:
-        """The table whose versions a query means by this name."""
+        """Returns the table whose version history a `<table>_history` name refers to, or None for other names."""
         table = self._inputs.get(name.lower().removesuffix("_history"))
         if name.lower() in self._inputs or not isinstance(table, TableInput):
             return None
@@ -236,18 +283,29 @@ class Pipeline:
         name: str | None = None,
         errors: Errors = "stop",
     ) -> Callable[[FunctionT], FunctionT]:
-        """Call a function for each row of a topic: `@pipeline.each("clicks", to="suspicious")`.
+        """Returns a decorator that adds a step, which calls the decorated function for each row of a topic.
 
-        The function takes the row, a dict, and `state` if it has a second parameter: a dict of its own that survives
-        restarts. It returns a dict, a list of dicts, or None: the results.
+        The function receives the row as a dict. If it has a second parameter, it also receives `state`, a dict that is
+        private to the step and survives restarts. It returns its results as a dict, a list of dicts, or None.
 
-        to       topic of the results, or a table: Postgres(...), DuckDB(...), Delta(...), Iceberg(...), Parquet(...)
-        key      column whose value becomes the key of a result; without it a result has the key of its row
-        name     of the step; else that of the function. The state belongs to this name
-        errors   "stop": a row that cannot be read, or for which the function raises, ends the run.
-                 "dead-letter": it goes to the topic `<stream>.<pipeline>.dead`, and leaves the state unchanged
+        Example:
+            @pipeline.each("clicks", to="suspicious")
+            def many_clicks(click, state):
+                ...
 
-        Raises InvalidArgument.
+        Args:
+            stream: The topic to read.
+            to: The topic that receives the results, or a sink: `Postgres`, `DuckDB`, `Delta`, `Iceberg` or `Parquet`.
+            key: The column whose value becomes the key of a result. By default, a result has the key of its input row.
+            name: The name of the step, under which its state is stored. Defaults to the name of the function.
+            errors: What happens to a row that cannot be read, or for which the function raises. "stop" ends the run.
+                "dead-letter" sends the row to the topic `<stream>.<pipeline>.dead` and leaves the state unchanged.
+
+        Returns:
+            A decorator that registers the function and returns it unchanged.
+
+        Raises:
+            InvalidArgument: An argument or the function is not valid, or the step conflicts with another step.
         """
         topic, target, errors = full_topic(stream), self._target(to), _errors(errors)
         if key is not None and not isinstance(key, str):
@@ -273,7 +331,7 @@ class Pipeline:
 
 
 def _place(sink: str) -> str:
-    """The same for all paths that lead to a file or a folder."""
+    """Returns a sink's canonical location, which is the same for all paths to one file or folder."""
     kind, _, path = sink.partition(":")
     return sink.rstrip("/") if "://" in path else f"{kind}:{os.path.realpath(path)}"
 
@@ -281,7 +339,7 @@ def _place(sink: str) -> str:
 def _windows(
     every: str | timedelta | None, over: str | timedelta | None, around: Mapping[str, int], streams: list[str]
 ) -> tuple[int | None, int | None]:
-    """How far apart windows begin, and how long they are. Raises InvalidArgument."""
+    """Returns the interval between windows and their length, in microseconds. Raises InvalidArgument."""
     if every is None:
         if over is not None or around:
             raise InvalidArgument('over= and within= need windows: every="1 minute"')
@@ -348,7 +406,7 @@ def _step_name(name: str | None, function: Function) -> str:
 
 
 def _takes_state(function: Function) -> bool:
-    """Whether it has a second parameter. Raises InvalidArgument if it cannot be called with the row."""
+    """Returns whether the function takes `state`. Raises InvalidArgument if it cannot be called with a row."""
     if inspect.iscoroutinefunction(function):
         raise InvalidArgument(f"a step is a plain function, not an `async def`: function=`{function.__name__}`")
     parameters = inspect.signature(function).parameters.values()

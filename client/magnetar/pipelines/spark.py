@@ -1,6 +1,7 @@
-"""Topics as streams of Spark, through the brokers' port for Kafka clients.
+"""Reads topics as Spark streams, through the brokers' Kafka port.
 
-stream(spark, "clicks").groupBy("page").count()
+Example:
+    stream(spark, "clicks").groupBy("page").count()
 """
 
 from __future__ import annotations
@@ -27,16 +28,23 @@ __all__ = ["stream"]
 def stream(
     spark: SparkSession, topic: str, *, kafka: str = "localhost:9092", context: PathLike | None = None, **options: Any
 ) -> DataFrame:
-    """The rows of a topic, from its first message on.
+    """Reads the rows of a topic as a Spark stream, starting at the first message.
 
-    kafka     address of a broker for Kafka clients
-    context   as for `connect`: who the client is, and whom it trusts
-    options   of Spark's source `kafka`, such as startingOffsets="latest"
+    The columns are inferred from the first rows of the topic. The columns `_key`, `_time`, `_shard` and `_offset` hold
+    the metadata of the message. If a row does not fit the columns, its text is put in `_payload`.
 
-    The first rows decide about the columns. `_key`, `_time`, `_shard` and `_offset` are those of the message. A row
-    that does not fit the columns has its text in `_payload`.
+    Args:
+        spark: The Spark session.
+        topic: The topic to read.
+        kafka: The address at which a broker accepts Kafka clients.
+        context: The client's identity and trust settings, as for `connect`.
+        **options: Options for Spark's `kafka` source, such as `startingOffsets="latest"`.
 
-    Raises InvalidArgument, also for a topic without rows.
+    Returns:
+        A streaming DataFrame.
+
+    Raises:
+        InvalidArgument: An argument is not valid, or the topic has no rows.
     """
     with (
         connect(context=context) as client,

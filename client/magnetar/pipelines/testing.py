@@ -1,10 +1,11 @@
-"""Runs a pipeline without a server, for the tests of its author.
+"""Runs a pipeline without a server, for use in unit tests.
 
-from magnetar.pipelines.testing import run
+Example:
+    from magnetar.pipelines.testing import run
 
-def test_a_thousand_clicks_are_suspicious():
-    results = run(pipeline, {"clicks": [{"user_id": 7}] * 1000})
-    assert results == {"suspicious": [{"user_id": 7}]}
+    def test_a_thousand_clicks_are_suspicious():
+        results = run(pipeline, {"clicks": [{"user_id": 7}] * 1000})
+        assert results == {"suspicious": [{"user_id": 7}]}
 """
 
 from __future__ import annotations
@@ -31,13 +32,22 @@ Row: TypeAlias = Mapping[str, Any]
 
 
 def run(pipeline: Pipeline, rows: Mapping[str, Iterable[Row] | Mapping[str, Row]]) -> dict[str, list[dict[str, Any]]]:
-    """The results of each topic to which the pipeline writes, in order.
+    """Runs a pipeline on the given rows, starting with empty state.
 
-    rows   topic -> its rows; if their messages have keys, a dict: key -> row. The topics are read one after the other,
-           in this order, but tables of queries come first. All windows close at the end
+    The topics are read one after another in the given order, except that topics which queries read as tables come
+    first. All windows are closed at the end.
 
-    State begins empty. Names of topics in `public/default` are short in the result. Rows for dead letters are in it,
-    too. Raises StepFailed for a function that raises, InvalidArgument for a topic that the pipeline does not read.
+    Args:
+        pipeline: The pipeline to run.
+        rows: The input rows by topic. To give the messages keys, pass a topic's rows as a dict from key to row.
+
+    Returns:
+        The results, in order, for each topic that the pipeline writes to, including dead-lettered rows. Topics in
+        `public/default` appear under their short names.
+
+    Raises:
+        StepFailed: The function of a step raised an exception.
+        InvalidArgument: `rows` names a topic that the pipeline does not read, or a row is not a dict.
     """
     results: dict[str, list[dict[str, Any]]] = {_short(step.target): [] for step in pipeline.steps if step.target}
     given: dict[str, list[InputRow]] = {}
@@ -69,7 +79,7 @@ def _row(topic: str, number: int, key: str | None, columns: Row) -> InputRow:
 
 
 def _short(topic: str) -> str:
-    """As users write it. A sink has its name."""
+    """Returns a topic name in the short form that users write. The name of a sink is returned unchanged."""
     if is_sink(topic):
         return topic
     name = TopicName.parse(topic)

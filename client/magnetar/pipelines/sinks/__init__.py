@@ -1,8 +1,8 @@
-"""Databases and lakes to which a pipeline writes its results.
+"""Sinks: the databases and data lakes that a pipeline writes its results to.
 
-Each result has a number. A sink stores the number of its last result in the same transaction as the rows, and writes
-only while that number is the one that the pipeline knows. So a repeated write changes nothing, and of two instances
-that write at the same time one gets a Conflict.
+Each result has a sequence number. A sink stores the number of its last result in the same transaction as the rows, and
+writes only if the stored number is the one that the pipeline expects. A repeated write therefore changes nothing, and
+if two instances write at the same time, one of them gets a Conflict.
 """
 
 from __future__ import annotations
@@ -15,32 +15,33 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 JSON_TYPE = {b"type": b"JSON"}
-"""Metadata of an Arrow field: its text is JSON."""
+"""Metadata that marks an Arrow field as containing JSON text."""
 
 LAKE_PAUSE_S = 60.0
-"""Between two writes to a lake: each makes a file, and many small files make a lake slow."""
+"""Minimum time between writes to a data lake. Each write creates a file, and many small files slow a lake down."""
 
 
 class Conflict(MagnetarError):
-    """Another write was faster. Nothing was written: ask for the last number again."""
+    """Another write committed first. Nothing was written, and the caller must read the last result number again."""
 
 
 class SinkUnavailable(MagnetarError):
-    """The target does not answer, is locked or full. The same write succeeds later, or it has succeeded already."""
+    """The target is unresponsive, locked or full. The write can be retried later, and may already have succeeded."""
 
 
 class SinkRejected(MagnetarError):
-    """The target does not take these rows, and waiting does not change that. Nothing was written."""
+    """The target rejected the rows, and retrying will not help. Nothing was written."""
 
 
 class Sink(Protocol):
-    """A table, or a folder. All its methods block.
+    """A table or folder that receives the results of a pipeline. All methods block.
 
-    name      of the target in the state of the pipeline and in errors. It has no secrets and no host, so that a
-              database can move
-    key       column by which a row replaces an earlier one; None: rows are added
-    pause_s   least time between two writes
-    widens    whether a column of integers can become one of fractions
+    Attributes:
+        name: Identifies the target in the pipeline's state and in errors. It contains no secrets, and no host name so
+            that a database can move.
+        key: The column by which a row replaces an earlier row, or None if rows are appended.
+        pause_s: The minimum time between two writes, in seconds.
+        widens: Whether an integer column can be widened to a floating-point column.
     """
 
     @property
@@ -53,11 +54,32 @@ class Sink(Protocol):
     def widens(self) -> bool: ...
 
     def last(self, writer: str) -> int:
-        """Number of the last result that the target has from this writer; 0: none. Raises SinkUnavailable,
-        SinkRejected."""
+        """Reads the number of the last result that the target has stored for a writer.
+
+        Args:
+            writer: The name under which the results are numbered.
+
+        Returns:
+            The result number, or 0 if the target has no results from this writer.
+
+        Raises:
+            SinkUnavailable: The target is temporarily unavailable.
+            SinkRejected: The target cannot be read, and retrying will not help.
+        """
 
     def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
-        """Store the rows up to the number `last`, all or none, and only while the target is at `after`.
+        """Atomically stores rows and advances the writer's result number from `after` to `last`.
 
-        The table is made, and gets new columns, as the rows need them. Raises Conflict, SinkUnavailable, SinkRejected.
+        Creates the table and adds columns as the rows require.
+
+        Args:
+            writer: The name under which the results are numbered.
+            after: The result number that the target must currently have.
+            last: The number of the last result in this write.
+            rows: The rows to store.
+
+        Raises:
+            Conflict: The target's result number is not `after`.
+            SinkUnavailable: The target is temporarily unavailable. The write may have succeeded.
+            SinkRejected: The target does not accept the rows.
         """

@@ -1,7 +1,7 @@
-"""A Delta table. The number of the last result is a transaction identifier in the commit of the rows.
+"""Sink for a Delta table. The last result number is a transaction identifier in the commit that adds the rows.
 
-A commit gets the next version of the table, or fails. It is never tried again as it is: the library would then store
-rows twice if another instance has written them in between.
+A commit either gets the next version of the table or fails. It is never retried unchanged, because the library would
+store duplicates if another instance had written the same rows in the meantime.
 """
 
 from __future__ import annotations
@@ -20,20 +20,29 @@ if TYPE_CHECKING:
 
 _FASTER = re.compile("Failed to commit transaction|Tried committing existing table version")
 _REFUSED = re.compile("append-only|[Tt]able features")
-"""Texts of commits that failed: the library has one exception for all reasons."""
+"""Patterns that classify failed commits by message, because the library uses one exception for all causes."""
 
 
 class Delta:
-    """`Delta("s3://lake/clicks", key="click_id")`, or a folder: rows of a Delta table, which is created.
+    """A sink that writes rows to a Delta table, creating the table if necessary.
 
-    key   column by which a row replaces an earlier one; None: rows are added
+    Example:
+        Delta("s3://lake/clicks", key="click_id")
     """
 
     widens = False
     pause_s = LAKE_PAUSE_S
 
     def __init__(self, uri: str, key: str | None = None) -> None:
-        """Raises InvalidArgument."""
+        """Creates the sink.
+
+        Args:
+            uri: The URI or local folder of the table.
+            key: The column by which a row replaces an earlier row. By default, rows are appended.
+
+        Raises:
+            InvalidArgument: `uri` is empty or not a string.
+        """
         if not isinstance(uri, str) or not uri:
             raise InvalidArgument(f"a Delta table is a folder or an address such as s3://lake/clicks: uri=`{uri}`")
         self._uri, self.key = uri, key
@@ -43,7 +52,7 @@ class Delta:
         return f"<Delta {self.name}>"
 
     def last(self, writer: str) -> int:
-        """See Sink."""
+        """Returns the number of the writer's last stored result, or 0. See `Sink.last`."""
         try:
             table = self._table()
             return 0 if table is None else table.transaction_version(writer) or 0
@@ -51,7 +60,7 @@ class Delta:
             raise self._failure(error) from error
 
     def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
-        """See Sink."""
+        """Stores the rows and the result number in one commit. See `Sink.write`."""
         from deltalake import CommitProperties, Transaction
 
         rows = in_utc(rows)
@@ -99,7 +108,7 @@ class Delta:
         return DeltaTable.create(self._uri, columns.remove_metadata(), mode="ignore")
 
     def _failure(self, error: Exception) -> Exception:
-        """The library raises plain exceptions, too."""
+        """Maps any exception to a sink error. The library raises plain exceptions as well as its own types."""
         if isinstance(error, (Conflict, SinkRejected)):
             return error
         from deltalake.exceptions import CommitFailedError, DeltaError, DeltaProtocolError, SchemaMismatchError

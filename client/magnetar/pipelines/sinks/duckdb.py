@@ -1,7 +1,7 @@
-"""A table in a file of DuckDB.
+"""Sink for a table in a DuckDB file.
 
-DuckDB lets one process open a file. So it is open during a write alone, and other programs can read it in between.
-Within this process, a lock does the same.
+DuckDB allows only one process to open a file. The sink therefore keeps the file open only during a write, so that other
+programs can read it between writes. Within this process, a lock serializes access.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ OFFLINE: dict[str, str | bool | int | float | list[str]] = {
     "autoinstall_known_extensions": False,
     "autoload_known_extensions": False,
 }
-"""DuckDB loads nothing from the network."""
+"""Settings that stop DuckDB from loading anything from the network."""
 
 _one_at_a_time = threading.Lock()
 
@@ -34,20 +34,30 @@ NUMBERS = (
     "CREATE TABLE IF NOT EXISTS _magnetar_results "
     "(writer VARCHAR, target VARCHAR, number BIGINT, PRIMARY KEY (writer, target))"
 )
-"""The number of the last result that each table has from each writer."""
+"""Creates the table that stores the last result number for each target table and writer."""
 
 
 class DuckDB:
-    """`DuckDB("shop.duckdb", "orders", key="order_id")`: rows of a table, which is created.
+    """A sink that writes rows to a table in a DuckDB file, creating the table if necessary.
 
-    key   column by which a row replaces an earlier one; None: rows are added
+    Example:
+        DuckDB("shop.duckdb", "orders", key="order_id")
     """
 
     widens = True
     pause_s = 0.0
 
     def __init__(self, file: str | os.PathLike[str], table: str, key: str | None = None) -> None:
-        """Raises InvalidArgument."""
+        """Creates the sink.
+
+        Args:
+            file: The path of the database file.
+            table: The table, as `name` or `schema.name`.
+            key: The column by which a row replaces an earlier row. By default, rows are appended.
+
+        Raises:
+            InvalidArgument: The table name is not valid.
+        """
         self._file, self.key = os.fspath(file), key
         self._table = quoted_table(table)
         self.name = f"duckdb:{self._file}/{table}"
@@ -56,7 +66,7 @@ class DuckDB:
         return f"<DuckDB {self.name}>"
 
     def last(self, writer: str) -> int:
-        """See Sink."""
+        """Returns the number of the writer's last stored result, or 0. See `Sink.last`."""
         if not os.path.exists(self._file):
             return 0
         with self._opened() as database:
@@ -67,7 +77,7 @@ class DuckDB:
             return 0 if found is None else int(found[0])
 
     def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
-        """See Sink."""
+        """Stores the rows and the result number in one transaction. See `Sink.write`."""
         with self._opened(create=True) as database:
             database.execute(NUMBERS)
             database.execute("BEGIN")
@@ -83,7 +93,7 @@ class DuckDB:
             database.execute("COMMIT")
 
     def _move(self, database: duckdb.DuckDBPyConnection, writer: str, after: int, last: int) -> None:
-        """Change the number in the transaction of the rows, if it is `after`."""
+        """Advances the result number in the transaction that writes the rows. Raises Conflict unless it is `after`."""
         database.execute("INSERT INTO _magnetar_results VALUES (?, ?, 0) ON CONFLICT DO NOTHING", [writer, self._table])
         moved = database.execute(
             "UPDATE _magnetar_results SET number = ? WHERE writer = ? AND target = ? AND number = ? RETURNING number",
@@ -93,7 +103,7 @@ class DuckDB:
             raise Conflict(f"another write was faster: {self.name}")
 
     def _shaped(self, database: duckdb.DuckDBPyConnection, rows: pa.Table) -> pa.Table:
-        """Adds columns to the table, and gives the rows its types."""
+        """Adds missing columns to the table, and returns the rows cast to the table's types."""
         if self.key is not None:
             rows = newest(rows, self.key)
         table = self._schema(database)
@@ -125,13 +135,14 @@ class DuckDB:
             raise SinkRejected(f"{self.name}: {one_line(error)}") from None
 
     def _create(self) -> None:
-        """Whole or not at all: on a full disk DuckDB leaves a part of a file, which it never opens again."""
+        """Creates the file atomically. On a full disk, DuckDB would leave a partial file that it cannot open again."""
         import duckdb
 
         aside = f"{self._file}.{secrets.token_hex(8)}"
         try:
             duckdb.connect(aside, config=OFFLINE).close()
-            with suppress(OSError):  # Another process was faster, or there are no hard links: then it is made below.
+            # If another process won the race, the file exists. Without hard links, `_opened` creates it.
+            with suppress(OSError):
                 os.link(aside, self._file)
         finally:
             with suppress(FileNotFoundError):
@@ -139,7 +150,7 @@ class DuckDB:
 
 
 def _columns(database: duckdb.DuckDBPyConnection, fields: pa.Schema | list[pa.Field]) -> str:
-    """Names and types as CREATE TABLE takes them."""
+    """Returns the column definitions for CREATE TABLE."""
     types = database.from_arrow(pa.schema(fields).empty_table()).types
     return ", ".join(
         f"{quoted(field.name)} {'JSON' if field.metadata == JSON_TYPE else type}"

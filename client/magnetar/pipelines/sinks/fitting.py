@@ -1,4 +1,7 @@
-"""Rows, names and messages as a table wants them. Pure."""
+"""Helpers for sinks that convert rows, quote names and clean up error messages.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,10 @@ _FULL = re.compile(r"no space left on device|disk is full|free disk space", re.I
 
 
 def fitted(target: str, rows: pa.Table, table: pa.Schema) -> pa.Table:
-    """The rows with the types that the columns of the table have; columns that it has not stay as they are.
+    """Casts the rows to the table's column types. Columns that the table lacks are left unchanged.
 
-    Raises SinkRejected, which names column and value, if that would change a value.
+    Raises:
+        SinkRejected: A cast would change a value. The message names the column and the value.
     """
     columns = {}
     for field in rows.schema:
@@ -34,7 +38,7 @@ def fitted(target: str, rows: pa.Table, table: pa.Schema) -> pa.Table:
 
 
 def in_utc(rows: pa.Table) -> pa.Table:
-    """Times with their zone, which is UTC: else each reader would take them for local ones."""
+    """Marks timestamp columns as UTC. Readers would otherwise interpret them as local time."""
     fields = [
         field.with_type(pa.timestamp("us", "UTC")) if pa.types.is_timestamp(field.type) else field
         for field in rows.schema
@@ -43,7 +47,7 @@ def in_utc(rows: pa.Table) -> pa.Table:
 
 
 def newest(rows: pa.Table, key: str) -> pa.Table:
-    """The last row of each key."""
+    """Returns the last row of each key."""
     places = {value: index for index, value in enumerate(rows.column(key).to_pylist())}
     return rows if len(places) == rows.num_rows else rows.take(sorted(places.values()))
 
@@ -58,12 +62,12 @@ def _first_misfit(column: pa.ChunkedArray, wanted: pa.DataType) -> object:
 
 
 def quoted(name: str) -> str:
-    """A name as SQL has it."""
+    """Quotes a name as an SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
 
 def quoted_table(table: str) -> str:
-    """`orders` or `sales.orders` as SQL has it. Raises InvalidArgument."""
+    """Quotes a table name such as `orders` or `sales.orders` for SQL. Raises InvalidArgument."""
     parts = table.split(".") if isinstance(table, str) else []
     if not 1 <= len(parts) <= 2 or not all(parts) or "\0" in table:
         raise InvalidArgument(f"a table is `name` or `schema.name`: table=`{table}`")
@@ -71,6 +75,6 @@ def quoted_table(table: str) -> str:
 
 
 def one_line(error: Exception) -> str:
-    """What a library says, without colours, and without the SQL that SQLAlchemy adds."""
+    """Returns a library's error message on one line, without colour codes or the SQL that SQLAlchemy appends."""
     text = _COLOUR.sub("", str(error)).partition("\n[SQL: ")[0]
     return "No space left on device" if _FULL.search(text) else " ".join(text.split())

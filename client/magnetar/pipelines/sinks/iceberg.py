@@ -1,7 +1,7 @@
-"""An Iceberg table. The number of the last result is a property of the table, set in the commit of the rows.
+"""Sink for an Iceberg table. The last result number is a table property, set in the commit that adds the rows.
 
-A commit needs the snapshot that was read. It is never tried again as it is: the library would then store rows twice if
-another instance has written them in between.
+A commit succeeds only if the snapshot that was read is still current. It is never retried unchanged, because the
+library would store duplicates if another instance had written the same rows in the meantime.
 """
 
 from __future__ import annotations
@@ -22,20 +22,29 @@ if TYPE_CHECKING:
     from pyiceberg.table import Table, Transaction
 
 NO_RETRIES = {"commit.retry.num-retries": "0"}
-"""For the copy of the table's properties in this process."""
+"""Disables commit retries. Applied only to this process's copy of the table properties."""
 
 
 class Iceberg:
-    """`Iceberg("shop.orders", key="order_id")`: rows of a table in the default catalog of pyiceberg. It is created.
+    """A sink that writes rows to an Iceberg table in pyiceberg's default catalog, creating the table if necessary.
 
-    key   column by which a row replaces an earlier one; None: rows are added
+    Example:
+        Iceberg("shop.orders", key="order_id")
     """
 
     widens = False
     pause_s = LAKE_PAUSE_S
 
     def __init__(self, table: str, key: str | None = None) -> None:
-        """Raises InvalidArgument."""
+        """Creates the sink.
+
+        Args:
+            table: The table, as `namespace.name`.
+            key: The column by which a row replaces an earlier row. By default, rows are appended.
+
+        Raises:
+            InvalidArgument: The table name is not valid.
+        """
         if not isinstance(table, str) or "." not in table.strip("."):
             raise InvalidArgument(f"a table of Iceberg is `namespace.name`: table=`{table}`")
         self._table, self.key = table, key
@@ -45,7 +54,7 @@ class Iceberg:
         return f"<Iceberg {self.name}>"
 
     def last(self, writer: str) -> int:
-        """See Sink."""
+        """Returns the number of the writer's last stored result, or 0. See `Sink.last`."""
         try:
             table = self._loaded()
             return 0 if table is None else _number(table, writer)
@@ -53,7 +62,7 @@ class Iceberg:
             raise self._failure(error) from error
 
     def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
-        """See Sink."""
+        """Stores the rows and the result number in one commit. See `Sink.write`."""
         rows = in_utc(rows)
         try:
             table = self._loaded(rows.schema)
@@ -75,7 +84,7 @@ class Iceberg:
             raise self._failure(error) from error
 
     def _loaded(self, columns: pa.Schema | None = None) -> Table | None:
-        """The table as it is now. columns: it is created with these. None: there is none."""
+        """Loads the table. If it is missing, creates it with `columns`, or returns None if no columns are given."""
         try:
             from pyiceberg.catalog import load_catalog
             from pyiceberg.exceptions import NoSuchTableError
@@ -97,7 +106,11 @@ class Iceberg:
         return catalog.create_table_if_not_exists(self._table, columns.remove_metadata())
 
     def _failure(self, error: Exception) -> Exception:
-        """Catalogs raise errors of many libraries. An unknown one is waited for: nothing is lost by that."""
+        """Maps an exception to a sink error.
+
+        Catalogs raise errors from many libraries. An unknown error is treated as temporary, because retrying loses no
+        data.
+        """
         if isinstance(error, (Conflict, SinkRejected)):
             return error
         from pyiceberg import exceptions
@@ -119,8 +132,10 @@ class Iceberg:
 
 @contextmanager
 def _tidy(files: FileIO) -> Iterator[None]:
-    """Deletes what is written within the block if the block fails: its snapshot was not committed then. On a full disk,
-    each attempt would take more of the room that the next one needs."""
+    """Deletes the files written inside the block if the block fails, in which case no snapshot was committed.
+
+    Otherwise, on a full disk, each attempt would use up more of the space that the next attempt needs.
+    """
     written, new_output = list[str](), files.new_output
 
     def noted(location: str) -> OutputFile:
@@ -132,7 +147,7 @@ def _tidy(files: FileIO) -> Iterator[None]:
         yield
     except Exception:
         for location in written:
-            with suppress(Exception):  # The first failure says more.
+            with suppress(Exception):  # The original error is more informative.
                 files.delete(location)
         raise
 
@@ -146,7 +161,7 @@ def _number(table: Table, writer: str) -> int:
 
 
 def _with_partitions(table: Table, rows: pa.Table) -> pa.Table:
-    """The library needs the columns of the table's partitions, also if no row has a value there."""
+    """Adds missing partition columns as nulls. The library requires them even if no row has a value for them."""
     columns = table.schema().as_arrow()
     for part in table.spec().fields:
         name = table.schema().find_field(part.source_id).name

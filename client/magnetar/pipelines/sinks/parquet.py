@@ -1,7 +1,8 @@
-"""A folder of Parquet files. Each write adds one, and any engine reads them as one table.
+"""Sink for a folder of Parquet files. Each write adds one file, and any engine can read the files as one table.
 
-A file is named by the number of its first row, and its metadata has that of the last one. It is written aside, and gets
-its name by a hard link: that fails if another write has taken the name. So no lock is needed, also on NFS.
+A file is named after the result number of its first row, and its metadata holds the number of its last row. The file is
+written under a temporary name and then hard-linked to its final name, which fails if another write has taken that name.
+No lock is needed, even on NFS.
 """
 
 from __future__ import annotations
@@ -21,16 +22,23 @@ from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkU
 
 LAST = b"magnetar.last"
 ABANDONED_S = 3600.0
-"""After this time, a file without its final name is not being written: its writer has ended."""
+"""Age after which a temporary file is assumed to have been left by a writer that exited."""
 
 _FINAL = {errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EEXIST, errno.ENAMETOOLONG, errno.ENOTSUP}
-"""Errors that waiting does not change."""
+"""Errors for which retrying does not help."""
 
 
 class Parquet:
-    """`Parquet("out/clicks")`: rows are added as files in this folder, which is created. Read them with `*.parquet`.
+    """A sink that appends rows as Parquet files to a folder, creating the folder if necessary.
 
-    The newest file of a pipeline has its place: move or delete older ones as you like.
+    Read the files with the pattern `*.parquet`. A pipeline's newest file records its position and must stay in place.
+    Older files can be moved or deleted.
+
+    Example:
+        Parquet("out/clicks")
+
+    Args:
+        folder: The folder that receives the files.
     """
 
     key: str | None = None
@@ -45,7 +53,7 @@ class Parquet:
         return f"Parquet({os.fspath(self._folder)!r})"
 
     def last(self, writer: str) -> int:
-        """See Sink."""
+        """Returns the number of the writer's last stored result, or 0. See `Sink.last`."""
         named = re.compile(re.escape(writer) + r"-\d+\.parquet")
         try:
             files = [name for name in os.listdir(self._folder) if named.fullmatch(name)]
@@ -61,7 +69,7 @@ class Parquet:
             raise SinkRejected(f"a file is damaged, or of another program: {newest}: {self.name}: {error}") from None
 
     def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
-        """See Sink."""
+        """Stores the rows and the result number in one new file. See `Sink.write`."""
         if self.last(writer) != after:
             raise Conflict(f"another write was faster: {self.name}")
         aside = self._folder / f".{writer}-{secrets.token_hex(8)}"
@@ -82,14 +90,14 @@ class Parquet:
             aside.unlink(missing_ok=True)
 
     def _tidy(self, writer: str) -> None:
-        """Delete what a process left when it was killed within a write."""
+        """Deletes temporary files left by a process that was killed during a write."""
         for path in self._folder.glob(f".{writer}-*"):
             with suppress(FileNotFoundError):
                 if time.time() - path.stat().st_mtime > ABANDONED_S:
                     path.unlink()
 
     def _sync(self) -> None:
-        """The name survives a power cut."""
+        """Syncs the folder so that the new file name survives a power failure."""
         descriptor = os.open(self._folder, os.O_RDONLY)
         try:
             os.fsync(descriptor)

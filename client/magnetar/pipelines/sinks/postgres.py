@@ -1,7 +1,7 @@
-"""A table of PostgreSQL. The number of the last result is in the table `_magnetar_results` beside it.
+"""Sink for a PostgreSQL table. The last result number is stored in `_magnetar_results`, in the same schema.
 
-It belongs to the name of the target in the pipeline, not to the table: a dsn can be written in many ways, and targets
-with different names count their results separately, also if they turn out to be one table.
+The number is keyed by the target's name in the pipeline, not by the table. A DSN can be written in many ways, and
+targets with different names number their results separately even if they refer to the same table.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
     import psycopg
 
 DEFAULTS = {"connect_timeout": "10", "tcp_user_timeout": "30000", "application_name": "magnetar"}
-"""A server that has vanished is noticed after these times, in seconds and milliseconds."""
+"""Connection defaults. The timeouts (in seconds and milliseconds, respectively) detect a server that has vanished."""
 
 NAME_BYTES_MAX = 63
-"""PostgreSQL cuts longer names off."""
+"""PostgreSQL truncates longer names."""
 
 _REFUSED = ("28", "3D", "54")
-"""Classes of errors that waiting does not change: credentials, no such database, beyond a limit."""
+"""SQLSTATE classes for which retrying does not help: bad credentials, unknown database, limit exceeded."""
 _REFUSED_AT_LOGIN = re.compile(r"authentication failed|no password supplied|(database|role) .* does not exist")
 
 _TYPES = {
@@ -44,19 +44,30 @@ _TYPES = {
 
 
 class Postgres:
-    """`Postgres("postgresql://shop@db.example/shop", "orders", key="order_id")`: rows of a table, which is created.
+    """A sink that writes rows to a PostgreSQL table, creating the table if necessary.
 
-    dsn   as libpq takes it. Without a password, libpq reads PGPASSWORD and ~/.pgpass
-    key   column by which a row replaces an earlier one; it is unique in the table. None: rows are added
-    name  of the database for this pipeline, if it writes to two that have the same name on different servers. The
-          results that have arrived are counted by it, so it stays when the database moves
+    Example:
+        Postgres("postgresql://shop@db.example/shop", "orders", key="order_id")
     """
 
     widens = True
     pause_s = 0.0
 
     def __init__(self, dsn: str, table: str, key: str | None = None, *, name: str | None = None) -> None:
-        """Raises InvalidArgument."""
+        """Creates the sink.
+
+        Args:
+            dsn: A libpq connection string. If it has no password, libpq reads PGPASSWORD and ~/.pgpass.
+            table: The table, as `name` or `schema.name`.
+            key: The column by which a row replaces an earlier row. It must be unique in the table. By default, rows are
+                appended.
+            name: A name for the database within this pipeline. Needed if the pipeline writes to two databases that have
+                the same name on different servers. Stored results are counted under this name, so keep it when the
+                database moves.
+
+        Raises:
+            InvalidArgument: `dsn` is not a string, or `table` or `name` is not valid.
+        """
         if not isinstance(dsn, str):
             raise InvalidArgument(
                 f"a dsn is text, such as postgresql://ann@db.example/shop: type=`{type(dsn).__name__}`"
@@ -71,7 +82,7 @@ class Postgres:
         return f"<Postgres {self.name}>"
 
     def last(self, writer: str) -> int:
-        """See Sink."""
+        """Returns the number of the writer's last stored result, or 0. See `Sink.last`."""
         with self._connected() as database:
             if not self._types(database, self._numbers):
                 return 0
@@ -81,7 +92,7 @@ class Postgres:
             return 0 if found is None else int(found[0])
 
     def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
-        """See Sink."""
+        """Stores the rows and the result number in one transaction. See `Sink.write`."""
         rows = in_utc(rows)
         with self._connected() as database:
             self._shape_table(database, rows.schema)
@@ -93,7 +104,10 @@ class Postgres:
                     self._merge(database, newest(rows, self.key), self.key)
 
     def _move(self, database: psycopg.Connection[Any], writer: str, after: int, last: int) -> None:
-        """Change the number in the transaction of the rows, if it is `after`. Another writer waits for its end."""
+        """Advances the result number in the transaction that writes the rows. Raises Conflict unless it is `after`.
+
+        A concurrent writer blocks until this transaction finishes.
+        """
         at = (writer, self.name)
         database.execute(f"INSERT INTO {self._numbers} VALUES (%s, %s, 0) ON CONFLICT DO NOTHING", at)
         moved = database.execute(
@@ -117,7 +131,7 @@ class Postgres:
         )
 
     def _shape_table(self, database: psycopg.Connection[Any], columns: pa.Schema) -> None:
-        """Make both tables and add columns, as far as they are not there."""
+        """Creates the target table and the table of result numbers if they are missing, and adds missing columns."""
         known = self._types(database, self._table)
         changes = [
             f"ADD COLUMN IF NOT EXISTS {quoted(field.name)} {_type(field)}"
@@ -148,7 +162,7 @@ class Postgres:
                 database.execute(f"ALTER TABLE {self._table} {', '.join(changes)}")
 
     def _types(self, database: psycopg.Connection[Any], table: str) -> dict[str, str]:
-        """Type of each column; empty: there is no such table."""
+        """Returns the type of each column, or an empty dict if the table does not exist."""
         found = database.execute(
             "SELECT attname, format_type(atttypid, NULL) FROM pg_attribute "
             "WHERE attrelid = to_regclass(%s) AND attnum > 0 AND NOT attisdropped",
@@ -166,7 +180,7 @@ class Postgres:
         try:
             given = {name: str(value) for name, value in conninfo_to_dict(self._dsn).items()}
             options = make_conninfo(**{**DEFAULTS, **given})
-        except psycopg.Error:  # Its text may have a part of the password.
+        except psycopg.Error:  # The error message may contain part of the password.
             raise SinkRejected(f"{self.name}: the dsn is not as libpq takes it") from None
         try:
             with psycopg.connect(options, autocommit=True) as database:
@@ -182,7 +196,7 @@ class Postgres:
 
 
 def _database(dsn: str) -> str:
-    """Its name, if the dsn has it."""
+    """Returns the database name in the DSN, or an empty string if there is none."""
     if "://" in dsn:
         return urlsplit(dsn).path.strip("/")
     named = re.search(r"\bdbname\s*=\s*('[^']*'|\S+)", dsn)
