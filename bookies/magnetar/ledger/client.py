@@ -1,6 +1,6 @@
-"""Plans, writes, recovers and reads ledgers.
+"""The client that plans, writes, recovers and reads ledgers.
 
-Nothing here writes metadata: records are arguments and results, and the shard's owner commits them.
+This module never writes metadata. It takes and returns ledger records, and the broker that owns the shard commits them.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class LedgerSettings:
 
 
 class LedgerClient:
-    """Used on one event loop."""
+    """The entry point to the ledger layer. An instance must be used from a single event loop."""
 
     def __init__(
         self,
@@ -102,32 +102,40 @@ class LedgerClient:
         self._slow = SlowBookies()
 
     def lowest_id(self) -> int:
-        """The lowest id of a ledger that every bookie accepts: one with an incomplete store refuses older ledgers."""
+        """Returns the lowest ledger id that every bookie accepts. A bookie with an incomplete store rejects older
+        ledgers.
+        """
         return max((bookie.ledger_floor for bookie in self._bookies.registered()), default=0)
 
     def has_lost_copies(self, ledger: LedgerRecord) -> bool:
-        """A member lost its store after the ledger was created: it lacks entries, and refuses new ones."""
+        """Returns whether a member lost its store after the ledger was created.
+
+        Such a member lacks entries of the ledger and rejects new entries.
+        """
         return any(
             ledger.ledger_id < bookie.ledger_floor and bookie.bookie_id in ledger.bookies()
             for bookie in self._bookies.registered()
         )
 
     def fills_all_replicas(self) -> bool:
-        """A new ledger would have no vacant replica slot."""
+        """Returns whether a new ledger would have a bookie in every replica slot."""
         lowest = self.lowest_id()
         eligible = sum(is_eligible(bookie, lowest) for bookie in self._bookies.registered())
         return eligible >= self.settings.ensemble_size
 
     def lacks_space(self) -> bool:
-        """No ledger for messages can be created before read-only bookies have space again."""
+        """Returns whether no message ledger can be created until read-only bookies have free space again."""
         return lacks_space(self._quorum, self._bookies.registered(), self.lowest_id())
 
     def plan(
         self, ledger_id: int, shard_id: int, purpose: LedgerPurpose, epoch: int, rack: str | None = None
     ) -> LedgerRecord:
-        """The record of a new, OPEN ledger; replica slots without an eligible bookie are vacant. Commits nothing.
+        """Returns the record of a new OPEN ledger, without committing it.
 
-        Raises NotEnoughBookies if fewer bookies could store its entries than an acknowledgement needs.
+        Replica slots for which there is no eligible bookie are left vacant.
+
+        Raises:
+            NotEnoughBookies: Too few bookies are eligible to form an ack quorum.
         """
         ensemble = choose_ensemble(
             self._quorum,
@@ -159,13 +167,18 @@ class LedgerClient:
         on_lost: Callable[[LedgerLost], None],
         on_roll_needed: Callable[[str], None] | None = None,
     ) -> WriterTask:
-        """The writer of a new ledger whose OPEN record is committed. A ledger has one writer in its life.
+        """Creates the writer of a new ledger whose OPEN record has been committed. A ledger only ever has one writer.
 
-        commit          compare-and-sets an ensemble change; returns when the outcome is known, however long that takes
-        on_confirmed    gets the last confirmed entry, once per advance, in order
-        on_lost         is called at most once: the ledger was fenced, or closed by another broker
-        on_roll_needed  is called at most once: the log should continue in another ledger
-        Raises ValueError unless the record is OPEN and empty.
+        Args:
+            record: The committed ledger record.
+            commit: Commits an ensemble change with a compare-and-set. It must not return until the outcome is known,
+                however long that takes.
+            on_confirmed: Called with the id of the last confirmed entry each time that id advances, in order.
+            on_lost: Called at most once, when the ledger has been fenced or closed by another broker.
+            on_roll_needed: Called at most once, when the log should continue in a new ledger.
+
+        Raises:
+            ValueError: The record is not OPEN and empty.
         """
         return WriterTask(
             record,
@@ -180,9 +193,16 @@ class LedgerClient:
         )
 
     async def recover(self, record: LedgerRecord) -> RecoveredLedger:
-        """Finds the end of a ledger whose record is IN_RECOVERY, with a raised epoch; fences its writer.
+        """Fences the ledger's writer and finds the ledger's last entry.
 
-        Returns the record to commit as CLOSED. Raises RecoveryUndecided: try again later; ValueError in another state.
+        The record must be IN_RECOVERY, and its epoch must already have been incremented.
+
+        Returns:
+            The result of the recovery, including the record to commit as CLOSED.
+
+        Raises:
+            RecoveryUndecided: The end of the ledger could not be determined. Retry later.
+            ValueError: The record is not IN_RECOVERY.
         """
         await bring_moved_entries(record, self._bookies)
         recovery = RecoveryTask(
@@ -196,11 +216,11 @@ class LedgerClient:
         return await recovery.run()
 
     async def accept_loss(self, record: LedgerRecord, substitute: Substitute) -> RecoveredLedger:
-        """As `recover`, for a ledger of which an operator gives entries up. Raises RecoveryUndecided."""
+        """Like `recover`, but for a ledger whose lost entries an operator has written off. Raises RecoveryUndecided."""
         return await accept_loss(record, self._bookies, substitute)
 
     def reader(self, record: LedgerRecord, *, lac: Callable[[], int] | None = None) -> ReaderTask:
-        """Reads the ledger up to its end if it is CLOSED, else up to `lac()`."""
+        """Returns a reader that reads up to the ledger's last entry if it is CLOSED, and otherwise up to `lac()`."""
         return ReaderTask(
             record, self._bookies, lac=lac, limits=self._read_limits, metrics=self._metrics, slow=self._slow
         )

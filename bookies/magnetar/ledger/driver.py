@@ -1,4 +1,4 @@
-"""What the shells of the cores share: an alarm, answers that never raise, and the logging of reports."""
+"""Helpers for the tasks that drive the ledger state machines: a timer, safe access to responses, and logging."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ log = structlog.get_logger("magnetar.ledger")
 
 
 def response_of(response: PendingResult[T], instead: T) -> T:
-    """The answer; `instead` if there is none, because the process stops or the transport is defective."""
+    """Returns the response, or `instead` if there is none because the process is stopping or the transport has a
+    bug."""
     try:
         return response.result()
     except asyncio.CancelledError:
@@ -51,7 +52,7 @@ def log_report(report: Report, metrics: LedgerMetrics) -> None:
 
 
 class Alarm:
-    """Calls back once, at the earliest of the times that it was set to."""
+    """A timer that fires once, at the earliest of the times it has been set to."""
 
     __slots__ = ("_at", "_call", "_loop", "_ring")
 

@@ -1,8 +1,10 @@
-"""What the cores order from the shells that drive them: frozen values, carried out in order. Pure.
+"""Effects: immutable commands that the ledger state machines return and their tasks execute in order.
 
-Writer:     Send, Confirmed, Commit, Lost, RollNeeded, Wake, Report
-Recovery:   AskLac, AskEntries, Send, Recovered, Undecided, Wake, Report
-Reads:      AskEntries, Found, NotFound, Wake
+- The writer emits Send, Confirmed, Commit, Lost, RollNeeded, Wake and Report.
+- A recovery emits AskLac, AskEntries, Send, Recovered, Undecided, Wake and Report.
+- A read emits AskEntries, Found, NotFound and Wake.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ class ReportKind(Enum):
 
 
 class Send(NamedTuple):
-    """Send the group to the bookie; its answer is an event with this sequence."""
+    """Tells the task to send the group to the bookie and to pass the response back with this sequence number."""
 
     sequence: int
     bookie: str
@@ -49,14 +51,14 @@ class AskEntries:
 
 
 class Confirmed(NamedTuple):
-    """All entries up to this one, included, are confirmed."""
+    """Reports that all entries up to and including `last_entry` are confirmed."""
 
     last_entry: int
 
 
 @dataclass(frozen=True, slots=True)
 class Commit:
-    """Compare-and-set the record. Its outcome is an event, however long it takes."""
+    """Tells the task to compare-and-set the ledger record and to pass the outcome back, however long that takes."""
 
     old: LedgerRecord
     new: LedgerRecord
@@ -64,7 +66,7 @@ class Commit:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """The writer lost its ledger. Nothing follows."""
+    """Reports that the writer has lost its ledger. This is the final effect."""
 
     reason: LostReason
     detail: str
@@ -72,14 +74,22 @@ class Lost:
 
 @dataclass(frozen=True, slots=True)
 class RollNeeded:
-    """The ensemble should change, and the ledger has no room for another fragment: continue in another ledger."""
+    """Reports that the log must continue in a new ledger.
+
+    The ensemble needs to change, but the ledger already has the maximum number of fragments.
+    """
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """The record to commit as CLOSED, and the envelope of its last entry, None if it is empty. Nothing follows."""
+    """Reports a successful recovery. This is the final effect.
+
+    Attributes:
+        record: The record to commit as CLOSED.
+        last_envelope: The envelope of the ledger's last entry, or None if the ledger is empty.
+    """
 
     record: LedgerRecord
     last_envelope: bytes | None
@@ -87,9 +97,11 @@ class Recovered:
 
 @dataclass(frozen=True, slots=True)
 class Undecided:
-    """Recovery cannot continue now. Nothing follows. `superseded`: a higher epoch was seen.
+    """Reports that the recovery cannot continue for now. This is the final effect.
 
-    answers   the last answer of each bookie
+    Attributes:
+        responses: The last response of each bookie.
+        superseded: Whether a bookie has seen a higher epoch.
     """
 
     reason: str
@@ -99,7 +111,7 @@ class Undecided:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A prefix of the requested entries, at least one, from this bookie. Nothing follows."""
+    """Carries a non-empty prefix of the requested entries and the bookie that sent it. This is the final effect."""
 
     bookie: str
     entries: tuple[bytes, ...]
@@ -107,7 +119,11 @@ class Found:
 
 @dataclass(frozen=True, slots=True)
 class NotFound:
-    """No bookie returned the first entry. `proven`: every member of its write set denied it. Nothing follows."""
+    """Reports that no bookie returned the first requested entry. This is the final effect.
+
+    Attributes:
+        proven: Whether every member of the entry's write set denied having the entry.
+    """
 
     proven: bool
     responses: Mapping[str, str]
@@ -115,14 +131,14 @@ class NotFound:
 
 @dataclass(frozen=True, slots=True)
 class Wake:
-    """Call tick() at this time or earlier."""
+    """Tells the task to call tick() no later than the given time."""
 
     at: float
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """For the log and the metrics. CONFLICT, WRONG_TOKEN and DAMAGED_ENTRY must never happen."""
+    """An event to log and count in the metrics. CONFLICT, WRONG_TOKEN and DAMAGED_ENTRY must never happen."""
 
     kind: ReportKind
     bookie: str

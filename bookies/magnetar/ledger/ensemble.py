@@ -1,13 +1,17 @@
-"""Which bookies form an ensemble. Pure: the registered bookies and a source of randomness are arguments.
+"""Chooses the bookies that form a ledger's ensemble.
 
 Rules:
-1. Only bookies that accept new entries of this ledger are eligible: WRITABLE, and with a floor not above the ledger. A
-   ledger that may use the reserve of read-only bookies is created on them if there are not enough others.
-2. Members are in distinct racks while there are unused ones; after that, in any. A slot is never left vacant for the
-   sake of racks. Bookies without a rack count as one rack.
-3. Among equals the draw is weighted by free disk space, at most WEIGHT_RATIO_MAX times the median's.
-4. A replacement gets the replica slot of the bookie that it replaces; the other members keep theirs.
-5. Replica slots may stay vacant while every write set has its ack quorum.
+1. A bookie is eligible only if it accepts new entries of the ledger: it is WRITABLE, and its ledger floor is not above
+   the ledger id. A ledger that may use the reserved space of read-only bookies is placed on them if there are not
+   enough other bookies.
+2. Members are placed in distinct racks while unused racks remain, and in any rack after that. A slot is never left
+   vacant because of racks. Bookies without a rack count as one rack.
+3. Among equally suitable bookies, the random choice is weighted by free disk space. A weight is capped at
+   WEIGHT_RATIO_MAX times the median.
+4. A replacement takes the replica slot of the bookie that it replaces. The other members keep their slots.
+5. Replica slots may stay vacant as long as every write set has enough members for an ack quorum.
+
+Pure: the registered bookies and the source of randomness are passed as arguments.
 """
 
 from __future__ import annotations
@@ -21,30 +25,35 @@ from magnetar.ledger.quorum import Quorum, filled_mask
 from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState, LedgerRecord
 
 WEIGHT_RATIO_MAX = 3
-"""An empty bookie among full ones gets at most so many times its share: else it would become a hot spot."""
+"""Caps a bookie's weight at this multiple of the median, so that an empty bookie among full ones is not a hot spot."""
 
 
 class Randomness(Protocol):
     def random(self) -> float:
-        """A number in [0, 1)."""
+        """Returns a number in [0, 1)."""
         ...
 
 
 def is_eligible(bookie: BookieRegistration, ledger_id: int) -> bool:
-    """True if the bookie accepts ordinary adds to the ledger. An incomplete store refuses ids below its floor."""
+    """Returns whether the bookie accepts ordinary adds to the ledger.
+
+    A bookie with an incomplete store rejects ledger ids below its ledger floor.
+    """
     return bookie.state is BookieState.WRITABLE and ledger_id >= bookie.ledger_floor
 
 
 def lacks_space(quorum: Quorum, registered: Sequence[BookieRegistration], ledger_id: int) -> bool:
-    """True if no ledger for messages can be created before read-only bookies have space again."""
+    """Returns whether no message ledger can be created until read-only bookies have free space again."""
     eligible = sum(is_eligible(bookie, ledger_id) for bookie in registered)
     return eligible < quorum.members_min and any(bookie.state is BookieState.READ_ONLY for bookie in registered)
 
 
 def lacks_racks(record: LedgerRecord, racks: Mapping[str, str]) -> bool:
-    """True if a fragment is in fewer racks than it could be. False if the ledger lacks a member.
+    """Returns whether a fragment spans fewer racks than it could. Returns False if the ledger is missing a member.
 
-    racks   of the bookies that count: those that have a session and are not being drained
+    Args:
+        record: The ledger record.
+        racks: The rack of each bookie that has a session and is not being drained. Other bookies count as missing.
     """
     used = [{racks.get(name) for name in fragment.bookies} for fragment in record.fragments]
     if any(None in some for some in used):
@@ -54,7 +63,10 @@ def lacks_racks(record: LedgerRecord, racks: Mapping[str, str]) -> bool:
 
 
 def loses_rack(record: LedgerRecord, source: str, target: str, racks: Mapping[str, str]) -> bool:
-    """True if a fragment is in fewer racks once `target` replaces `source`. Counts the members that `racks` names."""
+    """Returns whether replacing `source` with `target` would make a fragment span fewer racks.
+
+    Only the members listed in `racks` are counted.
+    """
     for others in _others(record, source, target):
         kept = {racks[name] for name in others if name in racks}
         if racks[target] in kept and source in racks and racks[source] not in kept:
@@ -63,8 +75,10 @@ def loses_rack(record: LedgerRecord, source: str, target: str, racks: Mapping[st
 
 
 def unknown_racks(record: LedgerRecord, source: str, target: str, racks: Mapping[str, str]) -> set[str]:
-    """The members that `racks` must name before `loses_rack` is right. None if the rack stays the same, or if there are
-    no racks."""
+    """Returns the members that must be added to `racks` before the result of `loses_rack` is reliable.
+
+    The set is empty if `source` and `target` are in the same rack, or if no bookie has a rack.
+    """
     if racks.get(source) == racks[target] or not any(racks.values()):
         return set()
     fragments = _others(record, source, target)
@@ -72,7 +86,7 @@ def unknown_racks(record: LedgerRecord, source: str, target: str, racks: Mapping
 
 
 def _others(record: LedgerRecord, source: str, target: str) -> list[list[str]]:
-    """The other members of each fragment in which `target` can replace `source`."""
+    """Returns the other members of each fragment in which `target` can replace `source`."""
     fragments = [fragment.bookies for fragment in record.fragments if source in fragment.bookies]
     return [[name for name in f if name not in (source, VACANT)] for f in fragments if target not in f]
 
@@ -86,11 +100,13 @@ def choose_ensemble(
     rack: str | None = None,
     reserve: bool = False,
 ) -> tuple[str, ...]:
-    """A new ledger's ensemble, one member in `rack` if possible; slots without an eligible bookie are VACANT.
+    """Returns the ensemble for a new ledger. Slots for which there is no eligible bookie are VACANT.
 
-    `reserve`: its entries may use the reserve of read-only bookies.
+    If possible, one member is placed in `rack`. If `reserve` is true, the ledger's entries may use the reserved space
+    of read-only bookies.
 
-    Raises NotEnoughBookies if some write set would have fewer members than an acknowledgement needs.
+    Raises:
+        NotEnoughBookies: A write set would have too few members for an ack quorum.
     """
     if reserve and lacks_space(quorum, registered, ledger_id):
         registered = [
@@ -115,7 +131,10 @@ def choose_replacements(
     *,
     avoid: Collection[str] = (),
 ) -> dict[int, str]:
-    """Spare bookies for these replicas, or for some if there are too few; never a member, never one to avoid."""
+    """Returns a spare bookie for each of the replicas, or for only some of them if there are too few spares.
+
+    Current members of the ensemble and bookies in `avoid` are never chosen.
+    """
     return _draw(ensemble, replicas, registered, ledger_id, rng, avoid=avoid, rack=None)
 
 

@@ -1,4 +1,7 @@
-"""A set of entry ids that grows mostly at its end: which entries a member has stored. Pure."""
+"""A set of entry ids that grows mostly at its end, used to track which entries a member has stored.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,10 @@ from collections.abc import Iterator
 
 
 class EntryRanges:
-    """Disjoint, ordered, inclusive ranges; neighbours are merged. There is one range unless a member missed entries."""
+    """A set of entry ids, stored as disjoint, sorted, inclusive ranges.
+
+    Adjacent ranges are merged, so there is a single range unless a member has missed entries.
+    """
 
     __slots__ = ("_firsts", "_lasts")
 
@@ -43,7 +49,7 @@ class EntryRanges:
         lasts[low:high] = [last]
 
     def missing(self, first: int, last: int) -> Iterator[tuple[int, int]]:
-        """The ranges of first..last that are not in the set."""
+        """Yields the ranges within first..last that are not in the set."""
         for held_first, held_last in self:
             if held_last < first:
                 continue

@@ -1,15 +1,17 @@
-"""What the ledger layer raises; each kind says what to do. Pure.
+"""The exceptions of the ledger layer, and how the caller should react to each.
 
 LedgerError
-├── NotEnoughBookies      nothing was created: add bookies, or try later
-├── LedgerLost            read the shard's record: another broker owns the shard, or the ledger must be recovered
-├── WriterClosed          add to another ledger
-├── LedgerBusy            close it when nothing is in flight
-├── RecoveryUndecided     recover again later
-│   └── RecoverySuperseded   read the ledger's record first: its epoch was raised
+├── NotEnoughBookies      Nothing was created. Add bookies or retry later.
+├── LedgerLost            Read the shard's record. Another broker owns the shard, or the ledger needs recovery.
+├── WriterClosed          Add the entry to another ledger.
+├── LedgerBusy            Close the ledger once nothing is in flight.
+├── RecoveryUndecided     Retry the recovery later.
+│   └── RecoverySuperseded   Read the ledger's record first, because its epoch has been incremented.
 └── ReadError
-    ├── EntryUnavailable  read again later
-    └── EntryMissing      all its bookies proved that they do not have it: it is lost
+    ├── EntryUnavailable  Retry the read later.
+    └── EntryMissing      The entry is lost. All of its bookies proved that they do not have it.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,13 +22,13 @@ from enum import Enum
 
 class LostReason(Enum):
     FENCED = "fenced"
-    """A recovery has begun: by another owner, or by a broker that believes to be the owner."""
+    """Another owner, or a broker that believes it is the owner, has started to recover the ledger."""
     STALE_EPOCH = "stale epoch"
     """A bookie has seen a higher epoch of this ledger."""
     CLOSED_ELSEWHERE = "closed elsewhere"
     """Another broker changed the ledger's record."""
     NO_SPACE = "no space"
-    """Its owner gave it up: entries waited for read-only bookies, and all before them can be deleted."""
+    """The owner gave up the ledger: entries were waiting for read-only bookies, and all earlier ones can be deleted."""
     FAILED = "failed"
     """The owner of this writer failed while committing a change."""
 
@@ -45,7 +47,7 @@ class NotEnoughBookies(LedgerError):
 
 
 class LedgerLost(LedgerError):
-    """The writer lost its ledger. Confirmed entries stay; whether the others survive is unknown."""
+    """The writer lost its ledger. Confirmed entries are kept; unconfirmed entries may or may not survive."""
 
     def __init__(self, ledger_id: int, reason: LostReason, last_confirmed: int, detail: str) -> None:
         super().__init__(
@@ -66,9 +68,12 @@ class LedgerBusy(LedgerError):
 
 
 class RecoveryUndecided(LedgerError):
-    """Too few bookies answered to know where the ledger ends. It stays IN_RECOVERY, and can be recovered again.
+    """Too few bookies responded to determine where the ledger ends.
 
-    answers   the last answer of each bookie
+    The ledger stays IN_RECOVERY, and the recovery can be retried.
+
+    Attributes:
+        responses: The last response of each bookie.
     """
 
     def __init__(self, ledger_id: int, reason: str, responses: Mapping[str, str]) -> None:
@@ -80,7 +85,7 @@ class RecoveryUndecided(LedgerError):
 
 
 class RecoverySuperseded(RecoveryUndecided):
-    """A bookie has seen a higher epoch: another broker recovers this ledger, or has done so."""
+    """A bookie has seen a higher epoch: another broker is recovering this ledger or has already recovered it."""
 
 
 class ReadError(LedgerError):
@@ -97,7 +102,7 @@ class ReadError(LedgerError):
 
 
 class EntryUnavailable(ReadError):
-    """No bookie returned the entry, and at least one does not know whether it has it."""
+    """No bookie returned the entry, and at least one bookie could not say whether it has the entry."""
 
     WHAT = "the entry is unavailable now"
 

@@ -1,7 +1,9 @@
-"""The fragments of a ledger: which ensemble holds an entry, and how a record changes when an ensemble does. Pure.
+"""Finds the fragment that holds an entry, and updates a ledger record when its ensemble changes.
 
-Fragments are ordered by their first entries, the first of them 0. Each but the last ends where the next begins; the
-last ends at the ledger's last entry, or is open.
+Fragments are ordered by their first entry, and the first fragment starts at entry 0. Each fragment ends where the next
+one begins. The last fragment ends at the ledger's last entry, or is still open.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -12,12 +14,12 @@ from dataclasses import dataclass, replace
 from magnetar.metadata.model.records import VACANT, CopyReason, CopyTask, Fragment, LedgerRecord, LedgerState
 
 FRAGMENTS_MAX = 16
-"""At this number the log continues in another ledger: transactions that move the record stay small."""
+"""The number of fragments at which the log continues in a new ledger. Keeps transactions that move the record small."""
 
 
 @dataclass(frozen=True, slots=True)
 class Unreplicated:
-    """Entries first_entry..last_entry of a replica that its bookie, or VACANT, did not acknowledge."""
+    """Entries first_entry..last_entry of a replica that its bookie did not acknowledge. `bookie` may be VACANT."""
 
     replica: int
     bookie: str
@@ -26,7 +28,7 @@ class Unreplicated:
 
 
 def fragment_of(record: LedgerRecord, entry_id: int) -> tuple[Fragment, int | None]:
-    """The fragment that holds the entry, and the id of the fragment's last entry; None = it is the open last one."""
+    """Returns the fragment that holds the entry and the fragment's last entry id, which is None if it is still open."""
     end: int | None = record.last_entry if record.state is LedgerState.CLOSED else None
     for fragment in reversed(record.fragments):
         if fragment.first_entry <= entry_id:
@@ -36,12 +38,15 @@ def fragment_of(record: LedgerRecord, entry_id: int) -> tuple[Fragment, int | No
 
 
 def appends_fragment(record: LedgerRecord, first_entry: int) -> bool:
-    """True if a new ensemble from `first_entry` on adds a fragment; False if it replaces the last one."""
+    """Returns True if a new ensemble starting at `first_entry` adds a fragment, False if it replaces the last one."""
     return record.fragments[-1].first_entry != first_entry
 
 
 def with_ensemble(record: LedgerRecord, first_entry: int, bookies: Sequence[str]) -> LedgerRecord:
-    """The record with this ensemble from `first_entry` on. An empty last fragment is replaced, so keys only grow."""
+    """Returns the record with the given ensemble in effect from `first_entry` onward.
+
+    An empty last fragment is replaced, so the first entry ids of the fragments are strictly increasing.
+    """
     last = record.fragments[-1]
     assert first_entry >= last.first_entry, "a fragment begins below the last one"
     assert len(bookies) == len(last.bookies), "an ensemble changed its size"
@@ -50,7 +55,7 @@ def with_ensemble(record: LedgerRecord, first_entry: int, bookies: Sequence[str]
 
 
 def closed(record: LedgerRecord, last_entry: int, length: int) -> LedgerRecord:
-    """The record CLOSED at `last_entry`; fragments that begin beyond it hold nothing and are dropped."""
+    """Returns the record CLOSED at `last_entry`. Fragments that start after that entry are empty and are dropped."""
     kept = tuple(f for f in record.fragments if f.first_entry <= max(last_entry, 0))
     return replace(
         record, state=LedgerState.CLOSED, fragments=kept, last_entry=last_entry, length=length, possible_bookies=()
@@ -58,9 +63,10 @@ def closed(record: LedgerRecord, last_entry: int, length: int) -> LedgerRecord:
 
 
 def copies_to_make(record: LedgerRecord, missed: Iterable[Unreplicated], now_us: int) -> tuple[CopyTask, ...]:
-    """The copy tasks to write in the transaction that closes this ledger.
+    """Returns the copy tasks to write in the transaction that closes this ledger.
 
-    One for each member that may lack entries, from the first to the last of them, and one if a replica slot is vacant.
+    Each member that may lack entries gets one task, which spans from its first to its last missing entry. One more task
+    is added if any replica slot is vacant.
     """
     spans: dict[str, tuple[int, int]] = {}
     for gap in missed:

@@ -1,4 +1,7 @@
-"""Which entries of a ledger its bookies return, and which are lost. Pure."""
+"""Tracks which entries of a ledger its bookies can return and which entries are lost.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,14 @@ from magnetar.metadata.model.records import NO_ENTRY, VACANT, LedgerRecord, Ledg
 
 
 class Holdings:
-    """Complete once all bookies that may have entries have answered: `members`, by default those that the record names.
+    """An inventory of the entries of one ledger that each bookie holds.
 
-    lac       the highest LAC that one of them reported
-    deleted   bookies that have deleted the ledger: restored metadata can be older than that
+    The inventory is complete once all bookies that may have entries have responded. These bookies are `members`, which
+    defaults to the bookies listed in the record.
+
+    Attributes:
+        lac: The highest LAC that any of the bookies reported.
+        deleted: The bookies that have deleted the ledger. Metadata restored from a backup can predate the deletion.
     """
 
     def __init__(self, record: LedgerRecord, members: Iterable[str] | None = None) -> None:
@@ -29,21 +36,22 @@ class Holdings:
 
     @property
     def last_entry(self) -> int:
-        """Where the ledger ends: a closed one by its record, another one with the last entry that a bookie returns."""
+        """The last entry id: taken from the record if the ledger is closed, otherwise the highest that a bookie
+        holds."""
         if self.record.state is LedgerState.CLOSED:
             return self.record.last_entry
         return max((last for _, last in self._anywhere), default=NO_ENTRY)
 
     def lost(self) -> list[tuple[int, int]]:
-        """The runs (first, last) of entries that no bookie returns, up to the last entry."""
+        """Returns the ranges (first, last) of entries that no bookie holds, up to the ledger's last entry."""
         return list(self._anywhere.missing(0, self.last_entry))
 
     def present(self, first_entry: int) -> list[tuple[int, int]]:
-        """The runs of entries from this one on that some bookie returns."""
+        """Returns the ranges of entries, from `first_entry` onward, that at least one bookie holds."""
         return [(max(first, first_entry), last) for first, last in self._anywhere if last >= first_entry]
 
     def unplaced(self) -> list[tuple[int, int]]:
-        """The runs of entries that only the target of an unfinished copy returns: no reader asks it."""
+        """Returns the ranges of entries held only by the target of an unfinished copy, which readers never query."""
         placed = EntryRanges()
         for bookie in self.record.bookies():
             for first, last in self._held[bookie]:
@@ -51,14 +59,14 @@ class Holdings:
         return [run for first, last in self._anywhere for run in placed.missing(first, min(last, self.last_entry))]
 
     def count(self, bookie: str) -> int:
-        """The number of entries that this bookie returns."""
+        """Returns the number of entries that the bookie holds."""
         return sum(last - first + 1 for first, last in self._held[bookie])
 
     def holders(self, entry_id: int) -> list[str]:
         return [bookie for bookie, held in self._held.items() if not any(held.missing(entry_id, entry_id))]
 
     def unreplicated(self) -> tuple[Unreplicated, ...]:
-        """What each replica lacks."""
+        """Returns the ranges of entries that each replica lacks."""
         found = []
         fragments = self.record.fragments
         ends = [*(fragment.first_entry - 1 for fragment in fragments[1:]), self.last_entry]

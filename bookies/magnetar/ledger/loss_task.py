@@ -1,27 +1,29 @@
-"""Lets a ledger go on without entries that are lost for good, because an operator accepts that.
+"""Makes a ledger usable again after an operator has accepted that some of its entries are permanently lost.
 
-An ordinary recovery never decides about entries that a bookie may have: a bookie that lost its disk does not know what
-it had confirmed, and always answers UNKNOWN. Here the operator decides, once no bookie can tell more:
+An ordinary recovery never decides about entries that a bookie may have. A bookie that lost its disk does not know what
+it had acknowledged, and always responds UNKNOWN. Here the operator makes the decision, once no bookie has more
+information:
 
-1. Every bookie that the record names answers, and the target of an unfinished copy; all bookies, if the record comes
-   from a backup (`moved_entries.py`), or if entries of a closed ledger seem to be lost. One that does not may have the
-   entries, and nothing is changed. A bookie whose disk is lost answers again when it was started with --repair-bookie
-   and an empty directory. That replaces its identity, so a process with the old directory can never come back and
-   confirm or return anything.
-2. If the ledger is not closed, each of them fences it in the record's epoch, which the shard's new owner has raised.
-   From then on the old writer gets no entry confirmed: every bookie that it could send one to has answered.
-3. Each returns the headers of all entries that it has.
-4. Below the ledger's last entry, a substitute is stored in place of each entry that no bookie returns. So the ledger
-   is whole: it is read, copied and verified like any other. If no bookie returns any entry, the ledger gets one
-   substitute. It gets one behind its last entry if the caller knows that messages are lost there.
-5. What follows the highest LAC is stored again, as in an ordinary recovery, and the ledger ends there; if the record
-   comes from a backup, all entries are. Of a closed ledger, what only the target of a copy has is stored by those that
-   readers ask.
+1. Every bookie listed in the record must respond, and so must the target of an unfinished copy. All bookies must
+   respond if the record comes from a backup (see `moved_entries.py`), or if entries of a closed ledger appear to be
+   lost. A bookie that does not respond may have the entries, so in that case nothing is changed. A bookie that lost its
+   disk responds again once it is started with --repair-bookie and an empty directory. This replaces its identity, so a
+   process with the old directory can never come back and acknowledge or return anything.
+2. If the ledger is not closed, each of these bookies fences it at the record's epoch, which the shard's new owner has
+   incremented. From then on the old writer cannot get an entry confirmed, because every bookie that it could write to
+   has responded.
+3. Each bookie returns the headers of all entries that it has.
+4. A substitute is stored in place of each entry, below the ledger's last entry, that no bookie returns. The ledger then
+   has no gaps and is read, copied and verified like any other. If no bookie returns any entry, the ledger gets a single
+   substitute. A substitute is also appended after the last entry if the caller knows that messages were lost there.
+5. The entries after the highest LAC are written back, as in an ordinary recovery, and the ledger ends after them. If
+   the record comes from a backup, all entries are written back. For a closed ledger, entries that only the target of a
+   copy has are written to the bookies that readers query.
 
-What is stored goes to one bookie after the other, and all have to accept it. Those with most entries are first: one
-that has an entry after all refuses its substitute before any other bookie stores that.
+Entries are written to one bookie at a time, and every bookie must accept them. The bookies with the most entries come
+first, so a bookie that turns out to have an entry rejects the substitute before any other bookie stores it.
 
-The steps can be repeated after a crash: a substitute depends only on the entries around it.
+The steps can be repeated after a crash, because a substitute depends only on the entries around it.
 """
 
 from __future__ import annotations
@@ -54,27 +56,34 @@ READ_ENTRIES = 1024
 READ_BYTES = 1 << 20
 GROUP_BYTES = 1 << 20
 STORED_ENTRIES = 10_000
-"""Substitutes that are in memory at a time."""
+"""The maximum number of substitute entries held in memory at a time."""
 READS_MAX = 4
-"""Reads of the same entries, while a bookie answers with a single UNKNOWN: it may have been busy."""
+"""How many times the same entries are read while a bookie responds with a single UNKNOWN, in case it was busy."""
 READ_AGAIN_S = 0.25
 
 Substitute = Callable[[int, bytes | None, bytes | None], Sequence[bytes]]
-"""Returns the payloads that replace so many entries, given those of the entries before and after them, if there are
-any. For 0 entries after the last one: what has to follow it, if anything."""
+"""Returns the payloads that replace a run of lost entries.
+
+The arguments are the number of lost entries and the payloads of the entries before and after the run, or None where
+there is no such entry. When called for 0 entries after the last entry, it returns the payloads to append, if any.
+"""
 Check = Callable[[], Awaitable[None]]
 
 
 async def take_stock(
     record: LedgerRecord, bookies: Bookies, *, fence: bool = False, joined: Collection[str] = ()
 ) -> tuple[Holdings, dict[str, str]]:
-    """Steps 1 to 3. Also returns which bookies that may have more did not answer, and why.
+    """Performs steps 1 to 3 of the module docstring.
 
-    joined   all bookies of the cluster, also those that are down
+    `joined` lists all bookies of the cluster, including the bookies that are down.
+
+    Returns:
+        The inventory, and a reason for each bookie that may have more entries but did not respond.
     """
     is_closed = record.state is LedgerState.CLOSED
     needed = possible_members(record, bookies)
-    # Others may have a copy, too: one that was replaced, or that moved after a backup of the metadata.
+    # Other bookies may have a copy too: a member that was replaced, or a bookie that received the ledger after the
+    # metadata was backed up.
     others = {one.bookie_id for one in bookies.registered()}.union(joined) if is_closed else set[str]()
     if record.possible_bookies:
         needed = needed.union(joined)
@@ -88,7 +97,7 @@ async def take_stock(
     end = record.last_entry if is_closed else max((end for end in ends if isinstance(end, int)), default=NO_ENTRY)
     reasons = await asyncio.gather(*(_read_headers(holdings, bookies, m, end, is_closed) for m in answering))
     silent |= {member: reason for member, reason in zip(answering, reasons, strict=True) if reason}
-    # What seems to be lost can be at any of the others.
+    # Entries that appear to be lost could be on any of the other bookies.
     decisive = members if holdings.lost() else needed
     return holdings, {member: reason for member, reason in silent.items() if member in decisive}
 
@@ -100,12 +109,18 @@ async def accept_loss(
     check: Check | None = None,
     joined: Collection[str] = (),
 ) -> RecoveredLedger:
-    """See the module. The record is IN_RECOVERY, its epoch raised, or CLOSED: then it stays as it is. `joined`: see
-    `take_stock`.
+    """Replaces a ledger's lost entries with substitutes, following the steps in the module docstring.
 
-    `check` is awaited before anything is stored, and raises if the record has changed since it was read. Without that a
-    bookie could have left the ledger meanwhile, and deleted what another one has copied.
-    Raises RecoveryUndecided if a bookie does not answer, or does not store what has to be stored.
+    Args:
+        record: An IN_RECOVERY record whose epoch has been incremented, or a CLOSED record, which is left unchanged.
+        bookies: The registered bookies and the connections to them.
+        substitute: Builds the payloads that replace lost entries.
+        check: Awaited before anything is stored. It must raise if the record has changed since it was read. Otherwise a
+            bookie could have left the ledger in the meantime and deleted entries that another bookie has copied.
+        joined: All bookies of the cluster, including the bookies that are down.
+
+    Raises:
+        RecoveryUndecided: A bookie did not respond or did not store the entries.
     """
     is_closed = record.state is LedgerState.CLOSED
     holdings, silent = await take_stock(record, bookies, fence=not is_closed, joined=joined)
@@ -131,12 +146,12 @@ async def accept_loss(
 
 
 async def read_entry(holdings: Holdings, bookies: Bookies, entry_id: int) -> bytes:
-    """The envelope of an entry that a bookie has. Raises RecoveryUndecided."""
+    """Returns the envelope of an entry that at least one bookie holds. Raises RecoveryUndecided."""
     return (await _read(holdings, bookies, entry_id, entry_id))[0]
 
 
 async def _read(holdings: Holdings, bookies: Bookies, first: int, last: int) -> list[bytes]:
-    """The first of these entries, at least one."""
+    """Returns a non-empty prefix of the entries first..last."""
     record = holdings.record
     responses: dict[str, str] = {}
     for bookie in holdings.holders(first):
@@ -159,7 +174,10 @@ async def _read(holdings: Holdings, bookies: Bookies, first: int, last: int) -> 
 async def _ask_end(
     record: LedgerRecord, bookies: Bookies, member: str, fence: bool, holdings: Holdings
 ) -> int | str | None:
-    """Its last entry, None if it does not know or has none; or a text that says why it does not answer."""
+    """Returns the member's last entry id, or None if the member has no entries or does not know.
+
+    If the member does not respond, returns the reason as a string.
+    """
     if reason := await why_silent(bookies, member, RESPONSE_S):
         return reason
     query = LacQuery(record.ledger_id, record.epoch, record.token, fence)
@@ -173,8 +191,10 @@ async def _ask_end(
 
 
 async def _read_headers(holdings: Holdings, bookies: Bookies, member: str, end: int, is_closed: bool) -> str:
-    """Adds what the member has. Of a ledger that is not closed it may have entries beyond `end`, if it does not know
-    its last one. Returns why it does not answer, empty if it does."""
+    """Adds the member's entries to the inventory. Returns why the member did not respond, or an empty string.
+
+    If the ledger is not closed, a member that does not know its last entry may have entries beyond `end`.
+    """
     following = reads = 0
     while True:
         result = await _headers(holdings.record, bookies, member, following)
@@ -182,14 +202,14 @@ async def _read_headers(holdings: Holdings, bookies: Bookies, member: str, end: 
         if result.message == DELETED_HERE and not is_closed:
             holdings.deleted.add(member)
         if outcomes == [EntryOutcome.UNKNOWN]:
-            # About this entry, or about the whole call: the bookie was busy, or refuses the ledger.
+            # UNKNOWN refers either to this entry or to the whole call (the bookie was busy or rejects the ledger).
             if reason := await why_silent(bookies, member, RESPONSE_S):
                 return reason
             reads += 1
             if reads < READS_MAX:
                 await asyncio.sleep(READ_AGAIN_S)
                 continue
-            # It answers for one entry alone only if the next one is too large for the same answer.
+            # A bookie reports on a single entry only if the next entry is too large to fit in the same response.
             after = await _headers(holdings.record, bookies, member, following + 1)
             if after.responses[0].outcome is not EntryOutcome.HAVE:
                 return result.message or "it refuses the ledger"
@@ -211,11 +231,11 @@ def _headers(record: LedgerRecord, bookies: Bookies, member: str, first: int) ->
 
 
 async def _replace(holdings: Holdings, bookies: Bookies, first: int, last: int, substitute: Substitute) -> None:
-    """Step 4, for one run of lost entries. An empty run behind the last entry: for what is lost there."""
+    """Performs step 4 for one run of lost entries. An empty run after the last entry covers messages lost there."""
     record = holdings.record
     before = await read_entry(holdings, bookies, first - 1) if first > 0 else None
     after = await read_entry(holdings, bookies, last + 1) if last < holdings.last_entry else None
-    # They confirm nothing: what is before them may still have to be stored again.
+    # Substitutes do not advance the LAC, because earlier entries may still have to be written back.
     _, _, lac, length = (0, 0, NO_ENTRY, 0) if before is None else envelope.peek(before)
     payloads = substitute(last - first + 1, _payload(before), _payload(after))
     for start in range(0, len(payloads), STORED_ENTRIES):
@@ -231,7 +251,7 @@ def _payload(data: bytes | None) -> bytes | None:
 
 
 async def _store(holdings: Holdings, bookies: Bookies, first: int, entries: Sequence[bytes]) -> None:
-    """On return all members have stored these consecutive entries."""
+    """Stores consecutive entries, and returns once all members have stored them."""
     while entries:
         fragment, end = fragment_of(holdings.record, first)
         count = len(entries) if end is None else min(len(entries), end - first + 1)
@@ -258,7 +278,7 @@ async def _store_in(
 
 
 def _groups(entries: Sequence[bytes]) -> list[tuple[bytes, ...]]:
-    """Parts of at most GROUP_BYTES, or of one entry."""
+    """Splits the entries into groups of at most GROUP_BYTES. A larger entry gets a group of its own."""
     groups: list[list[bytes]] = []
     size_bytes = GROUP_BYTES
     for data in entries:

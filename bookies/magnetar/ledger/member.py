@@ -1,8 +1,10 @@
-"""One member of an ensemble as the ledger's writer sees it: its state, what was sent to it, what it stored. Pure.
+"""The writer's view of one ensemble member: its state, what was sent to it and what it has stored.
 
 VACANT ──────────────────────────────────────────────► LEAVING
 LIVE ◄──► RESENDING ──► FAILED ◄──► PROBING ──► LIVE      ▲
   └───────────────────► REJECTED ─────────────────────────┘  (from every state)
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,17 +21,17 @@ class MemberState(Enum):
     VACANT = 1
     """No bookie fills this replica slot."""
     LIVE = 2
-    """It is sent every entry at once."""
+    """The writer sends every entry to the member immediately."""
     RESENDING = 3
-    """It was busy or did not answer. It is sent the same bytes again at `retry_at`; later entries wait behind them."""
+    """The member was busy or did not respond. The writer resends the same bytes at `retry_at`; later entries wait."""
     FAILED = 4
-    """It is sent nothing until it is replaced, or until `retry_at` if there is no spare."""
+    """The writer sends nothing until the member is replaced, or until `retry_at` if there is no spare bookie."""
     PROBING = 5
-    """It is sent one group; if it stores that, it is LIVE again."""
+    """The writer sends a single group. If the member stores the group, the member becomes LIVE again."""
     REJECTED = 6
-    """Its refusal is final for this ledger: it can only be replaced."""
+    """The member has permanently rejected this ledger and can only be replaced."""
     LEAVING = 7
-    """An ensemble change that replaces it is in flight. Its acknowledgements do not count."""
+    """An ensemble change that replaces the member is in flight. The member's acknowledgements do not count."""
 
 
 _ASKABLE = {MemberState.FAILED, MemberState.REJECTED, MemberState.LEAVING}
@@ -45,13 +47,17 @@ TRANSITIONS: dict[MemberState, set[MemberState]] = {
 LIVE, RESENDING, PROBING, LEAVING = (
     MemberState.LIVE, MemberState.RESENDING, MemberState.PROBING, MemberState.LEAVING
 )  # fmt: skip
-"""For the code that runs for each entry: Python 3.11 takes five times as long to look up a member of an enum."""
+"""Aliases for code that runs once per entry. In Python 3.11, looking up an enum member takes five times as long."""
 SENDING = frozenset({LIVE, RESENDING, PROBING})
 """States in which groups are outstanding."""
 
 
 class PendingEntry:
-    """An entry until it is confirmed and outstanding at no member. `acks`: mask of the replicas that stored it."""
+    """An entry that is not yet confirmed or is still outstanding at a member.
+
+    Attributes:
+        acks: The bit mask of the replicas that have stored the entry.
+    """
 
     __slots__ = ("acks", "data", "entry_id")
 
@@ -62,9 +68,10 @@ class PendingEntry:
 
 
 class Chunk:
-    """Consecutive entries that are sent together. Each member is sent those that its replica holds.
+    """Consecutive entries that are sent together. Each member receives only the entries that its replica holds.
 
-    first, last   of the whole run: a member that stored its part of the chunk lacks nothing in between
+    `first` and `last` span the whole run of entries, so a member that has stored its part of the chunk lacks nothing in
+    that range.
     """
 
     __slots__ = ("entries", "first", "group", "last", "size")
@@ -78,7 +85,11 @@ class Chunk:
 
 
 class Outstanding:
-    """A chunk that a member has yet to store. `waiting`: it answered BUSY or not at all; the chunk is sent again."""
+    """A chunk that a member has not stored yet.
+
+    Attributes:
+        waiting: Whether the chunk is waiting to be resent because the member responded BUSY or did not respond.
+    """
 
     __slots__ = ("chunk", "member", "sequence", "since", "waiting")
 
@@ -91,16 +102,20 @@ class Outstanding:
 
 
 class Member:
-    """A bookie in a replica slot. A replacement is a new object, so that no answer of the old bookie can reach it.
+    """A bookie in a replica slot.
 
-    replica       index of the slot in the ensemble
-    bit           the same as a bit of a mask
-    outstanding   by sequence, oldest first; the oldest one's `since` limits how long the member may stay silent
-    stored        entries that it acknowledged, including those confirmed before
-    resends       resends since its last acknowledgement
-    probes        failed probes since then
-    retry_at      RESENDING: when to send again; FAILED: when to probe
-    reason        why it is not LIVE
+    A replacement bookie gets a new Member object, so responses from the old bookie cannot affect it.
+
+    Attributes:
+        replica: The index of the slot in the ensemble.
+        bit: The same index as a bit mask.
+        outstanding: The unacknowledged chunks by sequence number, oldest first. The member's timeout is measured from
+            the `since` of the oldest chunk.
+        stored: The entries that the member has acknowledged, including entries that were already confirmed.
+        resends: The number of resends since the member's last acknowledgement.
+        probes: The number of failed probes since the member's last acknowledgement.
+        retry_at: When to resend (in state RESENDING) or when to probe (in state FAILED).
+        reason: Why the member is not LIVE.
     """
 
     __slots__ = (

@@ -1,4 +1,4 @@
-"""The metrics of the ledger layer, for prometheus. One set of families a registry."""
+"""Prometheus metrics of the ledger layer. Each registry has one set of metric families."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from magnetar.ledger.effects import Report, ReportKind
 
 
 class PlainCounter(Collector):
-    """For hot paths: `value` is an ordinary number, read at each scrape. Only the event loop adds to it."""
+    """A counter for hot paths. `value` is a plain number that is read at each scrape; only the event loop updates
+    it."""
 
     def __init__(self, name: str, text: str, registry: CollectorRegistry) -> None:
         self.value = 0
@@ -23,7 +24,7 @@ class PlainCounter(Collector):
         registry.register(self)
 
     def set_function(self, read: Callable[[], int]) -> None:
-        """The number is counted elsewhere: `read` returns it."""
+        """Makes the counter report the result of `read`, for a value that is counted elsewhere."""
         self._read = read
 
     def collect(self) -> Iterator[CounterMetricFamily]:
@@ -33,7 +34,8 @@ class PlainCounter(Collector):
 
 
 class LedgerMetrics:
-    """Get it with `of`: a registry accepts each family once."""
+    """The metrics of the ledger layer. Obtain an instance with `of`, because a registry accepts each family only
+    once."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         def counter(name: str, text: str, *labels: str) -> Counter:
@@ -43,7 +45,7 @@ class LedgerMetrics:
             "magnetar_ledger_confirmed_entries", "Entries confirmed by an ack quorum", registry
         )
         self.lost = counter("lost", "Open ledgers that their writer lost, by reason", "reason")
-        self.lost.labels("fenced")  # An alert sees the first one only if the series was there before.
+        self.lost.labels("fenced")  # An alert only detects the first increment if the series already exists.
         self.unreplicated = counter(
             "unreplicated_ranges", "Ranges of entries that a bookie lacked when their ledger was closed"
         )

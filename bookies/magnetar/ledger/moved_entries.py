@@ -1,15 +1,17 @@
-"""Entries of an open ledger whose record comes from a backup: its writer may have replaced bookies since.
+"""Collects the entries of an open ledger whose record was restored from a backup.
 
-The bookies that the record names would deny what was confirmed without them, and a recovery would end the ledger before
-it. So these steps come first:
+The writer may have replaced bookies after the backup was taken. The bookies listed in the record would deny entries
+that were confirmed without them, and a recovery would close the ledger before those entries. These steps therefore run
+before the recovery:
 
-1. All bookies that the cluster had, or has, are asked for the ledger. Any Qa of them may have confirmed an entry: each
-   is found only if fewer than Qa do not know.
-2. What others have is stored at the bookies that the record names, from its last fragment on. The recovery finds it
-   there.
+1. Query all current and former bookies of the cluster for the ledger. Any Qa (ack quorum) of them may have acknowledged
+   an entry, so every entry is found only if fewer than Qa bookies respond UNKNOWN.
+2. Copy the entries that other bookies have, from the record's last fragment onward, to the bookies listed in the
+   record. The recovery then finds the entries there.
 
-Nothing is fenced: a restore begins when all brokers have stopped. If later entries of a cursor ledger may be missing,
-it ends where its record's bookies end it: that costs acknowledgements, but no message.
+The ledger is not fenced, because a restore begins only after all brokers have stopped. If later entries of a cursor
+ledger may be missing, the ledger ends where the bookies in its record say that it ends. This can lose acknowledgements,
+but no messages.
 """
 
 from __future__ import annotations
@@ -36,14 +38,18 @@ READ_BYTES = 1 << 20
 
 
 def possible_members(record: LedgerRecord, bookies: Bookies) -> frozenset[str]:
-    """Every bookie that may have entries that are found nowhere else."""
+    """Returns every bookie that may have entries that exist nowhere else."""
     if not record.possible_bookies:
         return record.roles()
     return record.roles().union(record.possible_bookies, (one.bookie_id for one in bookies.registered()))
 
 
 async def bring_moved_entries(record: LedgerRecord, bookies: Bookies) -> None:
-    """See the module. Raises RecoveryUndecided if confirmed entries may be missing after it."""
+    """Copies entries from other bookies to the bookies listed in a record that was restored from a backup.
+
+    Raises:
+        RecoveryUndecided: Confirmed entries may still be missing afterwards.
+    """
     if not record.possible_bookies:
         return
     names = sorted(possible_members(record, bookies))
@@ -75,10 +81,13 @@ async def _ask(record: LedgerRecord, bookies: Bookies, name: str) -> LacResult:
 
 
 async def _bring(record: LedgerRecord, bookies: Bookies, source: str, last: int) -> str | None:
-    """Stores what this bookie has at the members of the last fragment. Returns why it may have more, None if not.
+    """Copies the entries that `source` has to the members of the last fragment.
 
-    It ends at the first answer UNKNOWN. What follows is also elsewhere if it was confirmed, and a bookie that has gone
-    would not answer for any of a million entries.
+    The copy stops at the first UNKNOWN response. Any later entry that was confirmed also exists on another bookie, and
+    an unavailable bookie would otherwise fail to respond for each of perhaps a million entries.
+
+    Returns:
+        The reason why `source` may have more entries, or None if it has no more.
     """
     following = record.fragments[-1].first_entry
     while following <= last:
@@ -97,7 +106,7 @@ async def _bring(record: LedgerRecord, bookies: Bookies, source: str, last: int)
 
 
 async def _store(record: LedgerRecord, bookies: Bookies, entries: Mapping[int, bytes]) -> None:
-    """On return an ack quorum has each of them, so a recovery does not miss it. Raises RecoveryUndecided."""
+    """Stores each entry on an ack quorum, so that a recovery cannot miss it. Raises RecoveryUndecided."""
     quorum = Quorum.of(record)
     stored, responses = 0, {}
     for replica, name in enumerate(record.fragments[-1].bookies):

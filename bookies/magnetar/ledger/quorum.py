@@ -1,12 +1,16 @@
-"""Which members of an ensemble store an entry, and how many answers decide about it. Pure.
+"""Quorum arithmetic: which ensemble members store an entry, and how many responses decide its fate.
 
-A replica is the index of a replica slot in an ensemble. Sets of replicas are bit masks, so that counting them allocates
-nothing. Of the E slots, Qw store an entry (its write set); F <= Qw of these are filled, the others vacant.
+A replica is the index of a replica slot in an ensemble. Sets of replicas are bit masks, so counting them allocates
+nothing. An ensemble has E slots, of which Qw store a given entry (the entry's write set). F <= Qw of these slots are
+filled, and the rest are vacant.
 
-An entry is acknowledged when Qa members stored it. It counts as never acknowledged when F - Qa + 1 members of its write
-set deny it: any Qa of F and any F - Qa + 1 of F have a member in common. Vacant slots do not change that. A bookie that
-fills one begins another fragment, or this one again if nothing of it was confirmed; until that change is committed, an
-acknowledgement needs Qa members of both ensembles.
+An entry is acknowledged once Qa members have stored it. It counts as never acknowledged once F - Qa + 1 members of its
+write set deny having it, because any Qa of the F members overlap with any F - Qa + 1 of them. Vacant slots do not
+affect this. When a bookie fills a vacant slot, a new fragment begins, or the current fragment is replaced if none of
+its entries was confirmed. Until that change is committed, an acknowledgement needs Qa members that belong to both
+ensembles.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,13 +20,16 @@ from collections.abc import Iterable, Iterator
 from magnetar.metadata.model.records import VACANT, BookieRegistration, LedgerRecord
 
 ENSEMBLE_SIZE_MAX = 32
-"""More would only make frames and masks larger: striping is not the default."""
+"""A higher limit would only make frames and masks larger, since striping is not the default."""
 
 
 class Quorum:
-    """The arithmetic of one (E, Qw, Qa). There are only E distinct write sets, so all are computed once.
+    """The quorum arithmetic for one combination of ensemble size (E), write quorum (Qw) and ack quorum (Qa).
 
-    striped    members store only a part of the entries
+    There are only E distinct write sets, so they are all precomputed.
+
+    Attributes:
+        striped: Whether each member stores only some of the entries.
     """
 
     __slots__ = ("_write_masks", "_write_sets", "ack_quorum", "ensemble_size", "striped", "write_quorum")
@@ -51,11 +58,11 @@ class Quorum:
 
     @property
     def members_min(self) -> int:
-        """With this many members, each entry can get Qa acknowledgements, whichever of the members are missing."""
+        """The number of members with which every entry can get Qa acknowledgements, whichever slots are vacant."""
         return self.ensemble_size - self.write_quorum + self.ack_quorum
 
     def write_set(self, entry_id: int) -> tuple[int, ...]:
-        """The replicas that store the entry, in round-robin order."""
+        """Returns the replicas that store the entry, in round-robin order."""
         return self._write_sets[entry_id % self.ensemble_size]
 
     def write_mask(self, entry_id: int) -> int:
@@ -66,11 +73,12 @@ class Quorum:
         return self._covers(self.write_mask(entry_id), denied, filled)
 
     def is_covered(self, known: int, filled: int) -> bool:
-        """True if enough of the filled replicas answered that at least one of them has each acknowledged entry."""
+        """Returns whether enough filled replicas responded that every acknowledged entry is on at least one of them."""
         return all(self._covers(mask, known, filled) for mask in self._write_masks)
 
     def _covers(self, write_mask: int, answered: int, filled: int) -> bool:
-        """F - Qa + 1 of F, and at least one even if the record has fewer than Qa members."""
+        """Returns whether F - Qa + 1 of the F members responded. At least one is required, even if F is less than
+        Qa."""
         needed = (write_mask & filled).bit_count() - self.ack_quorum + 1
         return (write_mask & filled & answered).bit_count() >= max(needed, 1)
 
@@ -87,7 +95,7 @@ def mask_of(replicas: Iterable[int]) -> int:
 
 
 def replicas_of(mask: int) -> Iterator[int]:
-    """The replicas of a mask, lowest first."""
+    """Yields the replicas in a mask, lowest first."""
     while mask:
         lowest = mask & -mask
         yield lowest.bit_length() - 1
@@ -95,8 +103,10 @@ def replicas_of(mask: int) -> Iterator[int]:
 
 
 def is_recoverable(record: LedgerRecord, registered: Iterable[BookieRegistration]) -> bool:
-    """True if enough members of the last fragment can say where the ledger ends: those with a session that did not lose
-    its entries."""
+    """Returns whether enough members of the last fragment can report where the ledger ends.
+
+    A member counts if it has a session and has not lost the ledger's entries.
+    """
     knowing = {bookie.bookie_id for bookie in registered if record.ledger_id >= bookie.ledger_floor}
     members = record.fragments[-1].bookies
     known = mask_of(replica for replica, bookie in enumerate(members) if bookie in knowing)
@@ -104,5 +114,5 @@ def is_recoverable(record: LedgerRecord, registered: Iterable[BookieRegistration
 
 
 def filled_mask(bookies: Iterable[str]) -> int:
-    """The replicas whose slots are not vacant."""
+    """Returns the mask of the replicas whose slots are not vacant."""
     return mask_of(replica for replica, bookie in enumerate(bookies) if bookie != VACANT)

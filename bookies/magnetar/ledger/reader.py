@@ -1,11 +1,14 @@
-"""Reads of confirmed entries: which replica is asked first, and when the next one is. Pure.
+"""The state machine for reading confirmed entries. It decides which replica to query first and when to try the next.
 
-1. A ledger's replicas have an order, the same for all its reads, so that one bookie's read-ahead serves them. Bookies
-   that were slow lately, in any ledger, come last: one that hangs delays one read, not one read of each ledger.
-2. The next replica is asked when one fails, or when none has answered for a while (a hedge).
-3. The first verified copy ends the read. A copy that does not verify counts as UNKNOWN; the shell verifies.
-4. Without a copy, the entry is missing only if all members of the write set denied it. One that does not know, or a
-   vacant replica slot, makes it unavailable: "I do not know" is never "it is not there".
+1. All reads of a ledger try its replicas in the same order, so that one bookie's read-ahead serves them. Bookies that
+   were recently slow on any ledger come last, so a hung bookie delays one read rather than one read per ledger.
+2. The reader queries the next replica when a replica fails, or when none has responded for a while (a hedged read).
+3. The first verified copy completes the read. The task that drives the state machine verifies the copies, and a copy
+   that fails verification counts as UNKNOWN.
+4. If no copy is found, the entry is missing only if all members of its write set denied having it. An UNKNOWN response
+   or a vacant replica slot makes the entry unavailable instead, because neither proves that the entry does not exist.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,15 +24,16 @@ from magnetar.ledger.transport.bookie_rpc import EntryOutcome, EntryReply, ReadG
 from magnetar.metadata.model.records import VACANT, LedgerRecord
 
 SLOW_S = 5.0
-"""As long as a session takes to end: then the bookie is no longer registered."""
+"""How long a bookie counts as slow. A session takes this long to expire, after which the bookie is unregistered."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadLimits:
-    """What bounds a read.
+    """Limits for a read.
 
-    hedge_s       without an answer for so long, the next replica is asked, too; doubles each time
-    entries_max   entries of one request
+    Attributes:
+        hedge_s: How long to wait for a response before also querying the next replica. The delay doubles each time.
+        entries_max: The maximum number of entries per request.
     """
 
     hedge_s: float = 0.5
@@ -37,7 +41,7 @@ class ReadLimits:
 
 
 class SlowBookies:
-    """Bookies that a hedged read did not wait for in the last SLOW_S. One object for all ledgers of a client."""
+    """The bookies that a hedged read stopped waiting for in the last SLOW_S seconds. Shared by a client's ledgers."""
 
     __slots__ = ("_until",)
 
@@ -52,9 +56,10 @@ class SlowBookies:
 
 
 class ReplicaOrder:
-    """The order in which a ledger's bookies are asked. One that fails, or is slow, is asked last.
+    """The order in which a ledger's bookies are queried. A bookie that fails or is slow moves to the end.
 
-    One object for each ledger, shared by its reads: they prefer the same bookie. Ledgers start at different replicas.
+    All reads of a ledger share one instance, so they prefer the same bookie. Different ledgers start at different
+    replicas.
     """
 
     __slots__ = ("_demerits", "_slow", "_turn")
@@ -65,17 +70,17 @@ class ReplicaOrder:
         self._demerits: dict[str, int] = {}
 
     def order(self, bookies: Sequence[str], now: float) -> list[str]:
-        """The bookies without vacant slots, the preferred one first."""
+        """Returns the bookies in order of preference, omitting vacant slots."""
         turn = self._turn % len(bookies)
         filled = [bookie for bookie in (*bookies[turn:], *bookies[:turn]) if bookie != VACANT]
         return sorted(filled, key=lambda bookie: (self._slow.holds(bookie, now), self._demerits.get(bookie, 0)))
 
     def demote(self, bookie: str) -> None:
-        """The bookie is asked after all others, until they are demoted, too."""
+        """Moves the bookie behind all other bookies, until they are demoted as well."""
         self._demerits[bookie] = 1 + max(self._demerits.values(), default=0)
 
     def mark_slow(self, bookie: str, now: float) -> None:
-        """The bookie is demoted, and for SLOW_S asked last in other ledgers, too."""
+        """Demotes the bookie, and also makes it the last choice for other ledgers for SLOW_S seconds."""
         self.demote(bookie)
         self._slow.add(bookie, now)
 
@@ -84,9 +89,10 @@ class ReplicaOrder:
 
 
 class ReaderCore:
-    """One read of entries first..last: it ends with a prefix of them, at least one, or with the reason for having none.
+    """The state machine for one read of the entries first..last.
 
-    A prefix never passes the end of a fragment, nor the run of entries that one bookie stores of a striped ledger.
+    The read finishes with a non-empty prefix of the entries, or with the reason why none was found. The prefix never
+    extends past the end of a fragment or, in a striped ledger, past the run of entries that one bookie stores.
     """
 
     def __init__(
@@ -113,7 +119,8 @@ class ReaderCore:
         self.last = min(last, first + self.limits.entries_max - 1, last if end is None else end)
         self._bookies = fragment.bookies
         self._order = order
-        # In the ensemble's order, not round robin: without striping, all entries must have the same order.
+        # Use ensemble order rather than round-robin order: without striping, the order must be the same for all
+        # entries.
         self._write_set = [fragment.bookies[replica] for replica in sorted(self._quorum.write_set(first))]
         self._waiting = [bookie for bookie in self._write_set if bookie != VACANT]
         self._asked: dict[int, str] = {}
@@ -128,7 +135,7 @@ class ReaderCore:
         return self._ask_next(now)
 
     def answered(self, sequence: int, responses: Sequence[EntryReply], message: str, now: float) -> list[ReadEffect]:
-        """A bookie answered. Its copies were verified; those that failed are UNKNOWN."""
+        """Handles a bookie's response. The caller has verified the copies and marked the damaged ones as UNKNOWN."""
         bookie = self._asked.pop(sequence, None)
         if bookie is None or self.done:
             return []
@@ -149,7 +156,7 @@ class ReaderCore:
         return [] if self._asked else self._not_found()
 
     def tick(self, now: float) -> list[ReadEffect]:
-        """Time has come for what Wake asked."""
+        """Handles the timer that a Wake effect requested."""
         if self.done or not self._waiting:
             return []
         if now < self._hedge_at:
@@ -177,7 +184,7 @@ class ReaderCore:
         return ReadGroup(record.ledger_id, record.epoch, record.token, self.first, last, max_bytes=self.max_bytes)
 
     def _last_held(self, replica: int) -> int:
-        """The end of the run of entries, from `first` on, that the replica stores."""
+        """Returns the last entry of the consecutive run, starting at `first`, that the replica stores."""
         if not self._quorum.striped:
             return self.last
         last = self.first

@@ -1,4 +1,4 @@
-"""The shell around reads: asks bookies, verifies their answers, and reports damaged copies."""
+"""Performs the I/O for reads: queries bookies, verifies their responses and reports damaged copies."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Entry:
 
 
 class ReaderTask:
-    """Reads one ledger. Made by `LedgerClient.reader`. Its reads prefer the same bookie."""
+    """Reads one ledger, preferring the same bookie for all reads. Created by `LedgerClient.reader`."""
 
     def __init__(
         self,
@@ -64,14 +64,17 @@ class ReaderTask:
         return self._lac()
 
     def update(self, record: LedgerRecord) -> None:
-        """The ledger's record changed: the ledger was closed, or its replicas moved."""
+        """Replaces the ledger's record after the ledger was closed or its replicas were moved."""
         assert record.ledger_id == self._record.ledger_id
         self._record = record
 
     async def read(self, first: int, last: int, max_bytes: int = READ_BYTES_MAX) -> list[Entry]:
-        """A prefix of the entries first..last (inclusive), at least one.
+        """Returns a non-empty prefix of the entries first..last (inclusive).
 
-        Raises ValueError if `first` is not confirmed, EntryUnavailable (try again), EntryMissing (it is lost).
+        Raises:
+            ValueError: Entry `first` is not confirmed.
+            EntryUnavailable: The entry cannot be read at the moment. Retry later.
+            EntryMissing: The entry is lost.
         """
         last = min(last, self.last_entry)
         if not 0 <= first <= last:
@@ -87,7 +90,7 @@ class ReaderTask:
         raise kind(self._record.ledger_id, first, outcome.responses)
 
     async def _run(self, core: ReaderCore) -> Found | NotFound:
-        """Every call completes within its connection's timeout, so this ends."""
+        """Runs the read to completion. This terminates because every call completes within its connection's timeout."""
         loop = asyncio.get_running_loop()
         asked: dict[asyncio.Future[ReadResult], AskEntries] = {}
         wake_at = inf
@@ -120,7 +123,7 @@ class ReaderTask:
         return effects
 
     def _verified(self, ask: AskEntries, result: ReadResult) -> tuple[list[EntryReply], str]:
-        """The answers up to the first one that is not a verified copy, included."""
+        """Returns the replies up to and including the first one that is not a verified copy, and the error message."""
         responses: list[EntryReply] = []
         for entry_id, response in enumerate(result.responses, ask.group.first_entry):
             if response.outcome is EntryOutcome.HAVE:

@@ -1,20 +1,26 @@
-"""Recovery: finds where a ledger ends, and closes it there, whatever its writer is doing. Pure.
+"""The state machine for ledger recovery. It finds where a ledger ends, regardless of what its writer is doing.
 
-The record is IN_RECOVERY already, its epoch raised. Events are method calls; each returns the effects that it caused.
+The record is already IN_RECOVERY, and its epoch has been incremented. Events are method calls, and each call returns
+the effects that it caused. See `quorum.py` for F and Qa.
 
-1. FENCING: ask all bookies of the last fragment for their LAC, fencing the ledger there. Wait until F - Qa + 1 of the
-   F members of a write set answered, for every write set: then each acknowledged entry is on one of them, and step 3
-   will find it. Never wait for more: a hung bookie must not delay recovery.
-2. Start after the highest LAC, but not below the last fragment: entries below it were confirmed before it began.
-3. READING: ask those bookies for the entries that follow. These reads fence, too: a bookie that missed step 1 is fenced
-   before it denies, so that what it denied stays denied. Members that replace others during write-back are never read:
-   the old writer's acknowledgements do not cover them.
-4. One verified copy makes an entry recoverable. It is written back, the same bytes, to the whole write set, and needs
-   Qa acknowledgements. F - Qa + 1 denials make it the end. UNKNOWN is neither; if no other answer can come, recovery
-   is undecided, and the ledger stays as it is.
-5. TAIL: if no entry was found beyond the start, the last one is read for the ledger's length.
-6. When all is written back, the result is the CLOSED record, with the fragments that changed during write-back. The
-   caller commits it; if another broker closed the ledger first, that record counts.
+1. FENCING: Ask all bookies of the last fragment for their last add confirmed (LAC), which also fences the ledger on
+   them. Wait until F - Qa + 1 of the F members of every write set have responded. Each acknowledged entry is then on at
+   least one of these members, and step 3 will find it. Never wait for more responses, because a hung bookie must not
+   delay the recovery.
+2. Start after the highest LAC, but not before the last fragment. Earlier entries were confirmed before that fragment
+   began.
+3. READING: Ask the same bookies for the following entries. These reads also fence the ledger, so a bookie that missed
+   step 1 is fenced before it denies having an entry and cannot accept that entry later. Bookies that replace members
+   during write-back are never read, because they were not part of the old writer's ack quorums.
+4. One verified copy makes an entry recoverable. The same bytes are written back to the whole write set and need Qa
+   acknowledgements. F - Qa + 1 denials mean that the ledger ends before the entry. UNKNOWN counts as neither a copy nor
+   a denial. If no further response can arrive, the recovery is undecided and the ledger is left unchanged.
+5. TAIL: If no entry was found after the starting point, read the last entry to obtain the ledger's length.
+6. Once all entries are written back, the result is the CLOSED record, including any fragments that changed during
+   write-back. The caller commits the record. If another broker closed the ledger first, that broker's record takes
+   precedence.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -51,15 +57,17 @@ from magnetar.wire import envelope
 
 @dataclass(frozen=True, slots=True)
 class RecoveryLimits:
-    """What bounds a recovery.
+    """Limits for a recovery.
 
-    attempts_max          a bookie that answers UNKNOWN is asked so often for an entry
-    retry_first_s         delay before it is asked again; doubles
-    give_up_s             without progress for so long, the recovery is undecided
-    read_entries_max      entries of one request, and how far reads may run ahead of the decisions
-    read_bytes_max        likewise, in bytes
-    write_back_bytes_max  reads pause while so much is being written back
-    fragments_added_max   ensemble changes during write-back, beyond the fragments that a writer may add
+    Attributes:
+        attempts_max: How many times a bookie that responds UNKNOWN is queried for an entry.
+        retry_first_s: The delay before the bookie is queried again. It doubles with each attempt.
+        give_up_s: The recovery is undecided after this long without progress.
+        read_entries_max: The maximum number of entries per request, and how far reads may run ahead of the first
+            undecided entry.
+        read_bytes_max: The same limit in bytes.
+        write_back_bytes_max: Reads pause while this many bytes are being written back.
+        fragments_added_max: How many fragments write-back may add beyond the limit that applies to a writer.
     """
 
     attempts_max: int = 3
@@ -74,20 +82,21 @@ class RecoveryLimits:
 class RecoveryPhase(Enum):
     FENCING = 1
     READING = 2
-    """Reading and writing back, until the end is known and all below it is confirmed."""
+    """Reads and writes back entries until the last entry is known and all entries up to it are confirmed."""
     TAIL = 3
     DONE = 4
 
 
 class _Witness:
-    """A bookie that is asked for its entries.
+    """A bookie that the recovery queries for its entries.
 
-    asked       the sequence of the unanswered request, 0 = none
-    next_entry  it has answered for all requested entries below this one
-    held_at     its last answer denied this entry, or was UNKNOWN: it is not asked for later entries until this one is
-                decided
-    attempts    UNKNOWN answers for the entry that is being decided
-    answer      its last answer, for errors and logs
+    Attributes:
+        asked: The sequence number of the request in flight, or 0 if there is none.
+        next_entry: The bookie has responded for all requested entries below this id.
+        held_at: The entry that the bookie's last response denied or reported as UNKNOWN. The bookie is not queried for
+            later entries until this entry is decided.
+        attempts: The number of UNKNOWN responses for the entry that is being decided.
+        response: The bookie's last response, for errors and logs.
     """
 
     __slots__ = ("asked", "attempts", "bit", "bookie", "held_at", "next_entry", "replica", "response", "retry_at")
@@ -105,7 +114,7 @@ class _Witness:
 
 
 class _Tally:
-    """The answers for one entry: a verified copy, and masks of the replicas that denied it or do not know."""
+    """The responses for one entry: a verified copy, and masks of the replicas that denied it or responded UNKNOWN."""
 
     __slots__ = ("data", "denied", "length", "unknown")
 
@@ -117,15 +126,16 @@ class _Tally:
 
 
 class RecoveryCore:
-    """The recovery of one ledger.
+    """The state machine for the recovery of one ledger.
 
-    lac        highest LAC seen; valid from READING on
-    frontier   the lowest undecided entry; all from the start up to it are recoverable
-    end        the ledger's last entry, once known
-    _held      the last entry that each member reported; late answers count, too
-    _unwritten write-back that waits for the report of its bookie: a report after the write-back
-               would not show that the member was away
-    _horizon   no bookie is known to have this entry or a later one: an estimate of how far to ask
+    Attributes:
+        lac: The highest LAC seen. Valid from the READING phase onward.
+        frontier: The lowest undecided entry. All entries between the starting point and this entry are recoverable.
+        end: The ledger's last entry, once it is known.
+        _held: The last entry that each member reported, including in late responses.
+        _unwritten: Write-back requests that are held until their bookie has reported its LAC. A report that came after
+            the write-back would hide that the member had been unavailable.
+        _horizon: No bookie is known to have this entry or a later one. Used to estimate how far to read.
     """
 
     def __init__(
@@ -230,7 +240,7 @@ class RecoveryCore:
         return self._end_event(now)
 
     def tick(self, now: float) -> list[RecoveryEffect]:
-        """Time has come for what Wake asked."""
+        """Handles the timer that a Wake effect requested."""
         self._wake_at = inf
         if self.phase is not RecoveryPhase.DONE:
             self._perform(self._writer.tick(now), now)
@@ -273,7 +283,7 @@ class RecoveryCore:
     # Steps 3 and 4.
 
     def _count(self, witness: _Witness, entry_id: int, outcome: EntryOutcome, data: bytes | None, message: str) -> None:
-        """Counts the answer of a member of the entry's write set; others do not count."""
+        """Counts a bookie's response for an entry. Bookies outside the entry's write set are ignored."""
         if not self._write_mask(entry_id) & witness.bit:
             return
         tally = self._tally(entry_id)
@@ -295,7 +305,7 @@ class RecoveryCore:
         tally.unknown |= witness.bit
 
     def _decide(self, now: float) -> None:
-        """Moves the frontier over recoverable entries, up to the end or to an undecided entry."""
+        """Advances the frontier past recoverable entries, until it reaches the ledger's end or an undecided entry."""
         before = self.frontier
         while self.end is None:
             tally = self._tallies.get(self.frontier)
@@ -359,7 +369,7 @@ class RecoveryCore:
             self._start_tail(now)
 
     def _start_tail(self, now: float) -> None:
-        """The fragment before the last may have the last entry; then its bookies are asked."""
+        """Starts reading the last entry. If that entry is in the previous fragment, its bookies are queried instead."""
         self.phase = RecoveryPhase.TAIL
         fragment, _ = fragment_of(self.record, self.start)
         self._tallies.clear()
@@ -388,10 +398,11 @@ class RecoveryCore:
         self._out.append(Recovered(closed(self._writer.record, self.end, length), self._last_envelope))
 
     def unreplicated(self) -> list[Unreplicated]:
-        """Once recovered: the entries that members of the last fragments may lack.
+        """Returns the entries that members of the last fragments may lack. Valid once the recovery has succeeded.
 
-        These are entries that were written back and not acknowledged. A member that reported no entry at or beyond the
-        start may lack all earlier ones, too. Holes among the earlier entries of the others are found by the scrub.
+        These are the entries that were written back but not acknowledged. A member that reported no entry at or after
+        the starting point may also lack all earlier entries. The scrub finds any gaps in the earlier entries of the
+        other members.
         """
         assert self.end is not None
         found = []
@@ -403,7 +414,7 @@ class RecoveryCore:
                 found.append(replace(gap, first_entry=first, last_entry=last))
         return found
 
-    # Asking.
+    # Querying bookies.
 
     @property
     def _deciding(self) -> int:
@@ -429,7 +440,7 @@ class RecoveryCore:
         witness.attempts += 1
 
     def _may_ask(self, witness: _Witness, now: float) -> bool:
-        """True if it can be asked now; sets the alarm if it can be asked later."""
+        """Returns whether the bookie can be queried now. Sets the timer if it can only be queried later."""
         if witness.asked or not self._may_respond(witness):
             return False
         if witness.attempts and witness.retry_at > now:
@@ -438,18 +449,20 @@ class RecoveryCore:
         return True
 
     def _may_respond(self, witness: _Witness) -> bool:
-        """True unless it answered UNKNOWN too often: a request is open, or another one is allowed."""
+        """Returns whether a request to the bookie is in flight, or the bookie has attempts left after UNKNOWN
+        responses.
+        """
         return witness.bookie != VACANT and (witness.asked != 0 or witness.attempts < self.limits.attempts_max)
 
     def _check_decidable(self, reason: str) -> None:
-        """Gives up if no further answer can decide the entry, by a copy or by enough denials."""
+        """Gives up if no further response can decide the entry, either with a copy or with enough denials."""
         tally = self._tally(self._deciding)
         mask = self._write_mask(self._deciding) & ~tally.denied
         if not any(witness.bit & mask and self._may_respond(witness) for witness in self._witnesses):
             self._give_up(reason)
 
     def _perform(self, effects: Sequence[WriterEffect], now: float) -> None:
-        """Forwards the effects of the write-back. Its ensemble changes are local, so they are committed at once."""
+        """Forwards the effects of the write-back. Its ensemble changes are only local, so they succeed immediately."""
         for effect in effects:
             match effect:
                 case Send(_, bookie, _):
@@ -477,7 +490,7 @@ class RecoveryCore:
             self._out.append(Wake(at))
 
     def _end_event(self, now: float) -> list[RecoveryEffect]:
-        """Ends every event: continues as far as the answers allow."""
+        """Advances the recovery as far as the responses allow and returns the effects. Called after every event."""
         if self.phase is RecoveryPhase.FENCING:
             self._ask_lacs(now)
         if self.phase is RecoveryPhase.READING:

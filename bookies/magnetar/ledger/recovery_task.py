@@ -1,4 +1,4 @@
-"""The shell around a recovery's core: asks bookies, feeds the core, returns the recovered ledger."""
+"""Performs the I/O for a recovery: queries bookies, passes their responses to `RecoveryCore` and returns the result."""
 
 from __future__ import annotations
 
@@ -32,9 +32,11 @@ from magnetar.wire import envelope
 class RecoveredLedger:
     """The result of a recovery.
 
-    record         to commit as CLOSED; if another broker closed the ledger first, its record counts
-    last_payload   of the last entry, None if the ledger is empty
-    unreplicated   entries that members may lack
+    Attributes:
+        record: The record to commit as CLOSED. If another broker closed the ledger first, that broker's record takes
+            precedence.
+        last_payload: The payload of the last entry, or None if the ledger is empty.
+        unreplicated: The entries that members may lack.
     """
 
     record: LedgerRecord
@@ -43,7 +45,7 @@ class RecoveredLedger:
 
 
 class RecoveryTask:
-    """One recovery: `run` it once."""
+    """Recovers one ledger. Call `run` only once."""
 
     def __init__(
         self,
@@ -63,7 +65,7 @@ class RecoveryTask:
         self._alarm = Alarm(self._loop, self._tick)
 
     async def run(self) -> RecoveredLedger:
-        """All entries of the result have an ack quorum on return. Raises RecoveryUndecided."""
+        """Runs the recovery. On return, every entry of the ledger is on an ack quorum. Raises RecoveryUndecided."""
         forget_bookies = self._bookies.on_change(self._bookies_changed)
         try:
             self._drive(self._core.begin(self._loop.time()))

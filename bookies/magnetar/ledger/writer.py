@@ -1,18 +1,23 @@
-"""The writer of one open ledger: what it sends, when an entry is confirmed, when an ensemble changes. Pure.
+"""The state machine that writes one open ledger. It sends entries, confirms them and changes the ensemble.
 
-Events are method calls; each returns the effects that it caused, in order. The steps of an entry:
+Events are method calls, and each call returns the effects that it caused, in order. An entry goes through these steps:
 
-1. `add` assigns the next id and builds the envelope, with the LAC and the ledger's length at that moment. These bytes
-   are the only ones that ever exist for this id: a resend carries them again.
-2. `flush` sends all entries added since the last flush, in chunks, to every member of the write set that answers.
-3. `answered` counts acknowledgements by entry and replica. Entries are confirmed strictly in order, at Qa of them.
-4. A member that fails is replaced if there is a spare: a new fragment begins at LAC + 1. No spare is not a failure:
-   the ensemble stays, and the member is probed until it answers or a spare appears.
-5. While the outcome of such a change is unknown, only members of both ensembles count, so that either ensemble that a
-   recovery reads as the last one has an ack quorum of every confirmed entry. Confirmed entries of the new fragment are
-   kept: after the commit, and not before, its new members get them. (Before, a new bookie's collector would find a
-   ledger that no record assigns to it, and delete entries that it acknowledged.)
-6. FENCED, STALE_EPOCH and a lost ensemble change end the writer at once. Unconfirmed entries may or may not survive.
+1. `add` assigns the next id and builds the envelope, which contains the current last add confirmed (LAC) and ledger
+   length. No other bytes ever exist for this id; a resend carries the same bytes.
+2. `flush` sends all entries added since the last flush, in chunks, to every responsive member of the write set.
+3. `answered` counts acknowledgements per entry and replica. Entries are confirmed strictly in order, once they have Qa
+   (ack quorum) acknowledgements.
+4. A failed member is replaced if there is a spare bookie, and a new fragment begins at LAC + 1. Having no spare is not
+   an error: the ensemble stays the same, and the writer probes the member until it responds or a spare appears.
+5. While the outcome of an ensemble change is unknown, only bookies that belong to both ensembles count. Whichever
+   ensemble a recovery then reads as the last one has every confirmed entry on an ack quorum. The writer keeps the
+   confirmed entries of the new fragment and sends them to the new members only after the commit. (Before the commit, a
+   new bookie's garbage collector would find a ledger that no record assigns to the bookie, and would delete entries
+   that the bookie had acknowledged.)
+6. A FENCED or STALE_EPOCH response, or a failed compare-and-set of an ensemble change, stops the writer immediately.
+   Unconfirmed entries may or may not survive.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -54,23 +59,25 @@ from magnetar.metadata.model.records import (
 from magnetar.wire import envelope
 
 ENTRY_BYTES_MAX = 8 * 1024 * 1024 - 64 * 1024
-"""Envelope and payload. A frame of 8 MiB is the hard limit on every channel."""
+"""The maximum size of an entry, including envelope and payload. Every channel has a hard frame limit of 8 MiB."""
 
 
 @dataclass(frozen=True, slots=True)
 class WriterLimits:
-    """What bounds a writer.
+    """Limits for a writer.
 
-    add_timeout_s        a member that does not answer an add for so long has failed
-    group_bytes_max      envelopes in one AddGroup, unless it is exactly one entry
-    lag_bytes_max        entries that are confirmed and still outstanding at one member: beyond this it has failed
-    lag_entries_max      likewise, in entries
-    retained_bytes_max   confirmed entries kept for the new members of a change whose outcome is unknown
-    fragments_max        at this number the log must continue in another ledger instead of another fragment
-    resends_max          a busy or silent member is sent the same bytes so often before it has failed
-    resend_first_s       delay of the first resend; doubles up to resend_last_s
-    probe_first_s        delay of the first probe of a failed member; doubles up to probe_last_s
-    avoid_s              a bookie that failed is not used as a spare for so long, unless it registers again
+    Attributes:
+        add_timeout_s: A member fails if it does not respond to an add within this time.
+        group_bytes_max: The maximum total size of the envelopes in one AddGroup, unless the group is a single entry.
+        lag_bytes_max: A member fails if more than this many bytes of confirmed entries are still outstanding at it.
+        lag_entries_max: The same limit as a number of entries.
+        retained_bytes_max: The maximum size of the confirmed entries kept for the new members of an ensemble change
+            whose outcome is unknown.
+        fragments_max: With this many fragments, the log must continue in a new ledger instead of a new fragment.
+        resends_max: How many times the same bytes are resent to a busy or unresponsive member before it fails.
+        resend_first_s: The delay before the first resend. It doubles up to `resend_last_s`.
+        probe_first_s: The delay before the first probe of a failed member. It doubles up to `probe_last_s`.
+        avoid_s: How long a failed bookie is not used as a spare, unless it registers again.
     """
 
     add_timeout_s: float = 5.0
@@ -97,7 +104,7 @@ class CommitOutcome(Enum):
 class Phase(Enum):
     OPEN = 1
     SEALED = 2
-    """Accepts no more entries; ends with CLOSED."""
+    """The writer accepts no more entries and will move on to CLOSED."""
     CLOSED = 3
     LOST = 4
     ABANDONED = 5
@@ -122,16 +129,18 @@ class _Change:
 
 
 class WriterCore:
-    """One ledger's writer. With `recovery` it is the write-back of a recovery: see `add_built`.
+    """The state machine for one ledger's writer. With `recovery`, it performs a recovery's write-back (see
+    `add_built`).
 
-    lac              all entries up to this are confirmed; only _advance changes it
-    next_entry       id of the next entry; lac < pending ids < next_entry
-    length           payload bytes of all entries
-    record           the record as last committed; only committed() changes it
-    _pending         unconfirmed entries, in order; _queued are the newest of them, which were not sent yet
-    _retained        entries confirmed since the change in flight began; its new members still need them
-    _counted         replicas whose acknowledgements count: all but those that a change in flight replaces
-    _history         the members of each fragment, to know at the end which entries each of them lacks
+    Attributes:
+        lac: All entries up to and including this id are confirmed. Only `_advance` changes it.
+        next_entry: The id of the next entry. Pending ids are greater than `lac` and less than `next_entry`.
+        length: The total payload size of all entries, in bytes.
+        record: The last committed ledger record. Only `committed` changes it.
+        _pending: The unconfirmed entries, in order. `_queued` holds the newest of them, which have not been sent yet.
+        _retained: The entries confirmed since the in-flight ensemble change began. The new members still need them.
+        _counted: The replicas whose acknowledgements count, which excludes replicas that an in-flight change replaces.
+        _history: The members of each fragment, used at the end to determine which entries each member lacks.
     """
 
     def __init__(
@@ -190,22 +199,22 @@ class WriterCore:
 
     @property
     def is_drained(self) -> bool:
-        """Nothing is in flight: all entries are confirmed, and no ensemble change awaits its outcome."""
+        """Whether all entries are confirmed and no ensemble change is in flight."""
         return not self._pending and self._change is None
 
     @property
     def is_replicated(self) -> bool:
-        """No member has outstanding entries."""
+        """Whether no member has outstanding entries."""
         return not any(member.outstanding for member in self._members)
 
     @property
     def certain_members(self) -> int:
-        """The replicas whose bookies are the same in the record as last committed and in that of a change in flight."""
+        """The mask of the replicas whose bookie is the same in the committed record and in any in-flight change."""
         return self._counted
 
     @property
     def stalled(self) -> str | None:
-        """Why entries wait although the ledger is not lost; None if they do not."""
+        """The reason why entries cannot be confirmed although the ledger is not lost, or None if there is no stall."""
         if not self._pending or self.quorum.can_acknowledge(self._answering() & self._counted):
             return None
         reasons = "; ".join(
@@ -218,7 +227,7 @@ class WriterCore:
 
     @property
     def lacks_space(self) -> bool:
-        """Entries wait, and none can be confirmed before read-only members have space again."""
+        """Whether entries are waiting and none can be confirmed until read-only members have free space again."""
         if self.stalled is None:
             return False
         bookies = self._registered
@@ -230,7 +239,7 @@ class WriterCore:
         return not self.quorum.can_acknowledge(self._all & ~full)
 
     def unreplicated(self) -> list[Unreplicated]:
-        """The confirmed entries that a replica's bookie did not acknowledge: repair checks and copies them."""
+        """Returns the confirmed entries that a replica's bookie did not acknowledge. Repair checks and copies them."""
         ends = [first - 1 for first, _ in self._history[1:]]
         found = []
         for (first, members), end in zip(self._history, [*ends, self.lac], strict=True):
@@ -241,7 +250,7 @@ class WriterCore:
         return found
 
     def _holds_any(self, bit: int, first: int, last: int) -> bool:
-        """True if the replica stores any entry of the range. E entries in a row reach every write set."""
+        """Returns whether the replica stores any entry of the range. E consecutive entries cover every write set."""
         return any(
             self.quorum.write_mask(entry_id) & bit
             for entry_id in range(first, min(last + 1, first + self.quorum.ensemble_size))
@@ -266,7 +275,7 @@ class WriterCore:
         return entry_id
 
     def add_built(self, data: bytes, length: int) -> None:
-        """Adds an envelope that the ledger's first writer built as the next entry."""
+        """Adds, as the next entry, an envelope that the ledger's original writer built."""
         assert self._recovery, "only a recovery writes envelopes of another writer"
         self.length = length
         self._enqueue(data)
@@ -288,7 +297,7 @@ class WriterCore:
         return self._end(now)
 
     def answered(self, sequence: int, result: AddResult, now: float) -> list[WriterEffect]:
-        """A bookie answered, or failed to. An answer that is not awaited changes nothing."""
+        """Handles a bookie's response, or its failure to respond. A response that is no longer expected is ignored."""
         sent = self._sends.get(sequence)
         if sent is None:
             return []
@@ -308,7 +317,7 @@ class WriterCore:
         return self._end(now)
 
     def committed(self, outcome: CommitOutcome, now: float) -> list[WriterEffect]:
-        """The outcome of the change in flight is known."""
+        """Handles the outcome of the in-flight ensemble change."""
         if self.phase not in _WRITING:
             return []
         change = self._change
@@ -322,7 +331,10 @@ class WriterCore:
         return self._end(now)
 
     def bookies_changed(self, registered: Sequence[BookieRegistration], now: float) -> list[WriterEffect]:
-        """The registered bookies changed. One that is back, or accepts writes again, is probed at once."""
+        """Handles a change of the registered bookies.
+
+        A failed member that has registered again, or accepts writes again, is probed immediately.
+        """
         before = self._registered
         self._registered = {bookie.bookie_id: bookie for bookie in registered}
         for name, bookie in self._registered.items():
@@ -336,13 +348,13 @@ class WriterCore:
         return self._end(now)
 
     def hold_changes(self, held: bool, now: float) -> list[WriterEffect]:
-        """While held, because the metadata store does not answer, no ensemble change begins."""
+        """Suspends or resumes the start of ensemble changes. Used while the metadata store is unavailable."""
         self._changes_held = held
         self._review = True
         return self._end(now)
 
     def tick(self, now: float) -> list[WriterEffect]:
-        """Time has come for what Wake asked."""
+        """Handles the timer that a Wake effect requested."""
         self._wake_at = inf
         if self.phase in _WRITING:
             for member in self._members:
@@ -351,25 +363,28 @@ class WriterCore:
         return self._end(now)
 
     def lose(self, reason: LostReason, detail: str) -> list[WriterEffect]:
-        """The owner learned from another source that the ledger is lost."""
+        """Stops the writer because its owner has learned from another source that the ledger is lost."""
         if self.phase in _WRITING:
             self._lose(reason, detail)
         return self._take()
 
     def seal(self) -> None:
-        """Accepts no more entries. Those added before are still confirmed, with new members if necessary."""
+        """Stops accepting entries. Entries that were already added are still confirmed, with new members if
+        necessary."""
         if self.phase is _OPEN:
             self.phase = Phase.SEALED
 
     def abandon(self) -> None:
-        """Stops at once, whatever is in flight."""
+        """Stops the writer immediately, regardless of what is in flight."""
         if self.phase in _WRITING:
             self._stop(Phase.ABANDONED)
 
     def closed_record(self) -> LedgerRecord:
-        """The record to commit as CLOSED. Nothing can be added after this call.
+        """Returns the record to commit as CLOSED. No entries can be added after this call.
 
-        Raises LedgerBusy while something is in flight, WriterClosed if the ledger was lost or abandoned.
+        Raises:
+            LedgerBusy: Entries or an ensemble change are in flight.
+            WriterClosed: The ledger was lost or abandoned.
         """
         if self.phase in (Phase.LOST, Phase.ABANDONED):
             raise WriterClosed(f"the ledger cannot be closed: ledger=`{self.ledger_id}` phase=`{self.phase.name}`")
@@ -402,7 +417,7 @@ class WriterCore:
         return Chunk(first, last, entries, sum(map(len, data)), group)
 
     def _part(self, chunk: Chunk, member: Member) -> Chunk | None:
-        """The part of the chunk that the member's replica stores."""
+        """Returns the part of the chunk that the member's replica stores."""
         held = [entry for entry in chunk.entries if self.quorum.write_mask(entry.entry_id) & member.bit]
         if len(held) == len(chunk.entries):
             return chunk
@@ -455,14 +470,17 @@ class WriterCore:
                 self._out.append(Send(sent.sequence, member.bookie, sent.chunk.group))
 
     def _probe(self, member: Member, now: float) -> None:
-        """Sends the first group that the member lacks. Without one, the next flush is the probe."""
+        """Sends the first group that the member lacks. If it lacks none, the next flush serves as the probe."""
         member.become(PROBING)
         chunks = self._chunks(self._lacking(member))
         if chunks:
             self._offer(member, chunks[0], now)
 
     def _lacking(self, member: Member) -> list[PendingEntry]:
-        """Sent entries that the member needs: unconfirmed, or confirmed during the change that made it a member."""
+        """Returns the already flushed entries that the member still needs.
+
+        These entries are either unconfirmed or were confirmed during the ensemble change that added the member.
+        """
         first_queued = self._queued[0].entry_id if self._queued else self.next_entry
         lacking = [
             entry
@@ -531,7 +549,7 @@ class WriterCore:
                 if member.state in SENDING:
                     self._fail(member, lag, now)
 
-    # Failing, replacing.
+    # Failing and replacing members.
 
     def _check_time(self, member: Member, now: float) -> None:
         if member.state in SENDING:
@@ -542,7 +560,8 @@ class WriterCore:
             self._resend(member)
 
     def _fail(self, member: Member, reason: str, now: float, *, lasting: bool = False) -> None:
-        """Entries that it has not acknowledged count as lacking; a late acknowledgement is ignored."""
+        """Marks the member as failed. Its unacknowledged entries count as missing; late acknowledgements are
+        ignored."""
         for sent in list(member.outstanding.values()):
             self._drop(sent)
         if not member.probes:
@@ -573,10 +592,11 @@ class WriterCore:
         return bookie is None or bookie.state is not BookieState.WRITABLE
 
     def _to_replace(self) -> list[int]:
-        """The replicas that spares should replace.
+        """Returns the replicas that should be replaced by spare bookies.
 
-        First all that do not answer. Then, of those that still do, only so many at once that the others can acknowledge
-        while the outcome of the change is unknown, but at least one.
+        All unresponsive members come first. Replaceable members that still respond are included only as long as the
+        remaining members can form an ack quorum while the outcome of the change is unknown. If any member is
+        replaceable, at least one replica is returned.
         """
         replaceable = [member for member in self._members if self._is_replaceable(member)]
         replicas = [member.replica for member in replaceable if member.state is not LIVE]
@@ -653,7 +673,7 @@ class WriterCore:
         self._out.append(Report(ReportKind.ENSEMBLE_CHANGED, "", detail))
         self._review = True
 
-    # Ending.
+    # Stopping.
 
     def _lose(self, reason: LostReason, detail: str) -> None:
         self._stop(Phase.LOST)
@@ -677,7 +697,7 @@ class WriterCore:
             self._out.append(Wake(at))
 
     def _end(self, now: float) -> list[WriterEffect]:
-        """Ends every event: replaces and probes members and sets the next alarm, if anything changed that needs it."""
+        """Replaces and probes members and sets the next timer, if needed. Called at the end of every event."""
         if self._review and self.phase in _WRITING:
             self._review = False
             self._change_if_needed(now)

@@ -1,4 +1,4 @@
-"""The shell around a writer's core: sends groups to bookies, answers to the core, and confirmations to the owner."""
+"""Performs the I/O for a writer: sends groups to bookies, passes responses to `WriterCore` and notifies the owner."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ from magnetar.ledger.writer import CommitOutcome, Phase, WriterCore, WriterLimit
 from magnetar.metadata.model.records import VACANT, LedgerRecord
 
 SLOW_MEMBERS_S = 1.0
-"""close() waits so long for members beyond the ack quorum, so that the ledger needs no repair."""
+"""How long close() waits for the members beyond the ack quorum, so that the ledger does not need repair."""
 
 CommitChange = Callable[[LedgerRecord, LedgerRecord], Awaitable[CommitOutcome]]
 
 
 class LedgerOwnership(Enum):
-    """Whether a ledger still belongs to its writer, by the answers of its bookies."""
+    """Whether a ledger still belongs to its writer, according to the responses of its bookies."""
 
     MINE = 1
-    """When they answered, no recovery had fenced enough of them to close the ledger."""
+    """When the bookies responded, no recovery had fenced enough of them to close the ledger."""
     LOST = 2
     UNKNOWN = 3
 
 
 class WriterTask:
-    """Writes one open ledger. Made by `LedgerClient.writer`; used on one event loop.
+    """Writes one open ledger. Created by `LedgerClient.writer`, and used from a single event loop.
 
-    Callbacks are called from the loop, not from within add(): on_confirmed once per advance, in order; on_lost at most
-    once, and nothing after it.
+    Callbacks run from the event loop, never from within add(). `on_confirmed` is called each time the LAC advances, in
+    order. `on_lost` is called at most once, and no callback follows it.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class WriterTask:
         self._waiters: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
         self._alarm = Alarm(self._loop, self._tick)
         self._listener = self._answered
-        """One bound method for all answers: each entry has three of them."""
+        """A single bound method reused for all responses, because there are three responses per entry."""
         self._forget_bookies = bookies.on_change(self._bookies_changed)
         # Fills a vacant replica slot, and replaces an unregistered member, before the first add.
         self._loop.call_soon(self._tick)
@@ -76,7 +76,7 @@ class WriterTask:
 
     @property
     def record(self) -> LedgerRecord:
-        """As last committed."""
+        """The last committed ledger record."""
         return self._core.record
 
     @property
@@ -89,7 +89,7 @@ class WriterTask:
 
     @property
     def length(self) -> int:
-        """Payload bytes of all entries added."""
+        """The total payload size of all added entries, in bytes."""
         return self._core.length
 
     @property
@@ -102,17 +102,17 @@ class WriterTask:
 
     @property
     def needs_roll(self) -> bool:
-        """The ensemble should change, and the ledger has no room for another fragment."""
+        """Whether the ensemble needs to change but the ledger already has the maximum number of fragments."""
         return bool(self._core.needs_roll)
 
     @property
     def stalled(self) -> str | None:
-        """Why entries wait for bookies; None if they do not."""
+        """The reason why entries are waiting for bookies, or None if there is no stall."""
         return self._core.stalled
 
     @property
     def lacks_space(self) -> bool:
-        """Entries wait, and none can be confirmed before read-only members have space again."""
+        """Whether entries are waiting and none can be confirmed until read-only members have free space again."""
         return self._core.lacks_space
 
     @property
@@ -124,12 +124,17 @@ class WriterTask:
         """The confirmed entries that a replica's bookie has not acknowledged."""
         return self._core.unreplicated()
 
-    # Calls of the owner.
+    # Methods called by the owner.
 
     def add(self, payload: bytes) -> int:
-        """Adds the next entry and returns its id. It is sent, with all others, before the event loop waits again.
+        """Adds the next entry and returns its id.
 
-        Raises LedgerLost, WriterClosed, or ValueError for an entry that is too large.
+        The entry is sent together with all other new entries before the event loop next waits for I/O.
+
+        Raises:
+            LedgerLost: The writer has lost the ledger.
+            WriterClosed: The writer accepts no more entries.
+            ValueError: The entry is too large.
         """
         try:
             entry_id = self._core.add(payload)
@@ -143,23 +148,24 @@ class WriterTask:
         return entry_id
 
     async def confirmed(self) -> None:
-        """Returns when all entries are confirmed; the outcome of an ensemble change may still be unknown.
+        """Waits until all entries are confirmed. The outcome of an ensemble change may still be unknown.
 
-        Raises LedgerLost, WriterClosed (abandoned).
+        Raises LedgerLost, or WriterClosed if the writer was abandoned.
         """
         await self._until(lambda: self._core.in_flight_entries == 0)
 
     async def drain(self) -> None:
-        """Returns when all entries are confirmed and no ensemble change is in flight.
+        """Waits until all entries are confirmed and no ensemble change is in flight.
 
-        Raises LedgerLost, WriterClosed (abandoned).
+        Raises LedgerLost, or WriterClosed if the writer was abandoned.
         """
         await self._until(lambda: self._core.is_drained)
 
     async def close(self, wait_s: float = SLOW_MEMBERS_S) -> LedgerRecord:
-        """Accepts no more entries, confirms the others, waits up to `wait_s` for slow members; then `closed_record`.
+        """Stops accepting entries, waits until all entries are confirmed and returns `closed_record()`.
 
-        Raises LedgerLost, WriterClosed (abandoned).
+        Before returning, it waits up to `wait_s` seconds for slow members to catch up. Raises LedgerLost, or
+        WriterClosed if the writer was abandoned.
         """
         self._core.seal()
         await self.drain()
@@ -171,9 +177,14 @@ class WriterTask:
         return self.closed_record()
 
     def closed_record(self) -> LedgerRecord:
-        """The record to commit as CLOSED; nothing can be added after this call. Once committed, only repair changes it.
+        """Returns the record to commit as CLOSED. No entries can be added after this call.
 
-        Raises LedgerBusy while something is in flight, LedgerLost, WriterClosed (abandoned).
+        Once the record is committed, only repair changes it.
+
+        Raises:
+            LedgerBusy: Entries or an ensemble change are in flight.
+            LedgerLost: The writer has lost the ledger.
+            WriterClosed: The writer was abandoned.
         """
         if self._lost is not None:
             raise self._lost
@@ -190,19 +201,20 @@ class WriterTask:
         self._end(WriterClosed(f"the writer was abandoned: ledger=`{self.ledger_id}`"))
 
     def give_up_for_space(self) -> None:
-        """The ledger is lost, so that its owner recovers it and its end can be deleted with the rest."""
+        """Declares the ledger lost, so that the owner recovers it and its tail can be deleted along with the rest."""
         self._drive(self._core.lose(LostReason.NO_SPACE, "its bookies are read-only"))
 
     def hold_changes(self, held: bool) -> None:
-        """While held, no ensemble change begins: for as long as the metadata store does not answer."""
+        """Suspends or resumes the start of ensemble changes. Used while the metadata store is unavailable."""
         self._drive(self._core.hold_changes(held, self._loop.time()))
 
     async def ask_ownership(self) -> LedgerOwnership:
-        """Asks the members whether the ledger was fenced, without fencing it; if so, it is lost.
+        """Asks the members whether the ledger has been fenced, without fencing it. A fenced ledger is lost.
 
-        MINE: Qa members of every write set were not fenced when they answered. A recovery fences one of any Qa. Bookies
-        that a change in flight replaces do not count: if it was applied, a recovery does not fence them. Nor does it
-        fence a closed ledger.
+        Returns MINE if Qa members of every write set were not fenced when they responded, because a recovery fences at
+        least one of any Qa members. Bookies that an in-flight ensemble change replaces do not count, because a recovery
+        does not fence them if the change was applied. A recovery does not fence a closed ledger either, so the result
+        for a closed ledger is UNKNOWN.
         """
         if self._core.phase is Phase.CLOSED:
             return LedgerOwnership.UNKNOWN
