@@ -148,7 +148,7 @@ class BookieMaker:
         gauge: Callable[[], DiskUsage] | None = None,
         memory_bytes: int = 32 * MIB,
         data_dir: Path | None = None,
-        gate: Authorizer | None = None,
+        authorizer: Authorizer | None = None,
         certificate: PortCertificate | None = None,
     ) -> Bookie:
         """`certificate`: instead of its plain port it has one for servers."""
@@ -172,7 +172,7 @@ class BookieMaker:
             self.keyspace,
             registry=CollectorRegistry(),
             serve=serve,
-            gate=gate,
+            authorizer=authorizer,
             certificate=certificate,
             gauge=gauge or InjectedDisk(),
             now_us=lambda: self.now_us,

@@ -501,7 +501,7 @@ async def test_a_caller_that_is_no_broker_reads_but_does_not_fence(bookies: Any)
     def authorize(_caller: Caller, rule: Rule, _resource: Resource | None) -> str | None:
         return "only brokers" if rule is Rule.BROKERS else None
 
-    bookie = await bookies.start(serve=True, gate=Authorizer("test", authenticate, authorize))
+    bookie = await bookies.start(serve=True, authorizer=Authorizer("test", authenticate, authorize))
     async with grpc.aio.insecure_channel(bookie.address) as channel:
         stream = RawStream(channel, "ReadEntries")
         await stream.handshake()

@@ -27,12 +27,12 @@ def delays_lost_at_a_takeover() -> None:
 
 
 def redelivery_before_the_count_is_stored() -> None:
-    give_back = Redeliveries.give_back
+    redeliver = Redeliveries.redeliver
 
     def planted(self: Redeliveries, change: Any, *, to_store: bool) -> None:
-        give_back(self, change, to_store=False)
+        redeliver(self, change, to_store=False)
 
-    Redeliveries.give_back = planted  # type: ignore[method-assign]
+    Redeliveries.redeliver = planted  # type: ignore[method-assign]
 
 
 def buffered_messages_behind_a_failed_one() -> None:

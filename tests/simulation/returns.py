@@ -195,12 +195,12 @@ class Storing:
 
 def observe(oracle: Oracle) -> None:
     """Number 4, for all queues from now on."""
-    give_back, deliver = ManagedLog.give_back, QueueDispatch._deliver_pending
+    redeliver, deliver = ManagedLog.redeliver, QueueDispatch._deliver_pending
     take, response = CursorTable.take, CursorLedger._response
     storing: list[Storing] = []
 
     def given_back(shard_log: ManagedLog, name: str, change: CursorRedelivery) -> asyncio.Future[None]:
-        answered = give_back(shard_log, name, change)
+        answered = redeliver(shard_log, name, change)
         if change.count:
             storing.append(Storing(shard_log._cursors.table, shard_log.cursors[name], change, answered))
         return answered
@@ -222,7 +222,7 @@ def observe(oracle: Oracle) -> None:
             oracle.fail(f"count: messages are delivered before it is stored: offsets={early}")
         return deliver(core, consumer, batch, bits)
 
-    ManagedLog.give_back = given_back  # type: ignore[method-assign]
+    ManagedLog.redeliver = given_back  # type: ignore[method-assign]
     QueueDispatch._deliver_pending = delivered  # type: ignore[method-assign]
     CursorTable.take = taken  # type: ignore[method-assign]
     CursorLedger._response = durable  # type: ignore[method-assign]

@@ -53,7 +53,7 @@ class Cluster(BookieCluster):
         name: str = "broker0",
         *,
         registry: CollectorRegistry | None = None,
-        gate: Authorizer | None = None,
+        authorizer: Authorizer | None = None,
         encrypted: ServerCertificate | None = None,
         **settings: Any,
     ) -> Broker:
@@ -72,7 +72,7 @@ class Cluster(BookieCluster):
             directory,
             registry=registry,
             now_us=self.now_us,
-            gate=gate,
+            authorizer=authorizer,
             schedule_target=schedule_client,
             encrypted=encrypted,
             kafka=KafkaServer(self.store, KEYSPACE, None, encrypted and encrypted.context)

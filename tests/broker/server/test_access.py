@@ -476,7 +476,7 @@ async def test_a_consumer_group_without_a_grant_is_observed(
 ) -> None:
     """A Kafka client joins it without naming a topic."""
     await stranger.ask("ConfigureAccess", mode=pb.ACCESS_MODE_OBSERVE)
-    assert KafkaConnection(gate=broker.gate).allows(Rule.CONSUME, subscription="group")
+    assert KafkaConnection(authorizer=broker.authorizer).allows(Rule.CONSUME, subscription="group")
     assert [line["target"] for line in audited() if line["decision"] == "observed"] == ["group"]
 
 
@@ -541,10 +541,10 @@ async def test_a_token_that_a_broker_learns_of_late_keeps_its_streams(
     await cluster.store.txn([], [Put(KEYSPACE.token(token.token_id), encode_token(token))])
     async with connect(broker.tls_address, ca=ca, token=secret) as client, client.producer("a/b/c") as producer:
         await producer.send(b"1")
-        [stream] = [one for one in broker.access.gate.streams if one.caller.method == "Produce"]
+        [stream] = [one for one in broker.access.authorizer.streams if one.caller.method == "Produce"]
         broker.access._end_unproven([stream])
         await producer.send(b"2")
-        assert stream in broker.access.gate.streams
+        assert stream in broker.access.authorizer.streams
 
 
 async def test_who_administers_all_topics_takes_no_right_from_operators(operator: Person, listed: Listed) -> None:

@@ -42,7 +42,7 @@ def grants() -> Grants:
 @pytest.fixture
 async def client(cluster: Cluster, grants: Grants) -> AsyncIterator[Client]:
     """May use `own`. There is a topic of another tenant."""
-    broker = await cluster.start_broker(gate=Authorizer("test", no_tokens, grants.authorize))
+    broker = await cluster.start_broker(authorizer=Authorizer("test", no_tokens, grants.authorize))
     async with Client(f"127.0.0.1:{broker.port}", timeout=20) as client:
         for topic in (OWN, FOREIGN):
             async with client.producer(topic) as producer:
@@ -120,14 +120,14 @@ async def test_the_hint_for_a_wrong_name_names_no_foreign_topic(client: Client) 
 async def test_what_was_sent_before_a_token_ended_is_stored(
     cluster: Cluster, connect: Callable[[Broker], Calls]
 ) -> None:
-    gate = Authorizer("test", no_tokens, Grants().authorize)
-    calls = connect(await cluster.start_broker(gate=gate))
+    authorizer = Authorizer("test", no_tokens, Grants().authorize)
+    calls = connect(await cluster.start_broker(authorizer=authorizer))
     shard_id = (await calls.resolve()).shards[0].shard_id
     async with ProduceClient(calls) as producer:
         await producer.open(shard_id)
         await producer.publish(batch(0))
         assert len(await producer.responses(1)) == 1
-        [stream] = gate.streams
+        [stream] = authorizer.streams
         stream.end("the token has expired")
         assert (await producer.receive()).error.reason == common_pb2.ERROR_REASON_UNAUTHENTICATED
         assert await producer.receive() is None

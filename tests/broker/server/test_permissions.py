@@ -137,8 +137,8 @@ async def is_let_in(channel: grpc.aio.Channel, method: Any, caller: str) -> bool
 @pytest.mark.slow
 async def test_exactly_these_callers_get_in(services: list[Service]) -> None:
     expected = {name: set(callers) for callers, line in WHO_MAY.items() for name in line.split()}
-    gate = Authorizer("test", authenticate, enforce(granted))
-    server = await serve([answering(service) for service in services], "127.0.0.1:0", gate=gate)
+    authorizer = Authorizer("test", authenticate, enforce(granted))
+    server = await serve([answering(service) for service in services], "127.0.0.1:0", authorizer=authorizer)
     found: dict[str, set[str]] = {}
     async with grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
         for method, name in methods(services):

@@ -109,7 +109,7 @@ async def test_a_closing_is_awaited_although_a_message_arrives_behind_it(
         finish = fetcher.finish()
         await eventually(lambda: fetcher._finish_id != 0)
         for late in queue._receive_queue.drop_all():
-            late.source.give_back(late)
+            late.source.release(late)
         async with client.reader("jobs"):  # Answered behind what was given back.
             assert not finish.ended
         stored.set_result(None)

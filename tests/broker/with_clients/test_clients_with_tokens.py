@@ -38,7 +38,7 @@ class Tokens:
 
     def __init__(self) -> None:
         self.valid = {"first"}
-        self.gate = Authorizer("test", self.authenticate, self.authorize)
+        self.authorizer = Authorizer("test", self.authenticate, self.authorize)
 
     async def authenticate(self, token: str, caller: Caller) -> Caller:
         if token not in self.valid:
@@ -51,7 +51,7 @@ class Tokens:
     def replace(self, *tokens: str) -> None:
         """What a broker does when a token ends."""
         self.valid = set(tokens)
-        for stream in tuple(self.gate.streams):
+        for stream in tuple(self.authorizer.streams):
             if stream.caller.principal.removeprefix("token:") not in tokens:
                 stream.end("the token has ended")
 
@@ -81,7 +81,9 @@ def tokens() -> Tokens:
 @pytest.fixture
 async def broker(cluster: Cluster, authority: KeyPair, tmp_path: Path, tokens: Tokens) -> Broker:
     certificate = ServerCertificate(write_certificate(tmp_path / "tls", authority, "127.0.0.1"), CollectorRegistry())
-    return await cluster.start_broker(gate=tokens.gate, encrypted=certificate, tls_dir="tls", tls_listen="127.0.0.1:0")
+    return await cluster.start_broker(
+        authorizer=tokens.authorizer, encrypted=certificate, tls_dir="tls", tls_listen="127.0.0.1:0"
+    )
 
 
 @pytest.fixture

@@ -43,7 +43,7 @@ async def server(authority: KeyPair, tmp_path: Path) -> AsyncIterator[MetadataSe
         tmp_path / "data",
         "",
         CollectorRegistry(),
-        gate=certificates_only(certificate.cluster_of("metadata")),
+        authorizer=certificates_only(certificate.cluster_of("metadata")),
         internal=InternalPort("127.0.0.1:0", "127.0.0.1", certificate),
     )
     yield server

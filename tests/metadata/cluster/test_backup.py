@@ -50,7 +50,7 @@ from magnetar.metadata.server.server import MetadataServer
 from magnetar.metadata.store import Delete, MetadataError, MetadataStore, Put
 from magnetar.roles.metadata_backup import BackupFailed
 from magnetar.roles.metadata_backup import restore as restore_file
-from magnetar.shard.subscriptions.expiry import judged
+from magnetar.shard.subscriptions.expiry import evaluated
 from testing.faulty_store import FaultyStore, deliver, lose_reply
 from testing.memory_entry_store import MemoryEntryStore
 
@@ -121,8 +121,8 @@ def test_a_subscription_is_not_deleted_as_unused_for_the_time_since_the_backup()
     record = SubscriptionRecord("public/default/t", "s", 1, SubscriptionType.QUEUE, seeks=2, used_us=5)
     after = decode_subscription(restored(KEYS, (key, encode_subscription(record)))[1])
     now_us = 1 << 50
-    assert judged(record, expire_us, now_us, is_used=False) is None
-    assert judged(after, expire_us, now_us, is_used=False) == replace(record, used_us=now_us)
+    assert evaluated(record, expire_us, now_us, is_used=False) is None
+    assert evaluated(after, expire_us, now_us, is_used=False) == replace(record, used_us=now_us)
 
 
 async def test_the_restored_level_allows_what_may_have_been_stored_since_the_backup(
