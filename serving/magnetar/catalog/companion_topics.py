@@ -1,4 +1,7 @@
-"""Topics that clients create for a purpose, beside the topic that they serve: the source. Pure."""
+"""Companion topics: topics that clients create for a special purpose alongside a source topic.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -9,23 +12,24 @@ from magnetar.wire.names import schedule_of
 
 SCHEDULE_SHARDS_MAX = 16
 SCHEDULE_SUBSCRIPTION = "schedule"
-"""The only one of a schedule. It is created with it."""
+"""The only subscription of a schedule topic. It is created together with the topic."""
 
 
 FOR_DEAD_LETTERS = Policy(keeping=RetentionPolicy(ttl_us=0, quota_bytes=0, expire_subscriptions_us=0))
-"""The policy of a new dead letter topic. Else a rule of its namespace would drop messages that wait for a person."""
+"""The policy of a new dead letter topic. Without it, a namespace policy could drop messages that await manual handling.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """What a topic is for. `source`: the topic that it serves."""
+    """The purpose of a companion topic, and the `source` topic that it serves."""
 
     purpose: TopicPurpose
     source: str
 
 
 def invalid(topic: str, role: Role) -> str:
-    """Why no topic of this name can have the role, with the remedy; "" if it can."""
+    """Returns why a topic with this name cannot have the role and how to fix that, or "" if it can."""
     if role.source == topic:
         return f"a topic cannot serve itself: choose another name topic=`{topic}`"
     if role.purpose is TopicPurpose.SCHEDULE and topic != schedule_of(role.source):
@@ -39,9 +43,10 @@ def with_role(record: TopicRecord, role: Role) -> TopicRecord:
 
 
 def with_dead_letters(record: TopicRecord, role: Role) -> TopicRecord | None:
-    """An ordinary topic as one for dead letters, with its own policy where it has one; None: it stays what it is.
+    """Returns the record of an ordinary topic converted to a dead letter topic, or None if no conversion applies.
 
-    A look at the topic, or an operator who wanted more shards, may have created it before its first consumer.
+    Policy fields that the topic has set itself are kept. The topic may exist before its first consumer because someone
+    inspected it, or because an operator created it with more shards.
     """
     if role.purpose is not TopicPurpose.DEAD_LETTERS or record.purpose is not None or record.deleting:
         return None
@@ -58,9 +63,9 @@ def with_dead_letters(record: TopicRecord, role: Role) -> TopicRecord | None:
 
 
 def occupied(record: TopicRecord, role: Role) -> str:
-    """Why the existing topic cannot have the role, with the remedy; "" if it has it.
+    """Returns why the existing topic cannot have the role and how to fix that, or "" if it already has the role.
 
-    Several topics may send their dead letters to one.
+    Several source topics may share one dead letter topic.
     """
     if record.purpose is role.purpose and (role.purpose is TopicPurpose.DEAD_LETTERS or record.source == role.source):
         return ""
@@ -76,5 +81,5 @@ def occupied(record: TopicRecord, role: Role) -> str:
 
 
 def schedule_shards(source: TopicRecord) -> int:
-    """A new schedule has as many shards as the topic that it feeds, so that it is as fast."""
+    """Returns the shard count for a new schedule topic, which matches the source topic so that it can keep up."""
     return min(SCHEDULE_SHARDS_MAX, sum(shard.state is ShardState.OPEN for shard in source.shards))

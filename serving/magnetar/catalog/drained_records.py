@@ -1,7 +1,7 @@
-"""How far subscriptions are in sealed shards: the records under `drained/` in the metadata store.
+"""The progress of subscriptions in sealed shards: the records under `drained/` in the metadata store.
 
-The owner of a sealed shard writes them. The owners of its descendants follow them: `shard/subscriptions/lineage.py`
-says what they mean.
+The owner of a sealed shard writes these records, and the owners of its descendant shards watch them.
+`shard/subscriptions/lineage.py` explains what the records mean.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ from magnetar.metadata.store import Change, KeyValue, MetadataStore
 from magnetar.metadata.txns.subscriptions import drained_txn
 
 RETIRED_KEPT = 100
-"""Records of shards that have left the layout. Without its record a shard would hold back others, if a layout came that
-is older than the one before."""
+"""Number of records kept for shards that have left the layout. If an older layout arrived after a newer one, a shard
+without its record would block other shards.
+"""
 
 
 class StoredDrained(NamedTuple):
@@ -30,18 +31,18 @@ class StoredDrained(NamedTuple):
 
 
 class AncestorState(NamedTuple):
-    """What the owner of a sealed shard says of a subscription: its active consumer there, and what is left."""
+    """A subscription's active consumer and remaining backlog in a sealed shard, as reported by the shard's owner."""
 
     consumer: str
     backlog_messages: int
 
 
 AskOwner = Callable[[str, int, str, str], Awaitable[AncestorState]]
-"""Takes topic, sealed shard, subscription, and the consumer that should become active there ("" = none is named)."""
+"""Arguments: the topic, the sealed shard, the subscription, and the consumer to make active there ("" for none)."""
 
 
 class OwnedLog(Protocol):
-    """The log of a sealed shard, for its owner."""
+    """The log of a sealed shard, as seen by its owner."""
 
     shard_id: int
 
@@ -51,13 +52,13 @@ class OwnedLog(Protocol):
 
 
 class DrainedListener(Protocol):
-    """Follows one subscription."""
+    """Receives changes to the records of one subscription."""
 
     def drained_changed(self, shard_id: int, record: Drained) -> None: ...
 
 
 class RecentRequests:
-    """Which shard has made which request last, and when."""
+    """Tracks which shard most recently made each request, and when."""
 
     def __init__(self) -> None:
         self._last: OrderedDict[Hashable, tuple[int, float]] = OrderedDict()
@@ -67,20 +68,22 @@ class RecentRequests:
         self._last.move_to_end(request)
 
     def is_of_another(self, request: Hashable, shard_id: int, since_s: float) -> bool:
-        """Whether another shard has made it since then. Older requests are forgotten."""
+        """Returns whether a different shard has made the request since `since_s`. Forgets older requests."""
         while self._last and next(iter(self._last.values()))[1] < since_s:
             self._last.popitem(last=False)
         return request in self._last and self._last[request][0] != shard_id
 
 
 class FollowedSubscription:
-    """What is known of one subscription, shared by all shards of this broker that wait: a topic may have hundreds, each
-    with hundreds of ancestors.
+    """The known state of one subscription, shared by all of this broker's shards that are waiting for their ancestors.
 
-    records   by sealed shard
-    answers   the last one of each sealed shard's owner
-    requests  reads and questions that other shards need not repeat
-    reading   held while a record is read
+    The state is shared because a topic may have hundreds of such shards, each with hundreds of ancestors.
+
+    Attributes:
+        records: The subscription's record for each sealed shard.
+        responses: The latest response from the owner of each sealed shard.
+        requests: Recent reads and queries that other shards need not repeat.
+        reading: A lock that is held while a record is being read.
     """
 
     def __init__(self, subscription_id: int) -> None:
@@ -93,13 +96,13 @@ class FollowedSubscription:
         self._revisions: dict[int, int] = {}
 
     def learn(self, shard_id: int, stored: StoredDrained) -> None:
-        """A read may return an older record than the watch did."""
+        """Stores the record unless a newer one is known. A read may return an older record than the watch did."""
         if self._revisions.get(shard_id, 0) < stored.mod_revision:
             self._revisions[shard_id] = stored.mod_revision
             self.records[shard_id] = stored.record
 
     def forget_retired(self, layout: Sequence[LayoutShard]) -> None:
-        """Only these shards are in the topic's layout."""
+        """Forgets the state of shards that are not in `layout`, except for the last RETIRED_KEPT records."""
         if len(self.records) > len(layout) + RETIRED_KEPT:
             left = {shard.shard_id for shard in layout}
             for shard_id in [shard_id for shard_id in self.records if shard_id not in left][:-RETIRED_KEPT]:
@@ -110,7 +113,7 @@ class FollowedSubscription:
 
 
 class DrainedRecords:
-    """`changed` and `listed` are for the watch."""
+    """Reads, writes and follows the `drained/` records. The metadata watch calls `changed` and `listed`."""
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
         self._store = store
@@ -122,9 +125,15 @@ class DrainedRecords:
         return _stored(await self._store.get(self._keyspace.drained(shard_id, subscription_id)))
 
     async def write(self, owned: OwnedLog, subscription_id: int, record: Drained, *, again: bool = False) -> None:
-        """Durable on return. `again`: also if the record says so already, so that no late request can change it.
+        """Writes a subscription's record for a sealed shard. The record is durable on return.
 
-        Raises LogReleased if another broker has claimed the shard, MetadataUnavailable, Refused(UNAVAILABLE).
+        Args:
+            again: Write even if the stored record is identical, so that no delayed request can change it.
+
+        Raises:
+            LogReleased: Another broker has claimed the shard.
+            MetadataUnavailable: The metadata store did not respond.
+            RpcError: UNAVAILABLE, after too many concurrent changes.
         """
         for _ in range(CAS_ATTEMPTS):
             found = await self.read(owned.shard_id, subscription_id)
@@ -152,11 +161,11 @@ class DrainedRecords:
             del self._followed[followed.subscription_id]
 
     def changed(self, changes: Sequence[Change]) -> None:
-        """A deleted record changes nothing: its shard has left the layout."""
+        """Applies changes from the watch. Deletions are ignored: they only mean that the shard has left the layout."""
         self._learn(change.current for change in changes if change.current is not None)
 
     def listed(self, found: Sequence[KeyValue]) -> None:
-        """The watch may have missed what has changed since the listing before this one."""
+        """Applies the records that changed since the previous listing, which the watch may have missed."""
         since = self._listed_revision
         self._listed_revision = max((item.mod_revision for item in found), default=since)
         self._learn(item for item in found if item.mod_revision > since)

@@ -1,4 +1,7 @@
-"""Checks of names in requests, and the errors that clients get. Only this module translates errors into refusals."""
+"""Validation of names in requests, and the errors that are returned to clients.
+
+This is the only module that translates internal exceptions into RPC errors.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,11 @@ from magnetar.v1 import common_pb2
 from magnetar.wire.names import InvalidName, TopicName, check_name
 
 RETRY_AFTER_MS = 100
-"""Hint to clients for problems that usually end soon."""
+"""The retry delay suggested to clients for problems that are usually brief."""
 
 
 def topic_name(text: str) -> str:
-    """A topic name from a request as `tenant/namespace/topic`. Raises Refused(INVALID_ARGUMENT)."""
+    """Normalizes a topic name from a request to `tenant/namespace/topic`. Raises RpcError(INVALID_ARGUMENT)."""
     try:
         return str(TopicName.parse(text))
     except InvalidName as error:
@@ -24,12 +27,12 @@ def topic_name(text: str) -> str:
 
 
 def topic_of_shard(text: str) -> str:
-    """The topic that another broker names with a shard: an internal one, too. Raises as `topic_name`."""
+    """Like `topic_name`, but also accepts an internal topic. Used when another broker names the topic of a shard."""
     return text if text == KAFKA_GROUPS else topic_name(text)
 
 
 def checked_name(kind: str, value: str) -> str:
-    """The name of a subscription, producer or consumer. Raises Refused(INVALID_ARGUMENT)."""
+    """Validates and returns the name of a subscription, producer or consumer. Raises RpcError(INVALID_ARGUMENT)."""
     try:
         return check_name(kind, value)
     except InvalidName as error:
@@ -96,12 +99,12 @@ def shard_sealed(shard_id: int) -> RpcError:
 
 
 def operation_refused(message: str) -> RpcError:
-    """Tells an operator why a request cannot be carried out."""
+    """Returns an error that tells an operator why a request cannot be carried out."""
     return RpcError(common_pb2.ERROR_REASON_REFUSED, message)
 
 
 def rpc_error_of(error: Exception) -> RpcError | None:
-    """The refusal for an operating error that any request may meet; None for a defect of the program."""
+    """Returns the RPC error for an operational failure that any request can hit, or None if the exception is a bug."""
     if isinstance(error, RpcError):
         return error
     if isinstance(error, OffsetTrimmed):

@@ -1,6 +1,9 @@
-"""Topics in which brokers keep tables of their own. Pure.
+"""Internal topics, in which brokers store their own tables.
 
-No client can name them, because no name has a `~`. Each has one subscription, which holds what the tables still need.
+Clients cannot name these topics, because a valid name never contains `~`. Each topic has one subscription, which
+retains the messages that the tables still need.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ _POLICY = Policy(
         expire_subscriptions_us=0,
     ),
 )
-"""Otherwise a rule for the whole cluster would drop what a table needs."""
+"""The policy of internal topics. Without it, a cluster-wide policy could drop messages that a table needs."""
 
 
 def is_internal(topic: str) -> bool:
@@ -40,5 +43,5 @@ def is_internal(topic: str) -> bool:
 
 
 def as_internal(record: TopicRecord) -> TopicRecord:
-    """The record of a new topic. Its shards never split or merge: a table belongs to one."""
+    """Returns the record of a new internal topic. Its shards never split or merge, since each table belongs to one."""
     return replace(record, partitions=len(record.shards), policy=_POLICY)

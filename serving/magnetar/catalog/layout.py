@@ -1,7 +1,9 @@
-"""How a topic's slots are divided into shards, and how a cut changes that. Pure.
+"""Topic layouts: how a topic's slots are divided among shards, and how a split or merge changes that.
 
-A cut seals shards, the parents, and creates others with the same slots, the children. The open shards of a layout have
-every slot once, before and after.
+A reshard (a split or a merge) seals the parent shards and creates child shards that cover the same slots. Both before
+and after a reshard, every slot belongs to exactly one open shard.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -23,36 +25,36 @@ from magnetar.metadata.model.records import (
 from magnetar.wire.slots import SLOTS
 
 SHARDS_MAX = 64
-"""Shards of a new topic: one transaction writes its record and those of its shards."""
+"""Maximum number of shards in a new topic. One transaction writes the topic's record and all its shard records."""
 
 OPEN_SHARDS_MAX = 256
 SEALED_SHARDS_MAX = 1_000
-"""Sealed shards of one topic. Each client opens all of them."""
+"""Maximum number of sealed shards per topic. Every client opens all of them."""
 
 CHILDREN_MAX = 8
 PARENTS_MAX = 4
-"""Parents of one cut: it is one transaction."""
+"""Maximum number of parent shards in one reshard, which is a single transaction."""
 
 RESHARDS_KEPT = 32
-"""Cuts that the topic's record keeps. A request that is sent again finds its result there."""
+"""Number of reshards kept in the topic's record. A retried request finds its result there."""
 
 QUIET_S = 300
 QUIET_S_MAX = 24 * 3600
-"""Neighbours are merged by themselves when they were quiet for so long."""
+"""Bounds on how long adjacent shards must be quiet before they are merged automatically."""
 
 WRONG_MERGE_US = 3600 * 1_000_000
-"""A merge was wrong if the new shard is split within this time."""
+"""A merge counts as a mistake if the resulting shard is split within this time."""
 
 DAY_US = 24 * 3600 * 1_000_000
 
 
 class CannotReshard(Exception):
-    """The shards cannot be cut like that. The message has the reason and the next step."""
+    """The shards cannot be split or merged as requested. The message gives the reason and the next step."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReshardPlan:
-    """The shards to seal, and the first and last slots of those that replace them, both in the order of slots."""
+    """The shards to seal, and the first and last slot of each shard that replaces them. Both are in slot order."""
 
     kind: ReshardKind
     parents: tuple[LayoutShard, ...]
@@ -60,7 +62,7 @@ class ReshardPlan:
 
 
 def even_ranges(count: int) -> list[tuple[int, int]]:
-    """`count` contiguous slot ranges (first, last), inclusive, that cover all slots and differ by one slot at most."""
+    """Returns `count` contiguous, inclusive ranges that cover all slots and differ in size by at most one slot."""
     bounds = [SLOTS * i // count for i in range(count + 1)]
     return [(first, end - 1) for first, end in pairwise(bounds)]
 
@@ -68,9 +70,10 @@ def even_ranges(count: int) -> list[tuple[int, int]]:
 def new_topic(
     topic: str, shard_ids: Sequence[int], now_us: int, *, by_use: bool = False
 ) -> tuple[TopicRecord, tuple[ShardRecord, ...]]:
-    """The records of a new topic with one shard per id. No broker owns them yet.
+    """Returns the records of a new topic with one shard per ID. No broker owns the shards yet.
 
-    `by_use`: no person chose the number of shards, the topic appears with its first use.
+    Args:
+        by_use: Whether the topic is created automatically on first use, so that no user chose its shard count.
     """
     ranges = even_ranges(len(shard_ids))
     layout = tuple(
@@ -84,7 +87,7 @@ def new_topic(
 
 
 def deleting(record: TopicRecord) -> TopicRecord:
-    """The record that marks a topic as being deleted: from then on nothing of it is served."""
+    """Returns the record marked as being deleted. Once that record is stored, no part of the topic is served."""
     shards = tuple(replace(shard, state=ShardState.DELETING) for shard in record.shards)
     return replace(record, layout_epoch=record.layout_epoch + 1, shards=shards, deleting=True)
 
@@ -94,16 +97,16 @@ def shard_of(record: TopicRecord, shard_id: int) -> LayoutShard | None:
 
 
 def open_shards(record: TopicRecord) -> tuple[int, ...]:
-    """The shards that take messages, in the order of their slots."""
+    """Returns the IDs of the shards that accept messages, in slot order."""
     found = sorted((shard for shard in record.shards if shard.state is ShardState.OPEN), key=lambda s: s.first_slot)
     return tuple(shard.shard_id for shard in found)
 
 
-# --- cuts ---
+# --- splits and merges ---
 
 
 def split_at(record: TopicRecord, shard_id: int, first_slots: Sequence[int]) -> ReshardPlan:
-    """`first_slots`: of the second child and those after it. Raises CannotReshard."""
+    """Plans a split. `first_slots` has the first slot of every child except the first. Raises CannotReshard."""
     shard = _divisible(record, shard_id)
     allowed = f"cut between {shard.first_slot + 1} and {shard.last_slot}"
     for slot in first_slots:
@@ -121,9 +124,10 @@ def split_at(record: TopicRecord, shard_id: int, first_slots: Sequence[int]) -> 
 
 
 def splits_towards(record: TopicRecord, count: int) -> list[tuple[int, list[int]]]:
-    """The next splits on the way to `count` shards with equal slot ranges: each shard, and the slots for `split_at`.
+    """Returns the next splits needed to reach `count` shards with equal slot ranges.
 
-    After them there may be others, as a split has a limit. Empty: no shard has to be split.
+    Each item is a shard ID and the slots to pass to `split_at`. Further splits may be needed afterwards, because one
+    split creates a limited number of children. The list is empty if no shard has to be split.
     """
     firsts = [first for first, _ in even_ranges(count)]
     splits = []
@@ -136,7 +140,7 @@ def splits_towards(record: TopicRecord, count: int) -> list[tuple[int, list[int]
 
 
 def split_evenly(record: TopicRecord, shard_id: int, parts: int) -> ReshardPlan:
-    """Parts with as many slots each, but for one. Raises CannotReshard."""
+    """Plans a split into parts whose sizes differ by at most one slot. Raises CannotReshard."""
     shard = _divisible(record, shard_id)
     slots = shard.last_slot - shard.first_slot + 1
     most = min(slots, CHILDREN_MAX)
@@ -146,7 +150,7 @@ def split_evenly(record: TopicRecord, shard_id: int, parts: int) -> ReshardPlan:
 
 
 def isolate(record: TopicRecord, shard_id: int, slot: int) -> ReshardPlan:
-    """The slot gets a shard of its own; those before and after it one each. Raises CannotReshard."""
+    """Plans a split that gives `slot` its own shard, with one shard for each side of it. Raises CannotReshard."""
     shard = _divisible(record, shard_id)
     if not shard.first_slot <= slot <= shard.last_slot:
         actual = next(s for s in record.shards if s.state is ShardState.OPEN and s.first_slot <= slot <= s.last_slot)
@@ -155,7 +159,7 @@ def isolate(record: TopicRecord, shard_id: int, slot: int) -> ReshardPlan:
 
 
 def merge(record: TopicRecord, shard_ids: Sequence[int]) -> ReshardPlan:
-    """Raises CannotReshard."""
+    """Plans a merge of adjacent shards. Raises CannotReshard."""
     if not 2 <= len(set(shard_ids)) <= PARENTS_MAX:
         raise CannotReshard(f"a merge joins 2 to {PARENTS_MAX} shards: name so many neighbours")
     parents = sorted((_open_shard(record, one) for one in set(shard_ids)), key=lambda shard: shard.first_slot)
@@ -177,7 +181,7 @@ def merge(record: TopicRecord, shard_ids: Sequence[int]) -> ReshardPlan:
 def cut(
     record: TopicRecord, plan: ReshardPlan, child_ids: Sequence[int], *, now_us: int, mark: bytes, reason: str
 ) -> TopicRecord:
-    """The topic's record after the cut. `mark` identifies the request."""
+    """Returns the topic's record after the planned split or merge. `mark` identifies the request."""
     epoch = record.layout_epoch + 1
     parent_ids = tuple(parent.shard_id for parent in plan.parents)
     children = tuple(
@@ -192,13 +196,16 @@ def cut(
 
 
 def quiet_s(scaling: Scaling, now_us: int) -> int:
-    """How long neighbours must be quiet before they are merged. Each day without a wrong merge halves it."""
+    """Returns how long adjacent shards must be quiet before a merge. Each day without a mistaken merge halves it."""
     days = max(0, now_us - scaling.quiet_us) // DAY_US
     return max(QUIET_S, scaling.quiet_s >> days)
 
 
 def _scaling_after(record: TopicRecord, plan: ReshardPlan, now_us: int) -> Scaling:
-    """A split that undoes a merge doubles the quiet time, so that a load that comes and goes soon cuts no more."""
+    """Returns the scaling state after a reshard.
+
+    A split that undoes a merge doubles the quiet time, so that a fluctuating load soon stops causing reshards.
+    """
     if plan.kind is ReshardKind.MERGE:
         return replace(record.scaling, merged_us=now_us)
     merged = {
@@ -214,19 +221,22 @@ def _scaling_after(record: TopicRecord, plan: ReshardPlan, now_us: int) -> Scali
 
 
 def reshard_with_mark(record: TopicRecord, mark: bytes) -> Reshard | None:
-    """What became of the request with this mark, if it is one of the last cuts."""
+    """Returns the reshard performed for the request with this mark, if it is among the recent reshards."""
     return next((done for done in record.cuts if done.mark == mark), None) if mark else None
 
 
 def may_retire(record: TopicRecord, shard_id: int) -> bool:
-    """Whether a sealed shard with nothing left in it can go: its parents go first, or consumers would not see them."""
+    """Returns whether an empty sealed shard can be removed from the layout.
+
+    Its parents must be removed first, or consumers would not see them.
+    """
     shard = shard_of(record, shard_id)
     present = {other.shard_id for other in record.shards}
     return shard is not None and shard.state is ShardState.SEALED and present.isdisjoint(shard.parents)
 
 
 def retired(record: TopicRecord, shard_id: int) -> TopicRecord:
-    """The topic's record without a shard that `may_retire`."""
+    """Returns the topic's record without the given shard, for which `may_retire` must be true."""
     assert may_retire(record, shard_id)
     shards = tuple(shard for shard in record.shards if shard.shard_id != shard_id)
     return replace(record, layout_epoch=record.layout_epoch + 1, shards=shards)
@@ -244,7 +254,7 @@ def _divisible(record: TopicRecord, shard_id: int) -> LayoutShard:
 
 
 def _open_shard(record: TopicRecord, shard_id: int) -> LayoutShard:
-    """One that may be cut."""
+    """Returns the shard if it may be split or merged, and raises CannotReshard otherwise."""
     if record.partitions:
         raise CannotReshard(
             "the topic has partitions, which Kafka clients know by their numbers, so its shards never split or merge: "
@@ -262,7 +272,8 @@ def _open_shard(record: TopicRecord, shard_id: int) -> LayoutShard:
 
 
 def _what_became_of(record: TopicRecord, parent: ReshardedShard, done: Reshard) -> str:
-    """Names the children of the cut, and the open shards that have the parent's slots if these are others."""
+    """Returns a message naming the reshard's children and, if different, the shards that now have the parent's
+    slots."""
     children = [child.shard_id for child in done.children]
     present = [
         shard.shard_id
@@ -303,6 +314,6 @@ def _check_capacity(record: TopicRecord, more: int) -> None:
 
 
 def _listed(shard_ids: Sequence[int]) -> str:
-    """`7`, `7 and 8`, `7, 8 and 9`."""
+    """Formats IDs as `7`, `7 and 8` or `7, 8 and 9`."""
     *others, last = map(str, shard_ids)
     return f"{', '.join(others)} and {last}" if others else last

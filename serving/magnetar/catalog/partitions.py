@@ -1,9 +1,12 @@
-"""Topics with partitions, for Kafka clients. Pure.
+"""Topics with partitions, for Kafka clients.
 
-1. A partition is one shard, and its number means the same shard as long as the topic exists: clients keep their
-   positions by it. So the shards of such a topic never split or merge (`layout.py`).
-2. A topic gets its partitions when it is created, or when a Kafka client first uses it. Then its record changes, and a
-   split or merge compares that record: one of the two comes first, and the other one is refused.
+1. A partition is one shard. A partition number refers to the same shard for the lifetime of the topic, because clients
+   store their positions by that number. The shards of such a topic therefore never split or merge (see `layout.py`).
+2. A topic gets its partitions when it is created or when a Kafka client first uses it. That changes the topic's record,
+   and a split or merge does a compare-and-set on the same record. Whichever operation comes first succeeds, and the
+   other is rejected.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ class CannotPartition(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Partitions:
-    """How a topic with partitions begins. `settings`: as a Kafka client gave them, by name."""
+    """The initial configuration of a partitioned topic. `settings` has the Kafka client's name-value pairs as given."""
 
     keeping: RetentionPolicy = field(default_factory=RetentionPolicy)
     settings: tuple[tuple[str, str], ...] = ()
@@ -39,7 +42,7 @@ def with_partitions(record: TopicRecord, partitions: Partitions) -> TopicRecord:
 
 
 def used_by_kafka(record: TopicRecord) -> TopicRecord:
-    """The topic with a partition for each shard, because a Kafka client uses it. Raises CannotPartition."""
+    """Returns the record with one partition per shard, for use by a Kafka client. Raises CannotPartition."""
     if record.partitions:
         return record
     if record.policy.scaling.auto is AutoScaling.ON:
@@ -56,10 +59,13 @@ def used_by_kafka(record: TopicRecord) -> TopicRecord:
 
 
 def partition_shards(record: TopicRecord) -> tuple[int, ...]:
-    """The id of each partition's shard, by the partition's number. Without partitions: those that the topic would get.
+    """Returns the shard ID of each partition, indexed by partition number.
 
-    2^k even shards are ordered so that a key is in the same one whether a Kafka producer has chosen the partition by
-    murmur2, as Java does, or a native one the slot: a slot has the bits of that hash in reverse (`wire/slots.py`).
+    For a topic without partitions, this is the mapping that the topic would get.
+
+    If there are 2^k equal shards, they are ordered so that a key maps to the same shard whether a Kafka producer
+    chooses the partition with murmur2 (as the Java client does) or a native producer chooses the slot. This works
+    because a slot consists of the bits of that hash in reverse order (see `wire/slots.py`).
     """
     shards = open_shards(record)
     count = len(shards)

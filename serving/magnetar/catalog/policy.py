@@ -1,7 +1,10 @@
-"""What applies to a topic: when its shards split and merge by themselves, and what it keeps for how long. Pure.
+"""The effective policy of a topic: when its shards split and merge automatically, and what it retains for how long.
 
-Each field by itself comes from the topic's policy, else from that of its namespace, else from the cluster's, else from
-DEFAULT. A new field has its place in `ScalingPolicy` or `RetentionPolicy` and in DEFAULT.
+Each field is resolved separately. The value comes from the first of these that sets it: the topic's policy, the
+namespace's policy, the cluster's policy, DEFAULT. A new field must be added to `ScalingPolicy` or `RetentionPolicy`,
+and to DEFAULT.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -34,12 +37,13 @@ DEFAULT = Policy(
         expire_subscriptions_us=0,
     ),
 )
-"""16 MB/s are about a third of what one broker stores."""
+"""The default policy. The split threshold of 16 MB/s is about a third of one broker's write throughput."""
 
 KAFKA_RETENTION_US = 7 * 24 * 3600 * 1_000_000
 DEFAULT_FOR_KAFKA = replace(DEFAULT, keeping=replace(DEFAULT.keeping, retention_us=KAFKA_RETENTION_US))
-"""The policy of topics that were created with partitions. Kafka groups hold nothing back: without it messages would be
-deleted unread."""
+"""The default policy of topics that were created with partitions. Kafka consumer groups do not prevent trimming, so
+without this retention time messages would be deleted unread.
+"""
 
 _UNSET = Policy()
 FIELDS = {
@@ -47,17 +51,17 @@ FIELDS = {
     for part in fields(Policy)
     for field in fields(getattr(_UNSET, part.name))
 }
-"""By the name that requests use: the part of a policy and the field in it."""
+"""Maps each field name used in requests to the part of the policy and the attribute within that part."""
 
 CACHED_MAX = 4096
-"""Policies that are not put together again: brokers ask for that of each shard every few seconds."""
+"""Size of the cache of resolved policies. Brokers look up the policy of every shard every few seconds."""
 
 DAY_US = 24 * 3600 * 1_000_000
 TIME_MAX_US = 36_500 * DAY_US
 
 
 class InvalidPolicy(ValueError):
-    """The message has the reason and the next step."""
+    """A policy is not valid. The message gives the reason and the next step."""
 
 
 def default_of(record: TopicRecord) -> Policy:
@@ -65,14 +69,18 @@ def default_of(record: TopicRecord) -> Policy:
 
 
 def resolved(policies: Mapping[str, Policy], default: Policy = DEFAULT) -> tuple[Policy, dict[str, str]]:
-    """What applies, and where the value of each field comes from. `policies`: by scope, the narrowest first."""
+    """Returns the effective policy and the scope that supplied each field.
+
+    Args:
+        policies: The policies by scope, narrowest first.
+    """
     scopes = {**policies, "default": default}
     sources = {name: next(s for s, policy in scopes.items() if _has(policy, name)) for name in FIELDS}
     return _with(_UNSET, {name: _value(scopes[source], name) for name, source in sources.items()}), sources
 
 
 def policy_of(record: TopicRecord, policies: Mapping[str, Policy]) -> Policy:
-    """What applies to the topic. `policies`: those of namespaces by name, and that of the cluster as ""."""
+    """Returns the topic's effective policy. `policies` is keyed by namespace, with "" for the cluster."""
     wider = (policies.get(record.topic.rpartition("/")[0]), policies.get(""))
     if record.policy == _UNSET and wider == (None, None):
         return default_of(record)
@@ -88,7 +96,7 @@ def _applied(topic: Policy, namespace: Policy, cluster: Policy, default: Policy)
 
 
 def changed(policy: Policy, values: Policy, unset: Iterable[str]) -> Policy:
-    """The policy with these values, and without those of the fields `unset`. Raises InvalidPolicy."""
+    """Returns the policy with `values` applied and the fields in `unset` cleared. Raises InvalidPolicy."""
     unset = set(unset)
     if unknown := unset - FIELDS.keys():
         raise InvalidPolicy(f"a policy has no field {min(unknown)}: name one of {', '.join(FIELDS)}")
@@ -99,8 +107,12 @@ def changed(policy: Policy, values: Policy, unset: Iterable[str]) -> Policy:
 
 
 def check(applied: Policy, before: Policy = DEFAULT) -> None:
-    """Raises InvalidPolicy. `before`: what applied until now. A wider policy may have made its numbers of shards
-    contradict each other, and that must not prevent other changes."""
+    """Validates an effective policy. Raises InvalidPolicy.
+
+    Args:
+        before: The effective policy before the change. A namespace or cluster policy may already have made the minimum
+            and maximum shard counts contradict each other, and that must not block unrelated changes.
+    """
     scaling = applied.scaling
     numbers = scaling.min_shards, scaling.max_shards
     if scaling.max_shards > OPEN_SHARDS_MAX:
@@ -118,20 +130,20 @@ def check(applied: Policy, before: Policy = DEFAULT) -> None:
 
 
 def is_automatic(applied: ScalingPolicy, record: TopicRecord) -> bool:
-    """Whether brokers split and merge the topic's shards by themselves. Those of a topic with partitions never do."""
+    """Returns whether brokers split and merge the topic's shards automatically. False for a partitioned topic."""
     if record.partitions:
         return False
     return applied.auto is AutoScaling.ON or (applied.auto is AutoScaling.BY_USE and record.by_use)
 
 
 def rules_of(record: TopicRecord, policies: Mapping[str, Policy]) -> RetentionRules:
-    """What the topic's shards keep. `policies`: as in `policy_of`."""
+    """Returns the retention rules for the topic's shards. `policies` is the same as in `policy_of`."""
     return retention_rules(policy_of(record, policies), record.exact_retention)
 
 
 @lru_cache(CACHED_MAX)
 def retention_rules(applied: Policy, exact_retention: bool = False) -> RetentionRules:
-    """As the log of a shard needs them. Without any, this is DEFAULT_RULES itself."""
+    """Converts a policy to the retention rules used by a shard's log. Returns DEFAULT_RULES itself if none is set."""
     keeping = applied.keeping
     rules = RetentionRules(
         retention_us=keeping.retention_us or 0,

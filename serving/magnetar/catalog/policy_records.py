@@ -14,9 +14,12 @@ from magnetar.metadata.store import Change, Delete, KeyValue, MetadataStore, Ope
 
 
 class PolicyRecords:
-    """A namespace is `tenant/namespace`; "" stands for the cluster. Every call reads the store.
+    """Reads and updates namespace and cluster policies. Every call reads the metadata store.
 
-    known   all policies by namespace, as a watch last saw them, if it calls `listed` and `changed`
+    A namespace is written as `tenant/namespace`, and "" stands for the cluster.
+
+    Attributes:
+        known: All policies by namespace, as last seen by a watch that calls `listed` and `changed`.
     """
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
@@ -25,7 +28,7 @@ class PolicyRecords:
         self.known: Mapping[str, Policy] = {}
 
     async def read(self, namespace: str) -> Policy:
-        """Raises MetadataUnavailable."""
+        """Returns the namespace's policy, or an empty policy if there is none. Raises MetadataUnavailable."""
         found = await self._store.get(self._keyspace.policy(namespace))
         return Policy() if found is None else decode_policy(found.value)
 
@@ -42,7 +45,7 @@ class PolicyRecords:
         self.known = self._decoded(found)
 
     def changed(self, changes: Sequence[Change]) -> None:
-        """Several may be of one policy, in their order."""
+        """Applies changes from the watch in order. Several changes may concern the same policy."""
         known = dict(self.known)
         for change in changes:
             known.pop(self._name(change.key), None)
@@ -57,7 +60,10 @@ class PolicyRecords:
         return "/".join(str(part) for part in self._keyspace.parse(key)[1])
 
     async def change(self, namespace: str, change: Callable[[Policy], Policy]) -> None:
-        """Durable on return. Raises what `change` raises, Refused, MetadataUnavailable."""
+        """Updates a policy by applying `change` to it. The update is durable on return.
+
+        Raises RpcError, MetadataUnavailable, or any exception raised by `change`.
+        """
         key = self._keyspace.policy(namespace)
         for _ in range(CAS_ATTEMPTS):
             found = await self._store.get(key)

@@ -14,7 +14,7 @@ from magnetar.metadata.store import MetadataStore, Put, absent, unchanged
 
 
 class RegisteredProducer(NamedTuple):
-    """The newest epoch of a producer's name. `taken`: it was registered by this request."""
+    """The newest epoch of a producer name. `taken` is true if this request registered that epoch."""
 
     producer_id: bytes
     epoch: int
@@ -28,14 +28,19 @@ class ProducerNames:
         self._topics = topics
 
     async def register(self, topic: str, name: str, newest_known: int | None = None) -> RegisteredProducer:
-        """Registers the next epoch of a name. Older connections are refused wherever this one opens.
+        """Registers the next epoch of a producer name.
 
-        The first epoch follows from the time at which the topic was created. So it is above those of a deleted topic
-        with this name: its producers may still run, and would count as this connection. It grows with the layout's
-        epoch, which a restore from a backup raises: shards know the epochs of names that the backup lacks.
+        Every shard on which the new connection opens then rejects older connections.
 
-        newest_known   register only if this is the newest epoch. A request may arrive long after its client has sent it
-                       again, or another client has registered the name; it must not take the name from that client
+        The first epoch is derived from the topic's creation time, so it is higher than the epochs of a deleted topic
+        with the same name. Producers of that topic may still be running and would otherwise be mistaken for this
+        connection. The first epoch also grows with the layout epoch, which a restore from backup raises, because shards
+        know the epochs of names that are missing from the backup.
+
+        Args:
+            newest_known: Register only if this is still the newest epoch. A request may arrive long after its client
+                has retried it, or after another client has registered the name. Such a request must not take the name
+                from that client.
         """
         key = self._keyspace.producer(topic, name)
         producer_id = named_producer_id(topic, name)
@@ -49,7 +54,8 @@ class ProducerNames:
             record = ProducerRecord(producer_id, newest + 1 if newest else first)
             is_unchanged = absent(key) if found is None else unchanged(key, found.mod_revision)
             compares = [self._topics.is_unchanged(stored), is_unchanged]
-            # If the outcome is unknown the error is passed on: the epoch may be registered, and is then never used.
+            # If the outcome is unknown, the error propagates. The epoch may have been registered, but is then never
+            # used.
             if (await self._store.txn(compares, [Put(key, encode_producer(record))])).succeeded:
                 return RegisteredProducer(producer_id, record.epoch, taken=True)
         raise too_many_changes("producer", name)

@@ -19,7 +19,8 @@ from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2
 
 FIRST_EPOCH = 1
-"""The epoch of a topic that was never cut. Records of its subscriptions leave it out, as older versions do."""
+"""The layout epoch of a topic that was never resharded. Its subscription records omit the epoch, as older versions do.
+"""
 
 
 class SubscriptionRecords:
@@ -39,10 +40,12 @@ class SubscriptionRecords:
     async def current(
         self, topic: str, name: str, reported: SubscriptionRecord | None = None
     ) -> SubscriptionRecord | None:
-        """As `get`, but never stale: a change is reported once, and a shard that missed it would skip messages.
+        """Like `get`, but never returns a stale record.
 
-        A transaction that writes confirms the read, unless it shows the record that a watch has `reported`.
-        Raises MetadataUnavailable, and Refused if reads stay stale.
+        A change is reported only once, and a shard that missed it would skip messages. The read is therefore confirmed
+        with a write transaction, unless it returns the record that a watch has already `reported`.
+
+        Raises MetadataUnavailable, or RpcError if reads remain stale.
         """
         key = self._keyspace.subscription(topic, name)
         for _ in range(CAS_ATTEMPTS):
@@ -56,7 +59,7 @@ class SubscriptionRecords:
         raise too_many_changes("subscription", name)
 
     async def revision(self) -> int:
-        """The present revision of the store, for `all`. Raises MetadataUnavailable."""
+        """Returns the store's current revision, for use with `all`. Raises MetadataUnavailable."""
         return (await compare_with_present(self._store, self._keyspace)).revision
 
     async def _holds(self, *compares: Compare) -> bool:
@@ -68,10 +71,12 @@ class SubscriptionRecords:
         return 0 if found is None else found.create_revision
 
     async def is_deleted(self, topic: str, name: str, subscription_id: int) -> bool:
-        """Whether the subscription of this id has no record, while its topic has one. Ask this before anything is
-        deleted for it: if the topic is gone, too, the metadata may be restored from a backup.
+        """Returns whether the subscription with this ID has no record while its topic still has one.
 
-        Raises MetadataUnavailable, and Refused if reads stay stale.
+        Call this before deleting any of the subscription's data. If the topic's record is missing too, the metadata may
+        yet be restored from a backup.
+
+        Raises MetadataUnavailable, or RpcError if reads remain stale.
         """
         key = self._keyspace.subscription(topic, name)
         for _ in range(CAS_ATTEMPTS):
@@ -87,12 +92,15 @@ class SubscriptionRecords:
         raise too_many_changes("subscription", name)
 
     async def all(self, topic: str, at_least: int = 0) -> list[SubscriptionRecord]:
-        """Those of the topic, by name, as of the revision `at_least` or later. Raises MetadataUnavailable."""
+        """Returns the topic's subscriptions in name order, as of revision `at_least` or later.
+
+        Raises MetadataUnavailable.
+        """
         found = listing.items(self._store, self._keyspace.subscriptions_prefix(topic), at_least=at_least)
         return [decode_subscription(item.value) async for item in found]
 
     async def check_free(self, topic: str) -> None:
-        """Raises Refused for a schedule, which has one subscription, of its own."""
+        """Raises RpcError if the topic is a schedule topic, which allows only its own built-in subscription."""
         stored = await self._topics.get(topic)
         if stored is not None and stored.record.purpose is TopicPurpose.SCHEDULE:
             raise operation_refused(
@@ -103,9 +111,12 @@ class SubscriptionRecords:
     async def create(
         self, topic: str, name: str, kind: SubscriptionType, start: StartPosition, mark: bytes = b""
     ) -> SubscriptionRecord:
-        """Durable on return. Finds the subscription if it was created with this mark before; empty = none.
+        """Creates a subscription. The record is durable on return.
 
-        Raises Refused(ALREADY_EXISTS or TOPIC_NOT_FOUND), and as `check_free`.
+        If the subscription was already created with the same `mark`, returns the existing record. An empty mark matches
+        nothing.
+
+        Raises RpcError(ALREADY_EXISTS or TOPIC_NOT_FOUND) and the errors of `check_free`.
         """
         await self.check_free(topic)
         key = self._keyspace.subscription(topic, name)
@@ -121,7 +132,7 @@ class SubscriptionRecords:
                 if (await self._store.txn(compares, [Put(key, encode_subscription(record))])).succeeded:
                     return record
             except MetadataUnavailable:
-                pass  # The id is used once: a record with it is ours.
+                pass  # IDs are never reused, so a record with this ID was written by this call.
             found = await self.get(topic, name)
             if found is not None and (found.subscription_id == number or mark in found.seek_marks):
                 return found
@@ -132,10 +143,12 @@ class SubscriptionRecords:
     async def open(
         self, topic: str, name: str, kind: SubscriptionType, start: StartPosition | None
     ) -> SubscriptionRecord:
-        """The record for a consumer that opens the subscription with this type; created if a start is given.
+        """Returns the record for a consumer that opens the subscription with the given type.
 
-        A subscription without a type gets this one; UNDECIDED accepts any type. Raises Refused(CONSUMER_BUSY) for
-        another type, and as `check_free`.
+        A missing subscription is created if `start` is given. A subscription without a type gets this type, and a
+        `kind` of UNDECIDED accepts any type.
+
+        Raises RpcError(CONSUMER_BUSY) if the subscription has a different type, and the errors of `check_free`.
         """
         await self.check_free(topic)
         key = self._keyspace.subscription(topic, name)
@@ -162,10 +175,12 @@ class SubscriptionRecords:
         raise too_many_changes("subscription", name)
 
     async def seek(self, topic: str, name: str, start: StartPosition, mark: bytes) -> SubscriptionRecord:
-        """Moves the subscription to this position, in all shards: each applies the record that is returned.
+        """Moves the subscription to a position in all shards. Each shard applies the returned record.
 
-        Durable on return. A seek with this mark that was made before is not repeated: newer ones count.
-        Raises Refused(SUBSCRIPTION_NOT_FOUND or TOPIC_NOT_FOUND), as `check_free`, MetadataUnavailable.
+        The record is durable on return. A seek that was already made with this mark is not repeated, so newer seeks
+        stay in effect.
+
+        Raises RpcError(SUBSCRIPTION_NOT_FOUND or TOPIC_NOT_FOUND), MetadataUnavailable and the errors of `check_free`.
         """
         await self.check_free(topic)
         key = self._keyspace.subscription(topic, name)
@@ -184,7 +199,10 @@ class SubscriptionRecords:
         raise too_many_changes("subscription", name)
 
     async def replace(self, record: SubscriptionRecord, after: SubscriptionRecord | None) -> bool:
-        """Changes the record; None deletes the subscription. Does nothing and returns False if it has another one."""
+        """Replaces `record` with `after`, or deletes the subscription if `after` is None.
+
+        Does nothing and returns False if the stored record differs from `record`.
+        """
         key = self._keyspace.subscription(record.topic, record.name)
         found = await self._store.get(key)
         if found is None or decode_subscription(found.value) != record:
@@ -193,9 +211,9 @@ class SubscriptionRecords:
         return (await self._store.txn([unchanged(key, found.mod_revision)], [change])).succeeded
 
     async def delete(self, topic: str, name: str) -> SubscriptionRecord:
-        """Deletes the record; the brokers of the topic's shards then drop its cursors. Returns the deleted record.
+        """Deletes and returns the record. The owners of the topic's shards then drop the subscription's cursors.
 
-        Raises Refused(SUBSCRIPTION_NOT_FOUND), and as `check_free`.
+        Raises RpcError(SUBSCRIPTION_NOT_FOUND) and the errors of `check_free`.
         """
         await self.check_free(topic)
         key = self._keyspace.subscription(topic, name)
@@ -211,7 +229,7 @@ class SubscriptionRecords:
                 left = await self.get(topic, name)
                 if left is not None and left.subscription_id == record.subscription_id:
                     raise
-                return record  # The caller would try again, and find no such subscription.
+                return record  # The delete took effect. A retry by the caller would find no such subscription.
         raise too_many_changes("subscription", name)
 
 

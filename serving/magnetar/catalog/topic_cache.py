@@ -1,4 +1,4 @@
-"""Records of topics, cached while a watch keeps them current. That a topic does not exist is never cached."""
+"""A cache of topic records, kept current by a watch. The absence of a topic is never cached."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from magnetar.metadata.store import Compare, MetadataStore, unchanged
 CACHED_TOPICS_MAX = 100_000
 
 CAS_ATTEMPTS = 16
-"""How often a compare-and-set is tried again after another broker has changed the record."""
+"""Maximum number of compare-and-set attempts when other brokers keep changing the record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class _Read:
 
 
 class TopicCache:
-    """The watch's events go to `changed` and `missed_changes`."""
+    """Caches topic records. The watch reports its events by calling `changed` and `missed_changes`."""
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
         self._store = store
@@ -40,7 +40,8 @@ class TopicCache:
         self._reads: dict[str, set[_Read]] = {}
 
     async def get(self, topic: str) -> StoredTopic | None:
-        """The record, as old as the watch at most; None if the topic does not exist."""
+        """Returns the record, which lags the store by no more than the watch does, or None if there is no such
+        topic."""
         stored = self._topics.get(topic)
         if stored is None:
             return await self.read(topic)
@@ -52,7 +53,10 @@ class TopicCache:
         return self._topics.get(topic)
 
     async def read(self, topic: str) -> StoredTopic | None:
-        """The record in the store. It is cached unless the watch has seen a change meanwhile: the read may be older."""
+        """Reads the record from the store.
+
+        The result is not cached if the watch saw a change during the read, because the result may predate that change.
+        """
         read = _Read()
         reads = self._reads.setdefault(topic, set())
         reads.add(read)
@@ -67,7 +71,7 @@ class TopicCache:
             return None
         stored, known = StoredTopic(decode_topic(found.value), found.mod_revision), self._topics.get(topic)
         if known is not None and known.mod_revision > stored.mod_revision:
-            return known  # The read shows the past.
+            return known  # The read was stale.
         if not read.outdated:
             self._topics[topic] = stored
             self._topics.move_to_end(topic)
@@ -76,22 +80,22 @@ class TopicCache:
         return stored
 
     async def read_usable(self, topic: str) -> StoredTopic:
-        """As `read`. Raises Refused(TOPIC_NOT_FOUND), also for a topic that is being deleted."""
+        """Like `read`, but raises RpcError(TOPIC_NOT_FOUND) if the topic does not exist or is being deleted."""
         return usable(topic, await self.read(topic))
 
     def is_unchanged(self, stored: StoredTopic) -> Compare:
-        """For a transaction that is valid only while the topic has this record."""
+        """Returns a transaction condition that holds only while the topic still has this record."""
         return unchanged(self._keyspace.topic(stored.record.topic), stored.mod_revision)
 
     async def is_current(self, stored: StoredTopic) -> bool:
-        """Whether the topic still has this record. Unlike a read, the answer is never stale."""
+        """Returns whether the topic still has this record. Unlike a read, the result is never stale."""
         return (await compare_with_present(self._store, self._keyspace, self.is_unchanged(stored))).succeeded
 
     def forget(self, topic: str) -> None:
         self._topics.pop(topic, None)
 
     def changed(self, topic: str, record: TopicRecord | None, revision: int) -> None:
-        """The watch has seen this change (None = deleted). A record that is not cached is not added."""
+        """Applies a change seen by the watch. A `record` of None means deleted. Uncached topics are not added."""
         for read in self._reads.get(topic, ()):
             read.outdated = True
         cached = self._topics.get(topic)
@@ -103,7 +107,7 @@ class TopicCache:
             self._topics[topic] = StoredTopic(record, revision)
 
     def missed_changes(self) -> None:
-        """The watch may have missed changes: nothing that was read before can be trusted."""
+        """Invalidates the cache and all reads in progress, because the watch may have missed changes."""
         self._topics.clear()
         for reads in self._reads.values():
             for read in reads:
@@ -111,7 +115,7 @@ class TopicCache:
 
 
 def usable(topic: str, stored: StoredTopic | None) -> StoredTopic:
-    """Raises Refused(TOPIC_NOT_FOUND) if the topic does not exist or is being deleted."""
+    """Returns `stored`, or raises RpcError(TOPIC_NOT_FOUND) if the topic does not exist or is being deleted."""
     if stored is None:
         raise topic_not_found(topic)
     if stored.record.deleting:

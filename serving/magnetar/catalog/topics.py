@@ -1,7 +1,7 @@
-"""Topics in the metadata store: created, listed and deleted by compare-and-set, and watched.
+"""Creates, lists, watches and deletes topics in the metadata store. Changes use compare-and-set.
 
-A topic and its shards are created in one transaction. While a topic is marked as being deleted nothing of it is served,
-and no subscription or producer can be added: those transactions compare the topic's record.
+A topic and its shards are created in one transaction. While a topic is marked as being deleted, no part of it is
+served. No subscription or producer can be added either, because those transactions compare the topic's record.
 """
 
 from __future__ import annotations
@@ -66,17 +66,20 @@ from magnetar.wire.names import check_name, schedule_of
 PAGE_KEYS = 1_000
 
 SHARDS_COMPARED = COMPARES_MAX - 2
-"""In one transaction, beside the records of the topic and its schedule."""
+"""Number of shard keys compared in one transaction, in addition to the records of the topic and its schedule topic."""
 
 
 class TopicCatalog:
-    """`on_topic` and `on_subscription` are called with each change that the watches see; None = deleted.
+    """A broker's access to topics and their related records in the metadata store.
 
-    `on_stored` is called as `on_topic`, and with the revision at which the record was created.
-    `on_policy` is called when a topic has changed, with its shards and what they keep, and when a wider policy has,
-    with None.
-    `on_gap` is called when changes may have been missed. `ask_owner` asks the owner of a sealed shard how far a
-    subscription is there; the broker sets it.
+    Attributes:
+        on_topic: Called with each topic change that the watch sees. A record of None means deleted.
+        on_subscription: Called with each subscription change that the watch sees. A record of None means deleted.
+        on_stored: Called like `on_topic`, and also given the revision at which the record was created.
+        on_policy: Called with a topic's shards and retention rules when the topic changes, and with None when a
+            namespace or cluster policy changes.
+        on_gap: Called when changes may have been missed.
+        ask_owner: Asks the owner of a sealed shard for a subscription's progress in that shard. Set by the broker.
     """
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace, ids: IdBlocks, now_us: Callable[[], int]) -> None:
@@ -121,61 +124,63 @@ class TopicCatalog:
     # --- reading and creating ---
 
     async def get(self, topic: str) -> TopicRecord:
-        """The topic's record, as old as the watch at most. Raises Refused(TOPIC_NOT_FOUND)."""
+        """Returns the topic's record, no staler than the watch. Raises RpcError(TOPIC_NOT_FOUND)."""
         return usable(topic, await self._cache.get(topic)).record
 
     async def read(self, topic: str) -> StoredTopic:
-        """The record in the store, for a transaction that compares it. Raises Refused(TOPIC_NOT_FOUND)."""
+        """Reads the record from the store, for a transaction that compares it. Raises RpcError(TOPIC_NOT_FOUND)."""
         return await self._cache.read_usable(topic)
 
     async def find(self, topic: str) -> StoredTopic | None:
-        """The record in the store, also of a topic that is being deleted; None if there is none."""
+        """Reads the record from the store, even if the topic is being deleted. Returns None if there is no record."""
         return await self._cache.read(topic)
 
     def written(self, stored: StoredTopic) -> None:
-        """This broker has changed the topic: nothing here waits for the watch to show it."""
+        """Applies a change that this broker made to the cache and the listeners, without waiting for the watch."""
         topic = stored.record.topic
         self._cache.changed(topic, stored.record, stored.mod_revision)
         for callback in self.on_topic:
             callback(topic, stored.record)
 
     async def keeping(self, topic: str) -> RetentionRules:
-        """What the topic's shards keep, as old as the watches at most. Raises as `get`."""
+        """Returns the retention rules of the topic's shards, no staler than the watches. Raises as `get` does."""
         return rules_of(await self.get(topic), self.policies.known)
 
     def known_retention(self, topic: str) -> RetentionRules | None:
-        """As `keeping`, without asking the metadata store; None: the topic's record is not cached."""
+        """Like `keeping`, but does not query the metadata store. Returns None if the topic's record is not cached."""
         stored = self._cache.known(topic)
         return None if stored is None else rules_of(stored.record, self.policies.known)
 
     def known_layout(self, topic: str) -> TopicRecord | None:
-        """The topic's record if it is cached: without asking the metadata store."""
+        """Returns the topic's record if it is cached, without querying the metadata store."""
         stored = self._cache.known(topic)
         return None if stored is None else stored.record
 
     async def layout_with(self, topic: str, shard_id: int) -> TopicRecord:
-        """As `get`, but reads the record again if it lacks this shard: it may be older than the cut that created it."""
+        """Like `get`, but rereads a record that lacks this shard, since it may predate the reshard that created it."""
         record = await self.get(topic)
         return record if shard_of(record, shard_id) is not None else (await self._cache.read_usable(topic)).record
 
     async def layout_since(self, topic: str, layout_epoch: int) -> TopicRecord:
-        """As `get`, but not older than this layout."""
+        """Like `get`, but rereads the record if it is older than the given layout epoch."""
         record = await self.get(topic)
         return record if record.layout_epoch >= layout_epoch else (await self._cache.read_usable(topic)).record
 
     async def is_current(self, record: TopicRecord) -> bool:
-        """Whether the topic still has this layout. Never stale. Raises as `get`."""
+        """Returns whether the topic still has this layout. The result is never stale. Raises as `get` does."""
         stored = await self._cache.read_usable(record.topic)
         return stored.record.layout_epoch == record.layout_epoch and await self._cache.is_current(stored)
 
     async def get_or_create(
         self, topic: str, role: Role | None = None, *, may_change: Callable[[], bool] = lambda: True
     ) -> TopicRecord:
-        """The topic's record; a new topic has one shard.
+        """Returns the topic's record, creating the topic with one shard if it does not exist.
 
-        With a role, an existing topic without it is refused; but an ordinary one can get dead letters, if the caller
-        `may_change` it: that changes what it keeps. A new one is refused while the cluster's level does not allow it.
-        Raises Refused.
+        If `role` is given, an existing topic without that role is rejected. The exception is that an ordinary topic can
+        become a dead letter topic if `may_change` returns true; the caller needs that permission because the topic's
+        retention changes. A new topic with a role is rejected while the cluster's feature level does not allow it.
+
+        Raises RpcError.
         """
         if role is not None and (problem := companion_topics.invalid(topic, role)):
             raise invalid_argument(problem)
@@ -202,7 +207,7 @@ class TopicCatalog:
         raise too_many_changes("topic", topic)
 
     async def _use_for_dead_letters(self, topic: str, role: Role) -> None:
-        """Changes nothing if another broker has changed the topic meanwhile."""
+        """Converts the topic to a dead letter topic, unless another broker changes the topic concurrently."""
         if obstacle := await feature_blocker(self._store, self._keyspace, DELIVERY):
             raise operation_refused(f"{obstacle} topic=`{topic}`")
         stored = await self._cache.read_usable(topic)
@@ -214,7 +219,10 @@ class TopicCatalog:
                 self._cache.changed(topic, after, result.revision)
 
     async def _create_by_use(self, topic: str, role: Role | None) -> StoredTopic | None:
-        """None if another broker has created the topic meanwhile, or the source of a schedule was changed."""
+        """Creates a topic on first use.
+
+        Returns None if another broker created the topic first, or if the source of a schedule topic changed.
+        """
         if role is None:
             return await self._try_create(topic, 1, by_use=True)
         if obstacle := await feature_blocker(self._store, self._keyspace, DELIVERY):
@@ -222,14 +230,17 @@ class TopicCatalog:
         if role.purpose is not TopicPurpose.SCHEDULE:
             return await self._try_create(topic, 1, by_use=True, role=role)
         source = await self._cache.read_usable(role.source)
-        # While the source is the same it is not being deleted: its deletion takes its schedule along.
+        # An unchanged source is not being deleted. This matters because deleting it also deletes its schedule topic.
         still = self._cache.is_unchanged(source)
         return await self._try_create(
             topic, companion_topics.schedule_shards(source.record), role=role, compares=[still]
         )
 
     async def get_or_create_internal(self, topic: str, shards: int) -> TopicRecord:
-        """A topic of `internal_topics.py`. Raises Refused if the cluster's level does not allow it."""
+        """Returns or creates an internal topic (see `internal_topics.py`).
+
+        Raises RpcError if the cluster's feature level does not allow the topic.
+        """
         for _ in range(CAS_ATTEMPTS):
             stored = await self._cache.get(topic)
             if stored is None:
@@ -240,9 +251,9 @@ class TopicCatalog:
         raise too_many_changes("topic", topic)
 
     async def create(self, topic: str, shards: int, partitions: Partitions | None = None) -> TopicRecord:
-        """A new topic with this number of equal shards; `partitions`: each is a partition for Kafka clients.
+        """Creates a topic with the given number of equal shards. With `partitions`, each shard is a Kafka partition.
 
-        Raises Refused(ALREADY_EXISTS, INVALID_ARGUMENT or, for partitions, REFUSED).
+        Raises RpcError with ALREADY_EXISTS, INVALID_ARGUMENT or, for partitions, REFUSED.
         """
         await self.check_creatable(topic, shards, partitions)
         created = await self._try_create(topic, shards, partitions=partitions)
@@ -251,7 +262,7 @@ class TopicCatalog:
         return created.record
 
     async def check_creatable(self, topic: str, shards: int, partitions: Partitions | None = None) -> None:
-        """Raises the same as `create`."""
+        """Raises the errors that `create` would raise, without creating the topic."""
         if not 1 <= shards <= SHARDS_MAX:
             raise invalid_argument(f"a new topic must have 1 to {SHARDS_MAX} shards shards=`{shards}`")
         if await self._cache.read(topic) is not None:
@@ -260,14 +271,21 @@ class TopicCatalog:
             await self.check_kafka_allowed(topic)
 
     async def check_kafka_allowed(self, topic: str) -> None:
-        """Older brokers would split the shards, and forget settings. Raises Refused(REFUSED), MetadataUnavailable."""
+        """Checks that the cluster's feature level allows topics with partitions.
+
+        Older brokers would split the shards and lose the settings. Raises RpcError(REFUSED) or MetadataUnavailable.
+        """
         if obstacle := await feature_blocker(self._store, self._keyspace, KAFKA):
             raise operation_refused(f"no topic can have partitions yet: {obstacle} topic=`{topic}`")
 
     async def with_partitions(self, topic: str) -> TopicRecord:
-        """The topic's record when a Kafka client uses it: it has partitions from then on. Durable on return.
+        """Returns the topic's record for a Kafka client, first giving the topic partitions if it has none.
 
-        Raises Refused(TOPIC_NOT_FOUND, or REFUSED with the reason and the next step), MetadataUnavailable.
+        The change is permanent, and durable on return.
+
+        Raises:
+            RpcError: TOPIC_NOT_FOUND, or REFUSED with the reason and the next step.
+            MetadataUnavailable: The metadata store did not respond.
         """
         record = await self.get(topic)
         if record.purpose is TopicPurpose.SCHEDULE:
@@ -292,7 +310,7 @@ class TopicCatalog:
         partitions: Partitions | None = None,
         compares: Sequence[Compare] = (),
     ) -> StoredTopic | None:
-        """None if another broker has created the topic meanwhile."""
+        """Creates the topic and its shards. Returns None if another broker created the topic first."""
         shard_ids = [await self._ids.next_id(COUNTER_SHARD) for _ in range(shards)]
         record, shard_records = layout.new_topic(topic, shard_ids, self._now_us(), by_use=by_use)
         if role is not None:
@@ -315,7 +333,8 @@ class TopicCatalog:
         try:
             result = await self._store.txn(compares, operations)
         except MetadataUnavailable:
-            # Shard ids are used once: a record with these ids is ours. If it is absent it may still appear.
+            # Shard IDs are never reused, so a record with these IDs was written by this call. If the record is absent,
+            # it may still appear later.
             stored = await self._cache.read(topic)
             if stored is None:
                 raise
@@ -328,9 +347,11 @@ class TopicCatalog:
         return Put(self._keyspace.subscription(topic, name), encode_subscription(record))
 
     async def chosen(self, topic: str) -> TopicRecord:
-        """A person has chosen the number of shards of a topic that appeared by use. Durable on return.
+        """Records that a user has chosen the shard count of an automatically created topic. Durable on return.
 
-        Raises Refused(ALREADY_EXISTS) if that was so before, TOPIC_NOT_FOUND; MetadataUnavailable.
+        Raises:
+            RpcError: ALREADY_EXISTS if the shard count had already been chosen, or TOPIC_NOT_FOUND.
+            MetadataUnavailable: The metadata store did not respond.
         """
 
         def choose(record: TopicRecord) -> TopicRecord:
@@ -341,11 +362,14 @@ class TopicCatalog:
         return (await self.change(topic, choose)).record
 
     async def change_policy(self, topic: str, change: Callable[[Policy], Policy]) -> None:
-        """As `change`."""
+        """Updates the topic's policy, with the same guarantees and errors as the `change` method."""
         await self.change(topic, lambda record: replace(record, policy=change(record.policy)))
 
     async def change(self, topic: str, change: Callable[[TopicRecord], TopicRecord]) -> StoredTopic:
-        """Durable on return. Raises what `change` raises, Refused(TOPIC_NOT_FOUND), MetadataUnavailable."""
+        """Updates the topic's record by applying `change` to it. The update is durable on return.
+
+        Raises RpcError(TOPIC_NOT_FOUND), MetadataUnavailable, or any exception raised by `change`.
+        """
         for _ in range(CAS_ATTEMPTS):
             stored = await self._cache.read_usable(topic)
             after = change(stored.record)
@@ -358,9 +382,9 @@ class TopicCatalog:
         raise too_many_changes("topic", topic)
 
     async def page(self, prefix: str, after: str, limit: int) -> tuple[list[str], bool]:
-        """At most `limit` names of topics after that one, and whether there are more; prefix as `tenant/namespace`.
+        """Returns up to `limit` topic names that follow `after`, and whether there are more.
 
-        Those of the brokers themselves are left out.
+        `prefix` has the form `tenant/namespace`. Internal topics are omitted.
         """
         key_prefix = self._keyspace.topics_prefix(*_namespace(prefix))
         names: list[str] = []
@@ -381,9 +405,9 @@ class TopicCatalog:
             yield decode_topic(item.value)
 
     async def beginning_with(self, start: str) -> AsyncIterator[tuple[TopicRecord, int]]:
-        """The records of topics whose full names begin so, and the revisions at which they were created.
+        """Yields the record and creation revision of each topic whose full name begins with `start`.
 
-        `start` has tenant and namespace. The listing is not older than the last change that was reported.
+        `start` must include the tenant and namespace. The listing is at least as recent as the last reported change.
         """
         tenant, namespace, name = start.split("/", 2)
         prefix = self._keyspace.topics_prefix(tenant, namespace) + name
@@ -393,9 +417,9 @@ class TopicCatalog:
     # --- deleting: mark the topic, delete its shards, then delete the rest ---
 
     async def mark_deleting(self, topic: str) -> TopicRecord:
-        """From now on nothing of the topic is served. Returns its record, also if the topic was marked before.
+        """Marks the topic as being deleted, after which no part of it is served.
 
-        Raises Refused(TOPIC_NOT_FOUND).
+        Returns the topic's record, even if the topic was already marked. Raises RpcError(TOPIC_NOT_FOUND).
         """
         for _ in range(CAS_ATTEMPTS):
             stored = await self._cache.read(topic)
@@ -408,9 +432,10 @@ class TopicCatalog:
         raise too_many_changes("topic", topic)
 
     async def mark_schedule(self, topic: str) -> TopicRecord | None:
-        """As `mark_deleting`, for the schedule of a topic that is marked itself.
+        """Like `mark_deleting`, but marks the schedule topic of a topic that is already marked.
 
-        None if there is none, or the deletion is over: then the name may belong to a new topic with a schedule.
+        Returns None if there is no schedule topic, or if the deletion has finished. In that case the name may belong to
+        a new topic with its own schedule topic.
         """
         for _ in range(CAS_ATTEMPTS):
             schedule = await self._cache.read(schedule_of(topic))
@@ -432,12 +457,14 @@ class TopicCatalog:
         return stored.record if stored is not None and stored.record.deleting else None
 
     async def finish_deleting(self, topic: str) -> None:
-        """Deletes subscriptions, producers and record of a marked topic.
+        """Deletes the subscriptions, the producer names and the record of a marked topic.
 
-        Raises Refused while it still has shards or a schedule: a read may have hidden that, or the topic's mark. A new
-        topic with this name would get the messages that wait there.
+        Deleted shards are first removed from the record in groups, because a topic may have more shards than one
+        transaction can compare.
 
-        Deleted shards leave the record first, some at a time: a topic may have more than one transaction can compare.
+        Raises:
+            RpcError: The topic still has shards or a schedule topic. A stale read may have hidden them, or the topic's
+                deletion mark. A new topic with the same name would receive the messages waiting in the schedule topic.
         """
         refused = 0
         while refused < CAS_ATTEMPTS:
@@ -462,7 +489,8 @@ class TopicCatalog:
                     )
                 revision = 0 if schedule is None else schedule.mod_revision
                 compares.append(unchanged(self._keyspace.topic(schedule_of(topic)), revision))
-                with suppress(MetadataUnavailable):  # It may have taken effect: the record is read again.
+                # The transaction may have taken effect, so the record is read again.
+                with suppress(MetadataUnavailable):
                     if (await self._store.txn(compares, self._last_deletions(topic))).succeeded:
                         self._cache.forget(topic)
                         return
@@ -525,7 +553,7 @@ async def _no_owner(topic: str, shard_id: int, _subscription: str, _consumer: st
 
 
 def _namespace(prefix: str) -> list[str]:
-    """The parts of `tenant` or `tenant/namespace`; none for an empty prefix."""
+    """Splits `tenant` or `tenant/namespace` into its parts. Returns an empty list for an empty prefix."""
     parts = [part for part in prefix.removesuffix("/").split("/") if prefix]
     if len(parts) > 2:
         raise invalid_argument(f"a prefix must be tenant or tenant/namespace prefix=`{prefix[:300]}`")
