@@ -1,1 +1,1 @@
-"""Grants and tokens: which principal may do what. Start with `grants.py`."""
+"""Authentication and authorization: tokens, and grants that say what each principal may do. Start with `grants.py`."""

@@ -1,6 +1,7 @@
-"""What a broker knows of grants, tokens and the access mode: it follows the metadata store, and decides from memory.
+"""A broker's view of grants, tokens and the access mode. It watches the metadata store and decides from memory.
 
-Without the store it goes on with what it has read. What cannot be read allows nothing.
+While the store is unavailable, the broker continues with the records that it has already read. A record that cannot be
+decoded grants no access.
 """
 
 from __future__ import annotations
@@ -40,12 +41,13 @@ from magnetar.node.rpc import RpcError, unavailable
 from magnetar.v1 import common_pb2
 
 SKEW_US = 30_000_000
-"""Clocks differ: a token counts for this long after its end."""
+"""Allowance for clock skew: a token is still accepted for this long after it expires."""
 APPLIED_S = 1.0
-"""How long a change waits until this broker applies it."""
+"""How long a request that changes access waits for this broker to apply the change."""
 LOOKUPS_PER_S = 20
-"""A token may be newer than what this broker has read: so many are looked up. Who invents tokens must not reach the
-metadata store with each of them."""
+"""Maximum number of unknown tokens looked up in the metadata store per second. Lookups are needed because a token may
+be newer than this broker's view. The limit keeps an attacker from causing a store read with every invented token.
+"""
 
 Record = GrantRecord | TokenRecord | AccessMode | None
 
@@ -56,8 +58,10 @@ log = structlog.get_logger("magnetar.access")
 
 
 class AccessView:
-    """`authorizer` is what the broker's servers ask. `mode`, grants and tokens are as old as the store's last
-    answer."""
+    """An in-memory copy of the access records, used to authenticate and authorize callers.
+
+    The broker's servers consult `authorizer`. `mode`, the grants and the tokens reflect the store's latest response.
+    """
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace, now_us: Callable[[], int], audit: AuditLog) -> None:
         self.anonymous_streams = 0
@@ -84,17 +88,17 @@ class AccessView:
             keyspace.cluster, self.authenticate, self.authorize, self._decided, self._administered
         )
         self.identity_provider: Authenticate | None = None
-        """For tokens that were not created here. Raises TokenProblem for one that is not valid."""
+        """Authenticates tokens that this cluster did not issue. Raises TokenProblem for an invalid token."""
 
     async def start(self) -> None:
-        """Returns when everything is read: before that no port may be open. Raises MetadataUnavailable."""
+        """Loads all access records. No port may be opened before this returns. Raises MetadataUnavailable."""
         await self._follower.start()
 
     async def close(self) -> None:
         await self._follower.close()
 
     async def watch_streams(self) -> None:
-        """Ends streams whose token has ended. Runs until it is cancelled."""
+        """Closes streams whose token has expired or been revoked. Runs until it is cancelled."""
         while True:
             await asyncio.sleep(STREAMS_CHECKED_S)
             streams = list(self.authorizer.streams)
@@ -104,7 +108,7 @@ class AccessView:
             self._audit.write_repeated()
 
     async def applied(self, revision: int) -> None:
-        """Returns when this broker applies the change of that revision, or after a moment."""
+        """Waits until this broker has applied the change with the given revision, for at most APPLIED_S."""
         try:
             async with asyncio.timeout(APPLIED_S):
                 while self._revision < revision:
@@ -117,11 +121,14 @@ class AccessView:
     def is_enforced(self) -> bool:
         return self.mode is AccessMode.ENFORCE
 
-    # --- what callers may do ---
+    # --- authorization ---
 
     def authorize(self, caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
-        """See `authorizer.Authorize`. Certificates count in every mode: no client without one ever came by their
-        port."""
+        """Implements `authorizer.Authorize`.
+
+        On the port for servers, certificates are enforced in every access mode, because clients without a certificate
+        have never used that port.
+        """
         if self.mode is not AccessMode.ENFORCE and caller.port is not PortKind.SERVERS:
             return None
         return self._enforced(caller, rule, resource)
@@ -140,7 +147,10 @@ class AccessView:
             self._audit.administered(caller, request)
 
     def seen_namespace(self, caller: Caller) -> str:
-        """The `tenant/namespace`, or `tenant`, that has all topics which the caller may see; empty: look at all."""
+        """Returns the `tenant/namespace` or `tenant` that contains all topics visible to the caller.
+
+        An empty string means that all topics have to be checked.
+        """
         if not self.is_enforced or caller.port is PortKind.SERVERS:
             return ""
         return common_namespace(self.grants_of(caller.principal))
@@ -149,7 +159,7 @@ class AccessView:
         return self._grants.get(principal, ())
 
     def known_grants(self) -> list[tuple[str, GrantRecord]]:
-        """All, each with its key, in the order of the keys."""
+        """Returns all grants with their keys, in key order."""
         return sorted((key, record) for key, record in self._records.items() if isinstance(record, GrantRecord))
 
     def known_tokens(self) -> list[TokenRecord]:
@@ -160,10 +170,10 @@ class AccessView:
             return None
         return refusal(caller.principal, rule, resource)
 
-    # --- who calls ---
+    # --- authentication ---
 
     async def authenticate(self, token: str, caller: Caller) -> Caller:
-        """See `authorizer.Authenticate`. Until access is enforced, a caller with a bad token is one without."""
+        """Implements `authorizer.Authenticate`. Unless access is enforced, an invalid token is treated as no token."""
         try:
             return await self._identified(token, caller)
         except RpcError as refused:
@@ -191,21 +201,24 @@ class AccessView:
         return self.proven(token, caller)
 
     def proven(self, token: TokenRecord, caller: Caller) -> Caller:
-        """The caller, who has proved that he knows this token. Raises Refused(UNAUTHENTICATED) if it has expired."""
+        """Returns the authenticated caller, once the caller has proved knowledge of the token.
+
+        Raises RpcError(UNAUTHENTICATED) if the token has expired.
+        """
         if self._now_us() > token.expires_us + SKEW_US:
             raise _not_authenticated(EXPIRED)
         return replace(caller, principal=token.principal, token_id=token.token_id, ends_us=token.expires_us)
 
     def left_ms(self, caller: Caller) -> int:
-        """Until the caller's token ends, at least 1; 0: it does not end."""
+        """Returns the milliseconds until the caller's token expires (at least 1), or 0 if it never expires."""
         return max((caller.ends_us - self._now_us()) // 1_000, 1) if caller.ends_us else 0
 
     async def token(self, token_id: str) -> TokenRecord | None:
-        """None: there is none, or it was revoked. Raises Refused(UNAVAILABLE)."""
+        """Returns the token's record, or None if it does not exist or was revoked. Raises RpcError(UNAVAILABLE)."""
         return self._tokens.get(token_id) or await self._looked_up(token_id)
 
     async def _looked_up(self, token_id: str) -> TokenRecord | None:
-        """For a token that was created a moment ago, at another broker."""
+        """Looks up a token in the metadata store, in case it was just created through another broker."""
         if not (token_id.isascii() and token_id.isalnum()):
             return None
         self._count_lookup()
@@ -213,7 +226,7 @@ class AccessView:
             found = await self._store.get(self._keyspace.token(token_id))
         except MetadataError:
             raise unavailable("this token cannot be checked: the metadata store does not answer") from None
-        # What this broker has read contains all older ones, unless they were revoked: a read may be stale.
+        # The read may be stale. This broker's view already contains every older token that has not been revoked.
         if found is None or found.mod_revision <= self._revision:
             return self._tokens.get(token_id)
         self._records[found.key] = record = self._decoded(found)
@@ -222,7 +235,7 @@ class AccessView:
         return self._tokens.get(token_id)
 
     def _count_lookup(self) -> None:
-        """Raises Refused(UNAVAILABLE) when there are too many."""
+        """Counts a token lookup. Raises RpcError(UNAVAILABLE) if the rate limit is exceeded."""
         now_s = asyncio.get_running_loop().time()
         if now_s - self._lookups_since_s >= 1:
             self._lookups, self._lookups_since_s = 0, now_s
@@ -242,7 +255,10 @@ class AccessView:
                 stream.end("the token was revoked: use another one")
 
     def _check_streams(self, before: Mapping[str, Sequence[GrantRecord]], *, all_callers: bool) -> None:
-        """Ends what callers may not do since a change: those whose grants it has changed, or all."""
+        """Rechecks open streams after a change and closes whatever their callers are no longer permitted to use.
+
+        Only callers whose grants changed are checked, unless `all_callers` is set.
+        """
         streams = list(self.authorizer.streams)
         if self.mode is AccessMode.ENFORCE:
             self._end_unproven(streams)
@@ -255,7 +271,7 @@ class AccessView:
 
     def _listed(self, found: Sequence[tuple[str, Record]]) -> None:
         self._records = dict(found)
-        self._apply(self._follower.revision)  # Not that of the newest record: it may have been deleted.
+        self._apply(self._follower.revision)  # The newest record may have been deleted, so its revision is not used.
 
     def _changed(self, changes: Sequence[Change]) -> None:
         for change in changes:
@@ -266,7 +282,7 @@ class AccessView:
         self._apply(max(change.revision for change in changes))
 
     def _decoded(self, item: KeyValue) -> Record:
-        """What cannot be read allows nothing."""
+        """Decodes an access record. A record that cannot be decoded grants no access."""
         is_mode = item.key == self._keyspace.access_mode()
         try:
             if is_mode:

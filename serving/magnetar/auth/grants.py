@@ -1,6 +1,8 @@
-"""May this principal do that? Pure.
+"""Decides whether a principal may perform an action.
 
-Everything is denied that no grant allows. Grants only add up, so their order never matters.
+Anything that no grant allows is denied. Grants are purely additive, so their order never matters.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -22,9 +24,12 @@ _PRINCIPAL = re.compile(r"(user|token):.+")
 
 
 def allowing(grants: Iterable[GrantRecord], rule: Rule, resource: Resource | None) -> GrantRecord | None:
-    """The first grant that is enough. Without a resource, or without its topic, one for any topic is."""
+    """Returns the first grant that satisfies the rule, or None.
+
+    If there is no resource, or the resource has no topic, a grant for any topic is sufficient.
+    """
     sufficient = SUFFICIENT[rule]
-    # Messages of a schedule enter its topic later: who may use the one may use the other.
+    # Messages in a schedule topic later enter its source topic, so the same permissions apply to both.
     topic = "" if resource is None else resource.topic.removesuffix(SCHEDULE_SUFFIX)
     subscription = "" if resource is None else resource.subscription
     for grant in grants:
@@ -39,19 +44,19 @@ def allowing(grants: Iterable[GrantRecord], rule: Rule, resource: Resource | Non
 
 
 def topics_cover(pattern: str, topics: str) -> bool:
-    """Whether the pattern has all of these topics, which may be a pattern, too."""
+    """Returns whether the pattern matches all of `topics`, which may itself be a pattern."""
     return _compiled(pattern).fullmatch(topics) is not None
 
 
 @lru_cache(maxsize=10_000)
 def _compiled(pattern: str) -> re.Pattern[str]:
-    """A list of topics asks for each of them."""
+    """Compiles a topic pattern. The result is cached because listing topics checks the pattern once per topic."""
     parts = (re.escape(part.removesuffix("*")) + "[^/]*" * part.endswith("*") for part in pattern.split("/"))
     return re.compile("/".join(parts))
 
 
 def common_namespace(grants: Iterable[GrantRecord]) -> str:
-    """The `tenant/namespace`, or `tenant`, in which all their topics are; empty: there is none."""
+    """Returns the `tenant/namespace` or `tenant` that contains the topics of all grants, or "" if there is none."""
     namespaces = [grant.topics.split("/")[:2] for grant in grants]
     common = []
     for parts in zip(*namespaces, strict=True):
@@ -66,7 +71,10 @@ def part_covers(pattern: str, part: str) -> bool:
 
 
 def checked_topics(text: str) -> str:
-    """The topics of a grant: `topic`, `tenant/namespace/topic`, or with `*` at the end of parts. Raises InvalidName."""
+    """Validates and normalizes the topic pattern of a grant. Raises InvalidName.
+
+    The pattern is `topic` or `tenant/namespace/topic`, and each part may end in `*`.
+    """
     parts = text.split("/")
     if len(parts) == 1:
         parts = ["public", "default", *parts]
@@ -79,7 +87,7 @@ def checked_topics(text: str) -> str:
 
 
 def checked_subscriptions(text: str) -> str:
-    """Raises InvalidName."""
+    """Validates the subscription pattern of a grant. An empty pattern becomes `*`. Raises InvalidName."""
     if not _PART.fullmatch(text or "*"):
         raise InvalidName(
             "a grant's subscriptions are a name, which may end in *, or * alone: "
@@ -89,7 +97,7 @@ def checked_subscriptions(text: str) -> str:
 
 
 def checked_principal(text: str) -> str:
-    """Raises InvalidName."""
+    """Validates and returns the principal of a grant. Raises InvalidName."""
     is_principal = len(text) <= PRINCIPAL_CHARACTERS_MAX and text.isprintable() and _PRINCIPAL.fullmatch(text)
     if text != ANONYMOUS and not is_principal:
         raise InvalidName(
@@ -100,7 +108,7 @@ def checked_principal(text: str) -> str:
 
 
 def refusal(principal: str, rule: Rule, resource: Resource | None) -> str:
-    """Why a principal without a sufficient grant may not do this, and what to do."""
+    """Returns the error message for a principal without a sufficient grant, including how to get access."""
     where = f" topic=`{resource.topic}`" if resource is not None and resource.topic else ""
     if resource is not None and resource.subscription:
         where += f" subscription=`{resource.subscription}`"
@@ -108,7 +116,7 @@ def refusal(principal: str, rule: Rule, resource: Resource | None) -> str:
         return f"this needs a token: give one with --token-file, or token= of connect{where}"
     sufficient = SUFFICIENT[rule]
     least = min(sufficient, key=_ORDER.index)
-    # Which one of several the caller needs shows what he does next.
+    # If several actions would suffice, the right one depends on what the caller does next.
     action = "ACTIONS" if {Action.PRODUCE, Action.CONSUME} <= sufficient else least.value
     topics = resource.topic if resource is not None and resource.topic else "TOPIC"
     if least in OF_THE_CLUSTER:
@@ -120,13 +128,14 @@ def refusal(principal: str, rule: Rule, resource: Resource | None) -> str:
 
 
 def is_locked_out(operators: Iterable[str], brokers: Collection[BrokerRegistration]) -> bool:
-    """Whether no one could administer a cluster that enforces access, not even change that back.
+    """Returns whether enforcing access would leave no one able to administer the cluster or turn enforcement off.
 
-    operators   the principals that may do it by their grants, and still have a valid token
+    Args:
+        operators: The principals whose grants allow administration and that still have a valid token.
     """
     if any(broker.internal_address for broker in brokers):
-        return False  # There an operator's certificate counts.
-    has_tls = any(broker.tls_address for broker in brokers)  # Tokens count at no other port.
+        return False  # An operator's certificate is accepted on the internal port.
+    has_tls = any(broker.tls_address for broker in brokers)  # Tokens are accepted only on the TLS port.
     return not any(has_tls or operator == ANONYMOUS for operator in operators)
 
 

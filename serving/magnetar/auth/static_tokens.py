@@ -1,8 +1,8 @@
-"""Tokens that a cluster issues itself: `mgt_<id>_<secret>`.
+"""Tokens that the cluster itself issues, in the format `mgt_<id>_<secret>`.
 
-The secret has 256 random bits, so that one SHA-256 protects it: a slow hash before authentication would help those who
-flood a server. Kafka clients do not send a token but prove that they know it; the keys for that are computed once,
-because afterwards the secret is known to its owner only.
+The secret has 256 random bits, so a single SHA-256 hash protects it. A slow hash before authentication would only help
+attackers flood the server. Kafka clients do not send the token; they prove that they know it (SCRAM). The SCRAM keys
+are computed once, at creation, because afterwards only the token's owner knows the secret.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ PREFIX = "mgt_"
 ID_BYTES = 6
 SECRET_BYTES = 32
 SCRAM_ROUNDS = 4096
-"""The least that Kafka's clients accept. More would protect a chosen password, not a random one."""
+"""The minimum that Kafka clients accept. More rounds would help for a user-chosen password, but not for a random
+secret.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +35,7 @@ class PresentedToken:
 
 
 def presented(text: str) -> PresentedToken | None:
-    """None if it is not a token of this kind."""
+    """Parses a token. Returns None if the text is not in the format of a cluster-issued token."""
     if not text.startswith(PREFIX):
         return None
     token_id, _, secret = text.removeprefix(PREFIX).partition("_")
@@ -41,7 +43,7 @@ def presented(text: str) -> PresentedToken | None:
 
 
 def new_token(name: str, expires_us: int, created_by: str, created_us: int) -> tuple[str, TokenRecord]:
-    """The token itself, to be shown once, and what is stored of it."""
+    """Creates a token. Returns its text, which is shown only once, and the record to store."""
     token_id, secret = secrets.token_hex(ID_BYTES), secrets.token_urlsafe(SECRET_BYTES)
     text = f"{PREFIX}{token_id}_{secret}"
     return text, TokenRecord(
@@ -61,7 +63,7 @@ def _digest(secret: str) -> bytes:
 
 
 def _scram_keys(text: str, algorithm: str) -> ScramKeys:
-    """RFC 5802, section 3."""
+    """Derives the SCRAM keys as specified in RFC 5802, section 3."""
     salt = secrets.token_bytes(16)
     salted = hashlib.pbkdf2_hmac(algorithm, text.encode(), salt, SCRAM_ROUNDS)
     client_key = hmac.digest(salted, b"Client Key", algorithm)
