@@ -1,7 +1,7 @@
-"""How a broker connects to brokers, itself included: by TLS, if both sides have a port for it.
+"""Connections from a broker to other brokers and to itself, using TLS if both sides have a TLS port.
 
-Records and messages name brokers by their registered address. So servers get TLS one at a time: each call finds out
-which address the other broker has at the moment.
+Records and messages identify brokers by their registered address. Each call looks up the other broker's current
+address, so TLS can be enabled on one server at a time.
 """
 
 from __future__ import annotations
@@ -15,8 +15,13 @@ from magnetar.rpc.renewed_channel import RenewedChannel
 
 
 class BrokerLinks:
-    """tls    returns the newest certificate of this broker; None: it has no port for TLS between servers
-    here      the address by which this process reaches itself. The one that others use may not work from its own host
+    """Chooses the address and the channel type for calls to a broker.
+
+    Args:
+        tls: Returns this broker's newest certificate. None if it has no port for TLS between servers.
+
+    Attributes:
+        here: The address at which this process reaches itself. The advertised address may not work from its own host.
     """
 
     def __init__(self, view: ClusterView, own: Reachable, tls: Callable[[], ChannelTls] | None) -> None:
@@ -44,7 +49,10 @@ class BrokerLinks:
         return plain
 
     def _tls_at(self, address: str, newest: Callable[[], ChannelTls]) -> Callable[[], ChannelTls | None]:
-        """For each call: a broker that is not registered may come back, also with another kind of port there."""
+        """Returns a function that decides on each call whether to use TLS.
+
+        A broker that is not registered may come back with a different kind of port at the same address.
+        """
         is_encrypted = False
 
         def tls() -> ChannelTls | None:

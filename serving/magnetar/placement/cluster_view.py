@@ -1,4 +1,4 @@
-"""The cluster as a broker's watches show it: living brokers, drained brokers, the owner of each shard. Hints only."""
+"""A broker's watch-based view of the cluster: live brokers, drained brokers and shard owners. It is only a hint."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ from magnetar.node.authorization import PortKind
 
 
 class Reachable(Protocol):
-    """The addresses of a broker. `address` is in its records, and is that of its first port; an empty one: there is no
-    such port."""
+    """The addresses of a broker.
+
+    `address` is the address of the broker's first port, and is the one stored in its records. An empty address means
+    that the broker has no such port.
+    """
 
     @property
     def address(self) -> str: ...
@@ -29,7 +32,7 @@ class Reachable(Protocol):
 
 
 def address_at(broker: Reachable, port: PortKind) -> str:
-    """The address for those who come by this kind of port; empty if there is none."""
+    """Returns the address to give to callers that connected through this kind of port, or "" if there is none."""
     if port is PortKind.CLIENTS:
         return broker.tls_address
     if port is PortKind.SERVERS:
@@ -39,15 +42,17 @@ def address_at(broker: Reachable, port: PortKind) -> str:
 
 
 def is_at(broker: Reachable, address: str) -> bool:
-    """Whether one of its ports has this address."""
+    """Returns whether one of the broker's ports has this address."""
     return address != "" and address in (broker.address, broker.tls_address, broker.internal_address)
 
 
 @dataclass(frozen=True, slots=True)
 class LiveBroker:
-    """`leaving`: it is stopping, and accepts no more shards.
+    """A broker that has a live session.
 
-    kafka_address   for Kafka clients, which know the broker by `kafka_node`; empty: it has none
+    Attributes:
+        leaving: Whether the broker is stopping and accepts no more shards.
+        kafka_address: The address for Kafka clients, which identify the broker by `kafka_node`. Empty if there is none.
     """
 
     owner: Owner
@@ -61,7 +66,11 @@ class LiveBroker:
 
 
 class ClusterView:
-    """`on_owner_change` is called with shards that may have another owner, or whose owner's session ended or began."""
+    """Tracks brokers, drains and shard owners through metadata watches.
+
+    Callbacks registered with `on_owner_change` receive the shards whose owner may have changed, or whose owner's
+    session has ended or begun.
+    """
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
@@ -88,14 +97,15 @@ class ClusterView:
         self._callbacks.append(callback)
 
     def on_broker_change(self, callback: Callable[[], None]) -> None:
-        """Called when a broker started, ended, or changed its registration, and when one is drained or undrained."""
+        """Registers a callback for when a broker starts, exits, changes its registration, or is drained or
+        undrained."""
         self._broker_callbacks.append(callback)
 
     def brokers(self) -> list[LiveBroker]:
         return list(self._brokers.values())
 
     def drained(self, broker_id: str) -> bool:
-        """An operator wants it to have no shards."""
+        """Returns whether an operator has requested that this broker own no shards."""
         return broker_id in self._drained
 
     def owned(self) -> Iterable[tuple[int, Owner]]:
@@ -112,7 +122,7 @@ class ClusterView:
         return None if owner is None else self.living(owner)
 
     def living(self, owner: Owner) -> LiveBroker | None:
-        """The broker, if this session of it is alive."""
+        """Returns the broker if this session of it is alive, otherwise None."""
         broker = self._brokers.get(owner.broker_id)
         return broker if broker is not None and broker.owner == owner else None
 
@@ -122,7 +132,7 @@ class ClusterView:
         return "" if broker is None else broker.address
 
     def at(self, address: str) -> LiveBroker | None:
-        """The broker with this address, of any of its ports."""
+        """Returns the broker that has this address on any of its ports."""
         return next((broker for broker in self._brokers.values() if is_at(broker, address)), None)
 
     def preferred(self, shard_id: int, me: LiveBroker) -> LiveBroker:
@@ -131,7 +141,7 @@ class ClusterView:
         return found
 
     def preferred_for(self, shards: Iterable[int], me: LiveBroker) -> list[LiveBroker]:
-        """As `preferred`, for each of these shards: a broker that is lost may have had ten thousands."""
+        """Batch version of `preferred`. A failed broker may have owned tens of thousands of shards."""
         brokers = self._staying()
         if not brokers or not self.drained(me.owner.broker_id):
             brokers[me.owner.broker_id] = me
@@ -145,7 +155,10 @@ class ClusterView:
         return None if chosen is None else brokers[chosen]
 
     def _staying(self, without: str = "") -> dict[str, LiveBroker]:
-        """Brokers that may get shards. If all that are not stopping are drained, all of these."""
+        """Returns the brokers that may receive shards: those that are neither stopping nor drained.
+
+        If every broker that is not stopping is drained, returns the drained brokers.
+        """
         staying = {name: broker for name, broker in self._brokers.items() if not broker.leaving and name != without}
         return {name: broker for name, broker in staying.items() if name not in self._drained} or staying
 
@@ -179,7 +192,7 @@ class ClusterView:
         self._notify_brokers()
 
     def _owned(self, key: KeyValue) -> tuple[int, Owner]:
-        """A shard and its owner: the same object as before if it is the same one."""
+        """Returns a shard and its owner, reusing the known `Owner` object if the owner is unchanged."""
         owner, shard_id = self._keyspace.parse_owned(key.key)
         known = self._owners.get(shard_id)
         return shard_id, known if known == owner else owner
@@ -193,7 +206,7 @@ class ClusterView:
 
     def _owned_changed(self, changes: Sequence[Change]) -> None:
         shards = set()
-        # Deletions first: one transaction deletes a shard's key of the old owner and creates that of the new one.
+        # Apply deletions first: a single transaction deletes the old owner's key and creates the new owner's key.
         for change in sorted(changes, key=lambda change: (change.revision, change.current is not None)):
             owner, shard_id = self._keyspace.parse_owned(change.key)
             shards.add(shard_id)

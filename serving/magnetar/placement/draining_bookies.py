@@ -1,6 +1,7 @@
-"""Bookies that must not keep open ledgers: drained by an operator, or given up by the auditor. Hints from watches.
+"""Tracks bookies that must not keep open ledgers because an operator drained them or the auditor declared them lost.
 
-Closed ledgers are copied away from them. Open ledgers are never copied, so the owners of their shards close them.
+The information comes from watches and is only a hint. Closed ledgers are copied off these bookies. Open ledgers are
+never copied, so the owners of their shards close them.
 """
 
 from __future__ import annotations

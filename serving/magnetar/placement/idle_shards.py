@@ -1,7 +1,8 @@
-"""Idle shards: closed when they are unused, kept, and opened again when there may be something to trim.
+"""Closes unused shards, keeps them idle, and reopens them when there may be something to trim.
 
-An idle shard stays this broker's, has no open ledger and costs next to nothing. Either it was unused here for a while,
-or it was claimed from a broker that is gone (`transfer/failover.py`). A request opens it by a claim.
+An idle shard is still owned by this broker, has no open ledger and uses almost no resources. It was either unused on
+this broker for a while, or claimed from a broker that is gone (`transfer/failover.py`). A request reopens the shard by
+claiming it.
 """
 
 from __future__ import annotations
@@ -28,21 +29,24 @@ from magnetar.shard.shard import ServedShard
 from magnetar.wire.names import SCHEDULE_SUFFIX
 
 CLOSED_AT_ONCE = 16
-"""Each is a transaction and a few calls to bookies."""
+"""Maximum number of shards closed concurrently. Each takes one transaction and a few calls to bookies."""
 
 CLOSED_PER_ROUND = 500
-"""Then other periodic work on all shards has its turn."""
+"""Maximum number of shards closed per round, so that other periodic work on all shards can run."""
 
 REVISITS_PER_ROUND = 16
 WOKEN_BEFORE_US = 60 * 1_000_000
-"""An idle shard is opened so long before a scheduled message is due there."""
+"""How long before a scheduled message is due its idle shard is opened."""
 
 
 log = structlog.get_logger("magnetar.idle_shards")
 
 
 class IdleShards:
-    """See the module. `on_closing` is called with each unused shard, while its log is still open."""
+    """Moves a broker's shards into and out of the idle state.
+
+    `on_closing` is called with each unused shard while its log is still open.
+    """
 
     def __init__(
         self,
@@ -59,7 +63,7 @@ class IdleShards:
         self._on_closing = on_closing
 
     async def close_unused(self, idle_s: float, excepted: Callable[[int], bool]) -> None:
-        """Closes the shards that were not used for so long, but for those that are excepted at the moment."""
+        """Closes the shards that have been unused for `idle_s`, except those for which `excepted` is true."""
         now = asyncio.get_running_loop().time()
         unused = []
         for shard in self._served:
@@ -71,7 +75,7 @@ class IdleShards:
         async def one(shard: ServedShard) -> None:
             served = self._served.get(shard.shard_id) is shard and not self._served.is_stopping
             if served and not shard.in_use and not excepted(shard.shard_id) and self._ownership.session is not None:
-                # No other task runs before the shard is CLOSING: none finds it half closed.
+                # No other task runs before the shard is CLOSING, so no task sees it half closed.
                 shard.begin_idle_close()
                 await asyncio.shield(self._served.begin(shard.shard_id, ServingState.CLOSING, self._close(shard)))
 
@@ -96,9 +100,9 @@ class IdleShards:
             self._served.revisit([shard.shard_id])  # The policy has changed since the last trimming.
 
     def recover(self, metadata: ShardMetadata) -> asyncio.Task[None]:
-        """Recovers and closes a shard that was just claimed with open ledgers, and is closed here, without opening it.
+        """Recovers and closes the open ledgers of a newly claimed shard that is not open here, without serving it.
 
-        The task raises LogError, LedgerError: the shard is not idle then.
+        The returned task raises LogError or LedgerError on failure, in which case the shard does not become idle.
         """
         return self._served.begin(metadata.shard_id, ServingState.CLOSING, self._recover(metadata))
 
@@ -107,9 +111,9 @@ class IdleShards:
         self.add(metadata.record)
 
     async def accept_loss(self, shard_id: int) -> None:
-        """Claims the shard from any owner, and closes its ledgers without the entries that no bookie returns.
+        """Claims the shard from any owner and closes its ledgers, discarding the entries that no bookie returns.
 
-        Raises LogError, LedgerError: nothing is given up then; and as `Ownership.seize`.
+        Raises LogError or LedgerError, in which case nothing is discarded, and the errors of `Ownership.seize`.
         """
         while not self._served.is_closed(shard_id):
             shard = self._served.get(shard_id)
@@ -126,11 +130,14 @@ class IdleShards:
         self.add(metadata.record)
 
     def add(self, record: ShardRecord, closed: ManagedLog | None = None, due_us: int | None = None) -> None:
-        """The shard is idle, if it is still this session's. `closed`: its log, if it was closed here, without clients.
+        """Marks the shard as idle if this broker's session still owns it.
 
-        A shard with messages is opened again to drop what is too old. So is one with subscriptions that may expire, and
-        a sealed one: it may be retired.
-        `due_us`: when the next message of a schedule is due; 0 = never, None = not known.
+        An idle shard is reopened later if it has messages (to apply retention), has subscriptions that may expire, or
+        is sealed (it may be retired).
+
+        Args:
+            closed: The shard's log, if this broker closed it because it had no clients.
+            due_us: When the next scheduled message is due. 0 means never, and None means unknown.
         """
         if record.owner is None or record.owner != self._ownership.session:
             return

@@ -1,12 +1,15 @@
-"""Which shards this broker may serve: its session, and claims under it.
+"""Shard ownership: the broker's session, and the claims that the broker makes under that session.
 
-1. The broker's session is its registration key. Without a session it claims nothing, and goes on serving open shards.
-2. A shard is claimed at first use. If another living session owns it, requests are redirected to that broker. If no
-   living session does, the broker that is preferred for the shard's id claims it, and others redirect to that one. This
-   preference and all watches are hints: the claim's transaction decides, and a broker that loses it reads again.
-3. After a lost session, the new one is written into the records of the shards still served here, at the same epoch.
-4. A stopping broker announces that in its registration and claims nothing more. It hands off each shard in the
-   transaction that closes its log, so that no other broker waits for a lease or recovers anything.
+1. The broker's session is its registration key. Without a session the broker claims nothing, but continues to serve
+   open shards.
+2. A shard is claimed at first use. If another live session owns it, requests are redirected to that broker. Otherwise
+   the preferred broker for the shard's id claims it, and the other brokers redirect to the preferred broker. This
+   preference and all watches are hints: the claim transaction decides, and a broker whose claim fails reads the record
+   again.
+3. After losing a session, the broker writes its new session into the records of the shards that it still serves,
+   without changing their epoch.
+4. A stopping broker announces this in its registration and claims no more shards. It hands off each shard in the
+   transaction that closes the shard's log, so no other broker has to wait for a lease or recover anything.
 """
 
 from __future__ import annotations
@@ -31,16 +34,16 @@ from magnetar.node.rpc import unavailable
 from magnetar.placement.cluster_view import ClusterView, LiveBroker
 
 CLAIM_ATTEMPTS = 8
-"""How often a claim is tried again because the record changed under it."""
+"""Maximum number of attempts at a claim when the shard's record changes concurrently."""
 
 LEAVE_S = 1.0
-"""To announce in the store that this broker stops; otherwise other brokers learn it from its redirects."""
+"""Timeout for announcing in the store that this broker is stopping. Failing that, others learn it from redirects."""
 
 log = structlog.get_logger("magnetar.ownership")
 
 
 class Ownership:
-    """The session of one broker and the claims made under it. See the module's rules."""
+    """Holds one broker's session and claims shards under it, following the rules in the module docstring."""
 
     def __init__(
         self,
@@ -54,7 +57,7 @@ class Ownership:
         on_session: Callable[[Owner], None] = lambda session: None,
         on_lost: Callable[[], None] = lambda: None,
     ) -> None:
-        """`on_session` is called with each session that follows a lost one, `on_lost` when one is lost."""
+        """`on_lost` is called when a session is lost, and `on_session` with each session that replaces a lost one."""
         self.broker_id = broker_id
         self._store = store
         self._keyspace = keyspace
@@ -69,7 +72,7 @@ class Ownership:
         self._leaving = False
 
     async def register(self, record: BrokerRegistration) -> None:
-        """Begins a session that others see. Raises IdInUse or MetadataUnavailable."""
+        """Registers the broker, which starts its session. Raises IdInUse or MetadataUnavailable."""
         self._record = record
         registration = Registration(
             self._store,
@@ -83,7 +86,7 @@ class Ownership:
         self._registration = registration
 
     async def leave(self) -> None:
-        """Claims nothing from now on, and announces it to the other brokers."""
+        """Stops claiming shards, and announces to the other brokers that this broker is stopping."""
         self._leaving = True
         self._record = replace(self._record, leaving=True)
         if self._registration is not None:
@@ -92,11 +95,11 @@ class Ownership:
                     await self._registration.update(encode_broker(self._record))
 
     def successor(self, shard_id: int) -> LiveBroker | None:
-        """The broker that should get the shard from this one; None without another broker or without a session."""
+        """Returns the broker to hand the shard off to, or None if there is no other broker or no session."""
         return None if self._session is None else self._view.successor(shard_id, self.broker_id)
 
     def preferred(self, shard_id: int) -> LiveBroker | None:
-        """The broker that should serve the shard; None if it is this one, or without a session."""
+        """Returns the broker that should serve the shard, or None if that is this broker or there is no session."""
         if self._session is None:
             return None
         preferred = self._view.preferred(shard_id, self._as_seen(self._session))
@@ -119,7 +122,11 @@ class Ownership:
         return None if self._session is None else self._as_seen(self._session)
 
     def require_session(self, *, also_leaving: bool = False) -> Owner:
-        """Raises Refused(UNAVAILABLE) without a session, as other brokers know more then, and when this one stops."""
+        """Returns the current session.
+
+        Raises Refused(UNAVAILABLE) if there is no session, because other brokers then have better information, or if
+        this broker is stopping and `also_leaving` is false.
+        """
         if self._leaving and not also_leaving:
             raise unavailable(
                 f"this broker is stopping: use another one broker=`{self.broker_id}`", retry_after_ms=RETRY_AFTER_MS
@@ -132,15 +139,15 @@ class Ownership:
         return self._session
 
     async def claim(self, shard_id: int, *, preferred_or_not: bool = False) -> ShardMetadata:
-        """Claims a shard; `preferred_or_not`: also if another broker is preferred for it.
+        """Claims a shard. With `preferred_or_not`, does so even if another broker is preferred for it.
 
-        Raises Refused(NOT_OWNER) with the address of the right broker, Refused(UNAVAILABLE), ShardNotFound,
+        Raises Refused(NOT_OWNER) with the address of the right broker, Refused(UNAVAILABLE), ShardNotFound or
         MetadataUnavailable.
         """
         for attempt in range(CLAIM_ATTEMPTS):
             session = self.require_session()
             metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)
-            # The first attempt trusts the view that the owner is gone: the claim itself compares that.
+            # The first attempt trusts the view if it shows the owner as gone. The claim transaction verifies that.
             await self._check_claimable(metadata.record, preferred_or_not, ask_store=attempt > 0)
             try:
                 await metadata.claim(session)
@@ -154,23 +161,24 @@ class Ownership:
         )
 
     async def accept(self, shard_id: int, epoch: int) -> ShardMetadata:
-        """The metadata of a shard that was handed off to this broker's session in this epoch.
+        """Returns the metadata of a shard that was handed off to this broker's session in the given epoch.
 
-        Raises ClaimLost if it was not, ShardNotFound, Refused(UNAVAILABLE), MetadataUnavailable.
+        Raises ClaimLost if there was no such hand-off, ShardNotFound, Refused(UNAVAILABLE) or MetadataUnavailable.
         """
         session = self.require_session()
         return await ShardMetadata.accept(self._store, self._keyspace, shard_id, session, epoch, rng=self._rng)
 
     def created(self, creation: ShardTxn, revision: int) -> ShardMetadata | None:
-        """A shard that this broker's transaction has created at this revision. None if its session has ended since."""
+        """Returns the metadata of a shard that this broker created at `revision`, or None if that session has ended."""
         if self._session is None or self._session != creation.record.owner:
             return None
         return ShardMetadata.created(self._store, self._keyspace, creation, revision, rng=self._rng)
 
     async def claim_from(self, shard_id: int, source: Owner) -> ShardMetadata:
-        """Claims a shard from an owner that should hand it off and is silent. Its ledgers are fenced, in case it lives.
+        """Claims a shard from an owner that should hand it off but is unresponsive.
 
-        If the shard has another owner by now, this is an ordinary claim. Raises as `claim`.
+        The ledgers are fenced in case the owner is still alive. If the shard has a different owner by now, this is an
+        ordinary claim. Raises the same errors as `claim`.
         """
         session = self.require_session()
         metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)
@@ -184,9 +192,9 @@ class Ownership:
         return metadata
 
     async def seize(self, shard_id: int) -> ShardMetadata:
-        """Claims a shard from any owner, also from a living one. Its ledgers are fenced.
+        """Claims a shard from any owner, even a live one, and fences its ledgers.
 
-        Raises Refused(UNAVAILABLE), ShardNotFound, MetadataUnavailable.
+        Raises Refused(UNAVAILABLE), ShardNotFound or MetadataUnavailable.
         """
         session = self.require_session()
         metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)
@@ -200,10 +208,10 @@ class Ownership:
         return metadata
 
     async def transfer(self, shard_id: int, new_owner: Owner) -> None:
-        """Makes another broker the owner of a shard that is not open here. Open ledgers are fenced, as by a claim.
+        """Makes another broker the owner of a shard that is not open here. Open ledgers are fenced, as in a claim.
 
-        Raises Refused(NOT_OWNER) if it is not this session's, Refused(UNAVAILABLE), ClaimLost, ShardNotFound,
-        MetadataUnavailable: its owner stays the same then.
+        Raises Refused(NOT_OWNER) if this session does not own the shard, Refused(UNAVAILABLE), ClaimLost, ShardNotFound
+        or MetadataUnavailable. The owner is then unchanged.
         """
         session = self.require_session(also_leaving=True)
         metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)
@@ -212,9 +220,10 @@ class Ownership:
         await metadata.claim(new_owner, from_owner_alive=True)
 
     async def read(self, shards: Iterable[int]) -> list[ShardSnapshot]:
-        """Those of these shards that exist and can be claimed: this session's, or without a living owner in the view.
+        """Reads the given shards, and returns the ones that exist and can be claimed.
 
-        Raises Refused(UNAVAILABLE), MetadataUnavailable.
+        A shard can be claimed if this session owns it, or if the view shows that its owner is gone. Raises
+        Refused(UNAVAILABLE) or MetadataUnavailable.
         """
         session = self.require_session()
         shards = list(shards)
@@ -225,7 +234,8 @@ class Ownership:
         return [s for s in found if s.record.owner == session or self._is_gone(s.record.owner)]
 
     async def _read_one(self, shard_id: int) -> list[ShardSnapshot]:
-        """Empty also if one of its records is damaged: such a shard is not claimed, and does not hold up others."""
+        """Reads one shard. Returns nothing if a record is damaged, so the shard is skipped and does not block
+        others."""
         try:
             return await read_shards(self._store, self._keyspace, [shard_id])
         except DamagedRecord as damaged:
@@ -233,9 +243,10 @@ class Ownership:
             return []
 
     async def claim_together(self, shards: Sequence[ShardSnapshot]) -> list[ShardMetadata]:
-        """Claims the first of these shards in one request, as many as fit; none if one of them cannot be claimed.
+        """Claims as many of the shards as fit in one request, starting with the first.
 
-        Raises Refused(UNAVAILABLE), MetadataUnavailable.
+        Claims nothing if any shard in the request cannot be claimed. Raises Refused(UNAVAILABLE) or
+        MetadataUnavailable.
         """
         session = self.require_session()
         claimed = await ShardMetadata.claim_together(self._store, self._keyspace, shards, session, rng=self._rng)
@@ -254,16 +265,16 @@ class Ownership:
         return [shard_id for shard_id, owner in self._view.owned() if owner == self._session]
 
     def to_open(self, shards: Iterable[int]) -> list[int]:
-        """Those of these shards that this session owns, or should claim from one that ended."""
+        """Returns the given shards that this session owns or should claim from an expired session."""
         owned = [(shard, owner) for shard in shards if (owner := self._view.recorded_owner(shard)) is not None]
         claimed = self._to_claim(owned)
         return [shard_id for shard_id, owner in owned if owner == self._session or shard_id in claimed]
 
     def owned_by_others(self, shards: Iterable[int]) -> list[int]:
-        """Those of these shards that another broker owns, as the watches see it.
+        """Returns the given shards that another broker owns, according to the watches.
 
-        A shard may be claimed from an owner that lives, if its next owner finds that one silent. Empty without a
-        session: the broker finds out with its next session, or from its bookies.
+        A shard can be claimed from a live owner if the next owner finds that owner unresponsive. Without a session the
+        result is empty: the broker finds out with its next session, or from its bookies.
         """
         if self._session is None:
             return []
@@ -271,7 +282,7 @@ class Ownership:
         return [shard_id for shard_id, owner in owners.items() if owner and owner.broker_id != self.broker_id]
 
     def _to_claim(self, owned: Iterable[tuple[int, Owner]]) -> dict[int, Owner]:
-        """Those of these shards whose owner is gone, and for which this broker is preferred."""
+        """Returns the given shards whose owner is gone and for which this broker is preferred."""
         session = self._session
         if session is None:
             return {}

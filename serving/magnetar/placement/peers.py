@@ -20,13 +20,13 @@ from magnetar.v1 import admin_pb2, common_pb2
 ADMIN_SERVICE = f"/{admin_pb2.DESCRIPTOR.services_by_name['AdminService'].full_name}/"
 
 CALL_S = 5.0
-"""For another broker to answer; it may have to open a shard first."""
+"""Timeout for a call to another broker, which may have to open a shard first."""
 
 PEERS_MAX = 64
-"""Open connections; beyond it the least recently used one is closed."""
+"""Maximum number of open connections. Beyond this, the least recently used connection is closed."""
 
 CLOSE_S = 1.0
-"""For the calls under way on a connection that is closed to make room."""
+"""Grace period for in-flight calls on a connection that is evicted."""
 
 ResponseT = TypeVar("ResponseT", bound=Message)
 
@@ -45,8 +45,11 @@ class Peers:
     async def call(
         self, address: str, method: str, request: Message, response: type[ResponseT], timeout_s: float = CALL_S
     ) -> ResponseT:
-        """`method` as `/package.Service/Method`. Raises Refused: the other broker's error, UNAVAILABLE, or
-        UNSUPPORTED_VERSION if it does not know the method."""
+        """Calls `method`, given as `/package.Service/Method`, on another broker.
+
+        Raises Refused with the other broker's error, with UNAVAILABLE, or with UNSUPPORTED_VERSION if that broker does
+        not know the method.
+        """
         channel = await self._channel(address)
         try:
             data: bytes = await channel.unary_unary(method)(request.SerializeToString(), timeout=timeout_s)
@@ -73,7 +76,7 @@ class Peers:
             self._channels[address] = self._connect(address)
             if len(self._channels) > PEERS_MAX:
                 _, oldest = self._channels.popitem(last=False)
-                await oldest.close(CLOSE_S)  # Meanwhile other calls may make room in the same way.
+                await oldest.close(CLOSE_S)  # Other calls may evict connections during this wait.
         self._channels.move_to_end(address)
         return self._channels[address]
 

@@ -1,8 +1,8 @@
-"""The shards that a broker serves: opened at first use, closed when they are idle, handed off or deleted.
+"""The shards that a broker serves. They are opened at first use, and closed when idle, handed off or deleted.
 
-`shard_table.py` has their states. Opening a shard is: claim it, recover and open its log, rebuild the table of its
-producers, make its cursors those of the topic's subscriptions. A shard that another broker is about to hand off is
-being opened, too, from the moment it is expected, so that requests wait for it here.
+Their states are defined in `shard_table.py`. To open a shard, the broker claims it, recovers and opens its log,
+rebuilds its producer table, and aligns its cursors with the topic's subscriptions. A shard that another broker is about
+to hand off counts as opening from the moment it is expected, so that requests wait for it on this broker.
 """
 
 from __future__ import annotations
@@ -48,44 +48,55 @@ from magnetar.shard.subscriptions.shard_subscriptions import Consumers
 from magnetar.v1 import common_pb2
 
 OPENINGS_MAX = 64
-"""Shards opened at a time."""
+"""Maximum number of shards opened concurrently."""
 
 OPENINGS_AGAIN_MAX = 16
-"""The same for those whose last opening failed: while their bookies are away, each takes long, again and again."""
+"""A separate limit for shards that last failed to open. While their bookies are unavailable, every retry is slow."""
 
 SHARDS_AT_ONCE = 32
 """Shards that periodic work handles at a time."""
 
 CLOSE_S = 20.0
-"""How long a shard may take to store what it accepted when it is closed; then its next owner recovers it."""
+"""How long a closing shard may take to store the messages it accepted. After that, its next owner recovers it."""
 
 BUSY_S = 5.0
-"""For shards that are being opened or closed when the broker stops.
-It is less than `hand_off.STOP_FIRST_S`, so that the broker can end its session."""
+"""How long a stopping broker waits for shards that are being opened or closed.
+
+This is less than `hand_off.STOP_FIRST_S`, so that the broker has time to end its session.
+"""
 
 CLOSE_ERRORS = (LogError, LedgerError, MetadataError, OwnershipLost, SessionEnded, StaleChange, OutcomeUnknown)
-"""Errors of a log that cannot be closed. It is abandoned, and its next owner recovers it."""
+"""Errors raised when a log cannot be closed. The log is abandoned, and its next owner recovers it."""
 
 CLOSED_PER_COLLECTION = 50
-"""A closed shard leaves old objects that refer to each other, some 60 KiB. The garbage collector looks at such objects
-once in hours. So it is called after so many closed shards, and after no fewer than are open: these are what it takes
-its time for, a second for some hundreds, in which the broker answers no request."""
+"""Minimum number of closed shards that triggers a garbage collection.
+
+A closed shard leaves about 60 KiB of old objects in reference cycles, which the garbage collector examines only once in
+several hours. The broker therefore runs it explicitly, but only once at least as many shards have been closed as are
+open. The open shards determine the cost: about a second for a few hundred, during which no request is served.
+"""
 
 READ_TOPICS_S = 300.0
-"""How often the records of topics and subscriptions are read again. A watch may drop a change: then messages would be
-deleted that a policy or a new subscription keeps, or kept for a deleted one."""
+"""Interval at which topic and subscription records are read again, in case a watch dropped a change.
+
+A missed change could delete messages that a policy or a new subscription retains, or retain messages for a deleted
+subscription.
+"""
 
 SHARD_SHARE = 4
-"""One shard uses at most this part of the broker's budget for bytes that are not stored yet."""
+"""One shard may use at most 1/SHARD_SHARE of the broker's budget for bytes that are not stored yet."""
 
 log = structlog.get_logger("magnetar.served")
 
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """What the former owner of a handed-off shard reported beside the records. None: not reported.
+    """The state that the former owner of a handed-off shard reported in addition to the records.
 
-    `parents`: for a shard that this broker has just created, the producers of the shards that it continues.
+    A field is None if it was not reported.
+
+    Attributes:
+        parents: For a shard that this broker has just created, the producer tables of its parent shards.
     """
 
     inheritance: Inheritance | None
@@ -97,10 +108,14 @@ Expected = Callable[[], Awaitable[tuple[ShardMetadata, Arrival | None]]]
 
 
 class ServedShards(ShardTable):
-    """See the module. `address_of` returns the address of an owner's living session, empty if there is none.
+    """Opens, maintains, closes and deletes the shards of one broker.
 
-    `on_received` is called with each shard that was handed off to this broker, once it is served, and `on_served` with
-    each shard.
+    Args:
+        address_of: Returns the address of an owner's live session, or "" if there is none.
+        on_received: Called with each shard that was handed off to this broker, once the shard is served.
+
+    Attributes:
+        on_served: Called with every shard once it is served.
     """
 
     def __init__(
@@ -131,9 +146,10 @@ class ServedShards(ShardTable):
         self.is_stopping = False
 
     async def open(self, shard_id: int, *, preferred_or_not: bool = False) -> ServedShard:
-        """The shard, taken over if need be; `preferred_or_not`: also if another broker should serve it.
+        """Returns the shard, claiming and opening it if necessary.
 
-        Raises Refused(NOT_OWNER) naming its broker, Refused(UNAVAILABLE), ShardNotFound, MetadataUnavailable.
+        With `preferred_or_not`, does so even if another broker is preferred for the shard. Raises Refused(NOT_OWNER)
+        naming the right broker, Refused(UNAVAILABLE), ShardNotFound or MetadataUnavailable.
         """
         while (shard := self.get(shard_id)) is None:
             if self.is_stopping:
@@ -149,16 +165,16 @@ class ServedShards(ShardTable):
             elif state is ServingState.CLOSING or preferred_or_not:
                 await asyncio.wait({task})
                 continue
-            # This caller may be cancelled; the opening goes on for the others.
+            # If this caller is cancelled, the shard continues to open for the other callers.
             await asyncio.shield(task)
         shard.used_at = asyncio.get_running_loop().time()
         return shard
 
     def expect(self, shard_id: int, arrival: Expected) -> None:
-        """The shard, closed until now, is being opened: it is served when it arrives.
+        """Marks a closed shard as opening, and serves it when it arrives.
 
-        `arrival` returns it claimed, or accepted with an Arrival. Raises Refused if it does not come, ShardNotFound,
-        MetadataUnavailable.
+        `arrival` returns the shard's metadata, with an Arrival if the shard was accepted rather than claimed. It raises
+        Refused if the shard does not arrive, ShardNotFound or MetadataUnavailable.
         """
         self._begin_opening(shard_id, self._receive(arrival))
 
@@ -182,7 +198,7 @@ class ServedShards(ShardTable):
             await self._open_claimed(metadata, is_unused=unused_epoch != 0 and unused_epoch == metadata.epoch - 1)
 
     async def transfer_closed(self, shard_id: int, new_owner: Owner) -> None:
-        """Makes a closed shard another broker's without opening it. Raises as `Ownership.transfer`."""
+        """Transfers a closed shard to another broker without opening it. Raises the errors of `Ownership.transfer`."""
         await asyncio.shield(self.begin(shard_id, ServingState.CLOSING, self._ownership.transfer(shard_id, new_owner)))
 
     async def _receive(self, arrival: Expected) -> None:
@@ -192,7 +208,7 @@ class ServedShards(ShardTable):
             self._on_received(shard)
 
     async def plan_ledger(self, shard_id: int, epoch: int) -> LedgerRecord | None:
-        """A new ledger for the messages of a shard; None if there are not enough bookies for one. Commits nothing."""
+        """Plans a data ledger for a shard without committing anything. Returns None if there are too few bookies."""
         parts = self._parts
         ledger_id = await parts.ids.next_id(COUNTER_LEDGER, at_least=parts.ledgers.lowest_id())
         try:
@@ -203,12 +219,13 @@ class ServedShards(ShardTable):
     async def _open_claimed(
         self, metadata: ShardMetadata, arrived: Arrival | None = None, *, is_unused: bool = False
     ) -> ServedShard:
-        """`is_unused`: it was closed here when it was idle, and no other broker had it since."""
+        """Opens a claimed shard. `is_unused` means that this broker closed it as idle and no other has owned it
+        since."""
         try:
             topic = await self._topics.get(metadata.record.topic)
         except RpcError:
             # A topic that is being deleted is not served, and after this claim only this broker can delete the shard.
-            # A read may show the deletion of an older topic with this name: that one had other shards.
+            # The read may show the deletion of an older topic of the same name, which had different shards.
             marked = await self._topics.marked(metadata.record.topic)
             if marked is not None and shard_of(marked, metadata.shard_id) is not None:
                 await delete_shard(metadata)
@@ -255,10 +272,10 @@ class ServedShards(ShardTable):
                     shard.expect_consumers(arrived.consumers)
             session = self._ownership.session
             if session is not None and session != metadata.session:
-                # The session was lost and replaced meanwhile, when this shard was not yet among those that are renewed.
+                # The session was replaced while the shard was opening, so `renew` did not include this shard.
                 await shard_log.renew_session(session)
         except asyncio.CancelledError:
-            shard_log.abandon()  # The broker stops, and what held this up would hold up the closing, too.
+            shard_log.abandon()  # The broker is stopping, and whatever blocked the opening would also block a close.
             raise
         except BaseException:
             await self._close_unserved(shard_log)
@@ -316,10 +333,10 @@ class ServedShards(ShardTable):
         await self.for_each(one)
 
     async def _read_topics(self) -> None:
-        """Once for all shards of a topic: the record may be large."""
+        """Periodically rereads topic and subscription records, once per topic because a record may be large."""
 
         async def one(shard: ServedShard) -> None:
-            if self._ownership.session is not None:  # Else the store is silent, and each topic would wait.
+            if self._ownership.session is not None:  # Otherwise the store is unresponsive, and each read would wait.
                 await self._topics.find(shard.topic)
                 records = {record.name: record for record in await self._topics.subscriptions.all(shard.topic)}
                 cursors = [served.log.cursors.keys() for served in self.of_topic(shard.topic)]
@@ -333,13 +350,14 @@ class ServedShards(ShardTable):
             await self.for_each(one, [next(iter(shards)) for shards in self._by_topic.values()])
 
     def free_closed(self) -> None:
-        """Frees the memory of closed shards, if they are many."""
+        """Runs the garbage collector if enough shards have been closed."""
         if self.closed >= max(CLOSED_PER_COLLECTION, len(self)):
             self.closed = 0
             gc.collect()
 
     async def release_fenced(self) -> None:
-        """Asks the bookies whether another broker has taken shards over while the metadata store was silent."""
+        """Releases the shards that, according to the bookies, were taken over while the metadata store was
+        unavailable."""
 
         async def one(shard: ServedShard) -> None:
             if await shard.log.ask_ownership() is LedgerOwnership.LOST and self._ownership.session is None:
@@ -362,22 +380,22 @@ class ServedShards(ShardTable):
             try:
                 await shard.log.renew_session(session)
             except (SessionEnded, LogReleased):
-                return  # This session is over, too, and the next one does it; or the shard was lost and is released.
+                return  # Either this session expired too and the next one renews the shard, or the shard was released.
 
         await self.for_each(one)
 
     def begin_stop(self) -> None:
-        """From now on no shard is opened."""
+        """Prevents any further shard from being opened."""
         self.is_stopping = True
 
     async def close(self, hand_off: Callable[[ServedShard], Awaitable[bool]]) -> None:
-        """Hands off or closes every shard, after what it accepted was stored and answered.
+        """Hands off or closes every shard, after its accepted messages have been stored and acknowledged.
 
-        `hand_off` returns False if it could not begin: then the shard is closed and has no owner.
+        `hand_off` returns False if the hand-off could not start. The shard is then closed and left without an owner.
         """
         self.begin_stop()
         for deletion in self.tasks(ServingState.DELETING):
-            deletion.cancel()  # Another broker goes on with it.
+            deletion.cancel()  # Another broker continues the deletion.
 
         async def one(shard: ServedShard) -> None:
             if await hand_off(shard):
@@ -392,7 +410,11 @@ class ServedShards(ShardTable):
         await asyncio.gather(self.for_each(one), self._end_busy())
 
     async def _end_busy(self) -> None:
-        """An opening gives up when it sees that the broker stops, unless it waits for bookies or a silent store."""
+        """Waits up to BUSY_S for the tasks of busy shards, then cancels them.
+
+        An opening task aborts when it sees that the broker is stopping, unless it is waiting for bookies or an
+        unresponsive store.
+        """
         under_way = self.tasks()
         if under_way:
             _, stuck = await asyncio.wait(under_way, timeout=BUSY_S)
@@ -401,7 +423,7 @@ class ServedShards(ShardTable):
             await asyncio.gather(*stuck, return_exceptions=True)
 
     def abandon(self, shard: ServedShard, reason: str, error: Exception) -> None:
-        """The shard could not be closed: its next owner recovers it."""
+        """Releases a shard that could not be closed. Its next owner recovers it."""
         log.warning("shard was not closed", shard=shard.shard_id, problem=str(error) or f"not within {CLOSE_S:g} s")
         self.release(shard, reason)
 
@@ -417,9 +439,10 @@ class ServedShards(ShardTable):
         shards: Iterable[ServedShard] | None = None,
         at_once: int = SHARDS_AT_ONCE,
     ) -> None:
-        """Acts on these shards, or on all that are served. Errors are logged.
+        """Calls `act` on the given shards, or on all served shards. Errors are logged.
 
-        Mostly there is nothing to do or to wait for, and ten thousand shards would take half a second in one piece.
+        Yields to the event loop after each shard. Most calls have nothing to wait for, so ten thousand shards would
+        otherwise block the loop for half a second.
         """
         left = list(self if shards is None else shards)
         turns = iter(left)
@@ -438,9 +461,10 @@ class ServedShards(ShardTable):
     # --- deleting ---
 
     async def delete(self, shard_id: int) -> None:
-        """Deletes the shard with all its ledgers; nothing if it does not exist.
+        """Deletes the shard and all its ledgers. Does nothing if the shard does not exist.
 
-        Raises Refused(NOT_OWNER) if another broker serves it: that one deletes it, too, when it sees the topic marked.
+        Raises Refused(NOT_OWNER) if another broker serves the shard. That broker deletes it when it sees that the topic
+        is marked for deletion.
         """
         while (task := self.task(shard_id)) is not None and self.state(shard_id) is not ServingState.DELETING:
             await asyncio.wait({task})

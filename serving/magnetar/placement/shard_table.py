@@ -1,4 +1,4 @@
-"""Which shards a broker has, and what it does with each: one row a shard, in one state at a time.
+"""The state machine of a broker's shards. Each shard has one row and is in one state at a time.
 
     event                                            from            to
     requested, or expected from another broker       none, IDLE      OPENING
@@ -11,26 +11,29 @@
                                                      or IDLE
     failed, lost, handed off, deleted                any             none
 
-A shard without a row has another owner or none, or this broker has not read its record yet.
+A shard has no row if it has another owner or no owner, or if this broker has not read its record yet.
 
 Invariants:
 
-1. A shard that is OPENING, CLOSING or DELETING has exactly one task. Only that task, or its end, leaves the state.
-2. Between the check of a state and the transition nothing is awaited.
-3. Nothing is queued in the table. A caller that needs another state waits for the task, and then looks again.
-4. IDLE is a hint. If the shard is another broker's by now, the next claim is refused.
+1. A shard that is OPENING, CLOSING or DELETING has exactly one task. The shard leaves that state only through that
+   task, or when the task finishes.
+2. Nothing is awaited between checking a state and making the transition.
+3. The table queues nothing. A caller that needs a different state waits for the task and then checks again.
+4. IDLE is a hint. If another broker owns the shard by now, the next claim is rejected.
 
 Interleavings:
 
-- A request during CLOSING waits until the log is closed, and opens the shard by a claim like any other. If closing
-  failed, this claim recovers what is left. Of several requests the first one opens it, the others join.
-- A deletion during OPENING or CLOSING waits for the end. If a request opens the shard first, the deletion waits for
-  that, too, and then deletes the open shard.
-- A caller that is cancelled while it waits changes nothing: the task goes on for the others.
-- An idle shard that is handed off is CLOSING meanwhile. A request waits for the transaction, and its claim is then
-  refused with the new owner's address.
-- The end of a task may be noticed after the next transition: closing makes the shard IDLE, and a request opens it at
-  once. So each transition makes a new row, and the end of a task removes no row but its own.
+- A request during CLOSING waits until the log is closed, and then opens the shard with an ordinary claim. If closing
+  failed, this claim recovers what is left. If there are several requests, the first opens the shard and the others wait
+  for the same task.
+- A deletion during OPENING or CLOSING waits for the task to finish. If a request opens the shard first, the deletion
+  waits for that too, and then deletes the open shard.
+- Cancelling a waiting caller changes nothing: the task continues for the other callers.
+- An idle shard is CLOSING while it is handed off. A request waits for the transaction, and its claim is then rejected
+  with the new owner's address.
+- A task's completion may be noticed only after the next transition, for example when closing makes the shard IDLE and a
+  request immediately opens it. Each transition therefore creates a new row, and a finished task removes only its own
+  row.
 """
 
 from __future__ import annotations
@@ -47,13 +50,13 @@ from magnetar.shard.shard import ServedShard
 
 class ServingState(Enum):
     OPENING = 1
-    """It is claimed, and its log is opened. Requests wait for it."""
+    """The shard is being claimed and its log is being opened. Requests wait for it."""
     SERVING = 2
     """Its log is open. This includes a hand-off: the shard itself redirects its clients."""
     CLOSING = 3
     """Its log is being closed, or the closed shard is being handed off."""
     IDLE = 4
-    """This broker owns it, all of its ledgers are closed, and nothing of it is in memory but its row."""
+    """This broker owns the shard and all its ledgers are closed. Only its row is kept in memory."""
     DELETING = 5
     """It is being deleted with all its ledgers. Requests are refused."""
 
@@ -66,7 +69,7 @@ TRANSITIONS: dict[ServingState | None, set[ServingState]] = {
     ServingState.IDLE: {ServingState.OPENING, ServingState.CLOSING, ServingState.IDLE, ServingState.DELETING},
     ServingState.DELETING: set(),
 }
-"""None = no row. From every state a shard can lose its row."""
+"""The allowed transitions, where None means no row. A shard can lose its row in any state."""
 
 NEVER_US = 1 << 63
 
@@ -75,14 +78,17 @@ BUSY = frozenset({ServingState.OPENING, ServingState.CLOSING, ServingState.DELET
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ShardRow:
-    """One shard in one state.
+    """The state of one shard.
 
-    task           OPENING, CLOSING, DELETING: what is under way
-    shard          SERVING
-    revisit_us     IDLE: when to open it, because there may be something to trim; NEVER_US: it has no messages
-    keeping        IDLE: the rules from which that follows
-    wakes_at_us    IDLE: when to open it, because a scheduled message is due soon after that; 0 = never
-    unused_epoch   IDLE: the epoch in which it was closed here, unused; 0 = it was another broker's, perhaps in use
+    Attributes:
+        task: In OPENING, CLOSING and DELETING, the task in progress.
+        shard: In SERVING, the served shard.
+        revisit_us: In IDLE, when to open the shard because there may be something to trim. NEVER_US if it has no
+            messages.
+        keeping: In IDLE, the retention rules from which `revisit_us` was computed.
+        wakes_at_us: In IDLE, when to open the shard because a scheduled message is due soon after. 0 means never.
+        unused_epoch: In IDLE, the epoch in which this broker closed the shard as unused. 0 if the shard came from
+            another broker, where it may have been in use.
     """
 
     state: ServingState
@@ -95,14 +101,14 @@ class ShardRow:
 
 
 class ShardTable:
-    """See the module. Its length and its items are those of the shards that are SERVING."""
+    """Holds the row of each shard and enforces the transitions. `len` and iteration cover only SERVING shards."""
 
     def __init__(self) -> None:
         self._rows: dict[int, ShardRow] = {}
         self._by_topic: dict[str, dict[ServedShard, None]] = {}
         self._counts = Counter[ServingState]()
         self.closed = 0
-        """Shards that were served, and no longer are."""
+        """The number of shards that were served and no longer are."""
 
     def __len__(self) -> int:
         return self._counts[ServingState.SERVING]
@@ -122,11 +128,11 @@ class ShardTable:
         return None if row is None else row.state
 
     def is_busy(self, shard_id: int) -> bool:
-        """It is being opened, closed or deleted."""
+        """Returns whether the shard is being opened, closed or deleted."""
         return self.task(shard_id) is not None
 
     def is_closed(self, shard_id: int) -> bool:
-        """It is neither open here nor busy."""
+        """Returns whether the shard is neither open here nor busy."""
         return self.state(shard_id) in (None, ServingState.IDLE)
 
     @property
@@ -156,7 +162,7 @@ class ShardTable:
     # --- waiting ---
 
     def task(self, shard_id: int) -> asyncio.Task[None] | None:
-        """What is under way with the shard, if it is busy."""
+        """Returns the shard's task if the shard is busy, otherwise None."""
         row = self._rows.get(shard_id)
         return None if row is None else row.task
 
@@ -171,7 +177,7 @@ class ShardTable:
     # --- transitions ---
 
     def begin(self, shard_id: int, state: ServingState, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        """Makes the shard busy with this work. If the work makes no transition, the shard has no row afterwards."""
+        """Puts the shard in `state` and starts `work`. The row is removed if the work finishes without a transition."""
         self._check(shard_id, state)
         task = asyncio.create_task(work, name=f"{state.name.lower()} shard {shard_id}")
         row = self._become(shard_id, ShardRow(state, task=task))
@@ -182,7 +188,7 @@ class ShardTable:
         if self._rows.get(shard_id) is row:
             self._remove(shard_id)
         if not task.cancelled():
-            task.exception()  # The callers that wait get it. There may be none left.
+            task.exception()  # Mark the exception as retrieved, since there may be no waiting caller left.
 
     def become_served(self, shard: ServedShard) -> None:
         self._become(shard.shard_id, ShardRow(ServingState.SERVING, shard=shard))
@@ -206,9 +212,10 @@ class ShardTable:
         self._become(shard_id, idle)
 
     def revisit(self, shards: Iterable[int] | None = None, keeping: RetentionRules | None = None) -> None:
-        """These idle shards, or all with messages, may have something to trim at once.
+        """Makes the given idle shards, or all idle shards with messages, due for trimming immediately.
 
-        `keeping`: the rules that apply now. Shards that were closed under the same ones are left out.
+        Args:
+            keeping: The retention rules that now apply. Shards that were closed under the same rules are skipped.
         """
         for shard_id in self.idle if shards is None else shards:
             row = self._rows.get(shard_id)
@@ -218,14 +225,14 @@ class ShardTable:
                 self._rows[shard_id] = replace(row, revisit_us=0)
 
     def remove(self, shard: ServedShard) -> bool:
-        """False if it was not served."""
+        """Removes the row of a served shard. Returns False if the shard was not served."""
         if self.get(shard.shard_id) is not shard:
             return False
         self._remove(shard.shard_id)
         return True
 
     def forget_idle(self, shards: Iterable[int] | None = None) -> None:
-        """These idle shards, or all, may have another owner."""
+        """Removes the rows of the given idle shards, or of all idle shards, because their owner may have changed."""
         for shard_id in self.idle if shards is None else shards:
             if self.state(shard_id) is ServingState.IDLE:
                 self._remove(shard_id)

@@ -1,16 +1,20 @@
-"""Which shards should move to even out the brokers' loads: a function of measured loads. Pure.
+"""Decides from measured loads which shards should move to even out the load on the brokers.
 
 Rules:
 
-1. The load of a shard is the mean of its shares of the cluster's bytes/s and messages/s: the whole cluster has 1.0. A
-   broker's load is the sum over its shards.
-2. Nothing moves while the busiest broker is less than TRIGGER above the average. Once it is above that, moves go on
-   until it is less than TARGET above the average. The gap between the two keeps fluctuating loads from moving shards
-   back and forth.
-3. A move takes a shard from the busiest broker to the least busy one, if that brings the two closer together: the
-   largest shard that fits into half their difference. A shard that moved stays for COOL_DOWN_S.
-4. At most MOVES_PER_ROUND moves a round. A broker that accepts no shards gets none and counts in no average.
-5. A load below WORTH_BYTES_PER_S in the cluster moves nothing: a hand-off costs more than it gains.
+1. The load of a shard is the mean of its shares of the cluster's bytes/s and messages/s, so the whole cluster has a
+   load of 1.0. A broker's load is the sum over its shards.
+2. Nothing moves while the busiest broker is less than TRIGGER above the average. Once it exceeds that, moves continue
+   until it is less than TARGET above the average. The gap between the two thresholds keeps fluctuating loads from
+   moving shards back and forth.
+3. A move takes a shard from the busiest broker to the least busy broker, if that brings their loads closer together. It
+   picks the largest shard that fits into half their difference. A shard that has moved stays for COOL_DOWN_S.
+4. A round has at most MOVES_PER_ROUND moves. A broker that accepts no shards receives none and is excluded from the
+   average.
+5. Nothing moves while the cluster's traffic is below WORTH_BYTES_PER_S, because a hand-off would cost more than it
+   gains.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -28,12 +32,12 @@ COOL_DOWN_S = 600.0
 WORTH_BYTES_PER_S = 100_000.0
 SHARDS_REMEMBERED_MAX = 10_000
 ROUNDING = 1.0 + 1e-9
-"""Sums of fractions that should be equal differ by less."""
+"""Tolerance factor for floating-point error in sums that should be equal."""
 
 
 @dataclass(frozen=True, slots=True)
 class BrokerLoad:
-    """The shards of a broker that may get more. Drained, stopping and silent brokers are left out."""
+    """The shard loads of a broker that may receive shards. Drained, stopping and unresponsive brokers are excluded."""
 
     broker_id: str
     shards: tuple[ShardLoad, ...]
@@ -49,7 +53,7 @@ class ProposedMove:
 
 @dataclass(slots=True)
 class Balancer:
-    """Its memory between rounds: whether it is balancing, and when each shard moved."""
+    """Plans moves, and remembers between rounds whether it is balancing and when each shard last moved."""
 
     balancing: bool = False
     moved_s: dict[int, float] = field(default_factory=dict)
@@ -71,7 +75,7 @@ class Balancer:
         return moves
 
     def moved(self, shard_id: int, now_s: float) -> None:
-        """The shard stays for COOL_DOWN_S, whether the move succeeded or not."""
+        """Records an attempted move. The shard stays for COOL_DOWN_S whether or not the move succeeded."""
         self.moved_s[shard_id] = now_s
 
     def _uneven(self, levels: Levels) -> bool:
@@ -96,10 +100,11 @@ class Balancer:
 
 
 class Levels:
-    """The loads of brokers while shards are moved from one to another, each at most once.
+    """Tracks broker loads while moves are planned. Each shard moves at most once.
 
-    weights   of shards; a shard without one weighs nothing
-    fixed     shards that count and must not move
+    Args:
+        weights: The weight of each shard. A missing shard has weight 0.
+        fixed: Shards that count towards the load but must not move.
     """
 
     def __init__(
@@ -117,7 +122,7 @@ class Levels:
         return sorted(self.loads, key=lambda broker: (self.loads[broker], broker), reverse=True)
 
     def emptiest(self, among: Collection[str] = ()) -> str:
-        """`among`: the brokers that count; by default all."""
+        """Returns the least loaded broker of `among`, or of all brokers by default."""
         return min(among or self.loads, key=lambda broker: (self.loads[broker], broker))
 
     def move_largest(self, source: str, target: str) -> int | None:

@@ -1,9 +1,11 @@
-"""The shell of the balancer: measures the load of this broker's shards, and moves shards while it is the leader.
+"""The I/O side of the balancer: measures this broker's shard loads, and moves shards while the broker is the leader.
 
-Every broker samples its loads and is a candidate. The leader asks all brokers that may have shards for theirs; if one
-does not answer, nothing moves in that round. Leadership is a hint: two leaders for a moment move shards twice as often.
-The leader also runs the rebalancing operations of operators (`moves_task.py`), and balances nothing meanwhile;
-and it splits and merges shards (`resharding/autoscale_task.py`).
+Every broker samples its loads and is a candidate for leader. The leader collects the loads of all brokers that may own
+shards. If a broker does not respond, nothing moves in that round. Leadership is only a hint: if there are briefly two
+leaders, shards just move twice as often.
+
+The leader also runs the rebalancing operations that operators request (`moves_task.py`), during which automatic
+balancing is suspended, and it splits and merges shards (`resharding/autoscale_task.py`).
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from magnetar.v1 import admin_pb2 as pb
 SAMPLE_S = 5.0
 
 RESIGN_S = 1.0
-"""To resign in the store; otherwise the next leader is elected when the lease ends."""
+"""Timeout for resigning in the store. Failing that, the next leader is elected when the lease expires."""
 
 ELECTION = "balancer"
 
@@ -42,7 +44,7 @@ log = structlog.get_logger("magnetar.balancer")
 
 
 class BalanceTask:
-    """See the module."""
+    """Samples and reports shard loads, campaigns for leadership, and runs the leader's duties while elected."""
 
     def __init__(
         self,
@@ -66,7 +68,7 @@ class BalanceTask:
         self._interval_s = interval_s
         self.loads = Loads()
         self.duties: list[Callable[[], Coroutine[Any, Any, None]]] = []
-        """What else the leader does, each until it is cancelled."""
+        """The leader's other tasks. Each runs until it is cancelled."""
         self._balancer = Balancer()
 
     @property
@@ -101,13 +103,13 @@ class BalanceTask:
         return [replace(load, topic=s.topic) for load in loads if (s := self._served.get(load.shard_id)) is not None]
 
     async def measure(self) -> None:
-        """Until it is cancelled."""
+        """Samples the loads periodically until cancelled."""
         while True:
             self._sample()
             await asyncio.sleep(SAMPLE_S)
 
     def _sample(self) -> None:
-        """Also at each request for loads, so that it includes the shards that arrived since the last sample."""
+        """Takes a sample. Also called for each load request, to include shards that arrived since the last sample."""
         self.loads.sample(asyncio.get_running_loop().time(), map(totals_of, self._served))
 
     async def lead(self) -> None:
@@ -135,7 +137,7 @@ class BalanceTask:
                     await self._election.resign()
 
     async def _balance(self) -> None:
-        """Until it is cancelled."""
+        """Runs a balancing round at each interval until cancelled."""
         self._balancer = Balancer()
         while self._interval_s is not None:
             await asyncio.sleep(self._interval_s)
@@ -173,7 +175,7 @@ class BalanceTask:
 
 
 def totals_of(shard: ServedShard) -> tuple[int, ...]:
-    """As `Loads.sample` takes them."""
+    """Returns the shard's id and traffic totals in the form that `Loads.sample` takes."""
     published = shard.published_bytes, shard.published_messages, shard.published_batches
     return shard.shard_id, *published, shard.delivered_bytes
 

@@ -1,15 +1,19 @@
-"""When a broker that joined gets its part of the shards. Pure.
+"""Decides when a broker that has joined the cluster receives its share of the shards.
 
-A broker starts without shards, and would get only those of new topics. So the elected broker moves an even part to it:
+A broker starts without shards, and would otherwise receive only the shards of new topics. The elected broker therefore
+moves an even share to it:
 
-1. It waits until no broker has joined or left for `quiet_s`. Brokers that start together get their parts together, and
-   nothing moves between the steps of a rolling restart, of which the next one would move it again.
-2. A broker waits for others no longer than PATIENCE times that: one that keeps crashing must not hold them up.
-3. The part of a broker that keeps leaving waits longer each time, since each loss of it interrupts its topics.
-4. Each broker has its turn once. A newly elected broker does not know who had it, so all wait again; only those with
-   less than half of an even part get shards (`newcomers`).
+1. The elected broker waits until no broker has joined or left for `quiet_s`. Brokers that start together thus receive
+   their shares together, and nothing moves between the steps of a rolling restart, where the next step would move it
+   again.
+2. A broker waits for other brokers for at most PATIENCE times `quiet_s`, so a crash-looping broker cannot block it.
+3. A broker that keeps leaving waits longer each time, because each departure interrupts its topics.
+4. Each broker is considered once. A newly elected broker does not know which brokers were already considered, so all of
+   them wait again, but only brokers with less than half of an even share receive shards (`newcomers`).
 
-Drained and stopping brokers count as gone: one that is undrained has joined.
+Drained and stopping brokers count as gone, and an undrained broker counts as having joined.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,10 +23,10 @@ from dataclasses import dataclass
 
 PATIENCE = 10.0
 REMEMBERED_S = 3600.0
-"""How long a broker's departure counts."""
+"""How long a broker's departure is remembered."""
 DOUBLINGS_MAX = 5
 EMPTY = 0.5
-"""A broker with a smaller share of an even part counts as new."""
+"""A broker that has less than this fraction of an even share counts as new."""
 
 
 @dataclass(slots=True)
@@ -33,7 +37,7 @@ class _Present:
 
 
 class JoiningBrokers:
-    """The brokers as the elected one has seen them. `quiet_s`: see the module."""
+    """Tracks the joins and departures that the elected broker has seen. The module docstring explains `quiet_s`."""
 
     def __init__(self, quiet_s: float) -> None:
         self._quiet_s = quiet_s
@@ -42,7 +46,7 @@ class JoiningBrokers:
         self._departures: dict[str, tuple[int, float]] = {}
 
     def seen(self, sessions: Mapping[str, int], now_s: float) -> None:
-        """`sessions`: of all brokers that may have shards."""
+        """Records the current sessions of all brokers that may own shards."""
         self._departures = {
             name: (times, last_s) for name, (times, last_s) in self._departures.items() if now_s - last_s < REMEMBERED_S
         }
@@ -57,7 +61,7 @@ class JoiningBrokers:
                 self._changed_s = now_s
 
     def due(self, now_s: float) -> list[str]:
-        """The brokers whose turn it is."""
+        """Returns the brokers that have waited long enough to receive their share."""
         is_quiet = now_s - self._changed_s >= self._quiet_s
         return [
             name
@@ -73,18 +77,18 @@ class JoiningBrokers:
                 self._present[name].had_its_turn = True
 
     def wait_again(self, brokers: Iterable[str], now_s: float) -> None:
-        """They did not get all of their part."""
+        """Restarts the wait of brokers that did not receive their full share."""
         for name in brokers:
             if name in self._present:
                 self._present[name].since_s = now_s
 
     def _wait_s(self, name: str) -> float:
-        """A first departure is a restart."""
+        """Returns how long the broker must wait. Its first departure counts as a restart and adds no delay."""
         times, _ = self._departures.get(name, (0, 0.0))
         return self._quiet_s * (1 << min(max(0, times - 1), DOUBLINGS_MAX))
 
 
 def newcomers(due: Iterable[str], shards: Mapping[str, Collection[int]]) -> list[str]:
-    """Those of the brokers that have less than half of an even part. `shards`: of all brokers that may have some."""
+    """Returns the due brokers that have less than half of an even share. `shards` covers all eligible brokers."""
     even = sum(map(len, shards.values())) / max(1, len(shards))
     return [name for name in due if name in shards and len(shards[name]) < EMPTY * even]

@@ -1,7 +1,7 @@
-"""Moves a share of the shards to brokers that joined, while this broker is elected (`joining.py` decides when).
+"""Moves a share of the shards to brokers that have joined, while this broker is elected. `joining.py` decides when.
 
-The moves are those of a plan to rebalance brokers (`planner.py`) that have such a broker as their target. They are
-hand-offs, one after the other. An operator's rebalancing comes first.
+The moves come from a rebalancing plan (`planner.py`) that has the new brokers as its targets. They are executed as
+hand-offs, one at a time. A rebalancing that an operator requested takes priority.
 """
 
 from __future__ import annotations
@@ -26,15 +26,20 @@ from magnetar.shard.metrics import BrokerMetrics
 
 LOOK_S = 5.0
 LOOKS = 4
-"""At least so many looks at the brokers before one has its turn."""
+"""Minimum number of times that the brokers are checked before a new broker becomes due."""
 FAILURES_MAX = 5
-"""Hand-offs that fail before the rest waits for the next turn."""
+"""Number of failed hand-offs after which the remaining moves are postponed."""
 
 log = structlog.get_logger("magnetar.joining")
 
 
 class JoiningTask:
-    """See the module. `quiet_s`: None switches it off. `is_busy`: whether an operator's rebalancing moves shards."""
+    """Hands off shards to brokers that have joined the cluster.
+
+    Args:
+        is_busy: Returns whether an operator's rebalancing is moving shards.
+        quiet_s: How long the set of brokers must be stable before shards move. None disables the task.
+    """
 
     def __init__(
         self,
@@ -53,7 +58,7 @@ class JoiningTask:
         self._quiet_s = quiet_s
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Checks for new brokers and moves shards to them, until cancelled."""
         if self._quiet_s is None:
             return
         joining = JoiningBrokers(self._quiet_s)
@@ -74,7 +79,7 @@ class JoiningTask:
             await asyncio.sleep(min(LOOK_S, self._quiet_s / LOOKS))
 
     async def _move_shards(self, due: Collection[str]) -> bool:
-        """False if the brokers must wait for another turn."""
+        """Moves shards to the due brokers. Returns False if they must wait for another attempt."""
         if not newcomers(due, self._snapshot().placed()):
             return True
         try:
@@ -95,7 +100,7 @@ class JoiningTask:
         return True
 
     async def _move(self, move: ShardMove) -> bool:
-        """False if it failed. A shard that another broker got meanwhile stays there."""
+        """Moves one shard, unless its owner has changed meanwhile. Returns False if the move failed."""
         owner = self._view.owner(move.shard_id)
         if owner is None or owner.owner.broker_id != move.source:
             return True
@@ -116,5 +121,5 @@ class JoiningTask:
         return {owner.broker_id: owner.session for owner in owners if not self._view.drained(owner.broker_id)}
 
     def _snapshot(self, loads: Mapping[int, ShardLoad] | None = None) -> BrokerSnapshot:
-        """As the watches show it: each hand-off looks at the records."""
+        """Builds a snapshot from the watches. It may be stale, because each hand-off checks the records."""
         return BrokerSnapshot(0, self._accepting(), dict(self._view.owned()), {}, loads=loads or {})

@@ -12,18 +12,18 @@ from dataclasses import dataclass, field
 from operator import lt
 
 HALF_LIFE_S = 60.0
-"""After this time old traffic counts half: a burst moves no shard, a new load counts within a few minutes."""
+"""Half-life of the averages. A burst moves no shard, while a new sustained load shows within a few minutes."""
 
 SAMPLE_S_MIN = 0.5
 """Requests that come sooner are answered from the last sample."""
 
 QUIET_BYTES_PER_S = 1.0
-"""A shard with less is not reported."""
+"""A shard with less traffic than this is not reported."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardLoad:
-    """What is published to a shard, and what is delivered from it. `topic`: "" = not known."""
+    """The publish and delivery rates of a shard. `topic` is empty if unknown."""
 
     shard_id: int
     bytes_per_s: float
@@ -35,7 +35,7 @@ class ShardLoad:
 
 @dataclass(slots=True)
 class _Meter:
-    """`seen`: the sum of the weights in the averages; 1 after a long time."""
+    """The averages of one shard. `seen` is the sum of the weights in the averages, and approaches 1 over time."""
 
     totals: tuple[int, ...]
     rates: list[float]
@@ -43,16 +43,21 @@ class _Meter:
 
 
 class Loads:
-    """Samples totals that grow from 0. A shard that is missing in a sample, or whose totals have fallen, starts
-    again from 0."""
+    """Computes moving averages from counters that start at 0.
+
+    A shard starts again from 0 if it is missing from a sample or its counters have decreased.
+    """
 
     def __init__(self) -> None:
         self._meters: dict[int, _Meter] = {}
         self._sampled_s: float | None = None
 
     def sample(self, now_s: float, shards: Iterable[tuple[int, ...]]) -> None:
-        """For each shard its id, and its totals since it was opened, in the order of the rates of ShardLoad: bytes,
-        messages and batches published, bytes delivered. The last ones may be left out."""
+        """Adds a sample.
+
+        Each tuple has a shard's id, followed by its totals since it was opened, in the order of the rates in ShardLoad:
+        bytes, messages and batches published, and bytes delivered. Trailing totals may be omitted.
+        """
         elapsed_s = 0.0 if self._sampled_s is None else now_s - self._sampled_s
         if 0.0 < elapsed_s < SAMPLE_S_MIN:
             return

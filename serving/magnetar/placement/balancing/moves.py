@@ -1,8 +1,10 @@
-"""A running rebalancing of brokers: the state of each of its moves. Pure.
+"""The state of each move in a running broker rebalancing.
 
-Hand-offs are made one after the other. The outcome of each is read from the shard's record and never remembered. So the
-next elected broker finds the shards that have arrived, and moves the others. A failed move is tried again after all
-others, FAILURES_MAX times in all.
+Hand-offs are made one at a time. The outcome of each is read from the shard's record rather than remembered, so the
+next elected broker can tell which shards have arrived and move the rest. A failed move is retried after all other
+moves, up to FAILURES_MAX attempts in total.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -18,10 +20,11 @@ FAILURES_MAX = 5
 
 
 class RunningShardMoves(OperationProgress[ShardOperation, ShardMove]):
-    """One operation that has not ended.
+    """A rebalancing operation that has not finished.
 
-    _queue      places of the moves that are not done, the next one first
-    _problems   the last error of those that failed
+    Attributes:
+        _queue: The indexes of the unfinished moves, with the next move first.
+        _problems: The last error of each move that has failed.
     """
 
     def __init__(self, operation: ShardOperation, pages: Iterable[Sequence[ShardMove]]) -> None:
@@ -39,10 +42,11 @@ class RunningShardMoves(OperationProgress[ShardOperation, ShardMove]):
         return self.move(self._queue[0])
 
     def end_if_decided(self, record: ShardRecord | None, targets: Collection[str]) -> bool:
-        """Ends the next move if it is done already or has become impossible. Returns whether it has ended.
+        """Finishes the next move if it is already done or has become impossible, and returns whether it did.
 
-        record    of the shard, None = it does not exist
-        targets   the brokers that may get shards
+        Args:
+            record: The shard's record, or None if the shard does not exist.
+            targets: The brokers that may receive shards.
         """
         move = self.next()
         owner = None if record is None or record.owner is None else record.owner.broker_id
@@ -59,9 +63,10 @@ class RunningShardMoves(OperationProgress[ShardOperation, ShardMove]):
         return True
 
     def end_arrived(self, owners: Mapping[int, str]) -> None:
-        """In a cancelled operation, every move whose shard is at its target is done, also if that was not stored.
+        """For a cancelled operation, marks every move whose shard is at its target as done, even if not stored as such.
 
-        owners   of the shards that exist and have one
+        Args:
+            owners: The owner of each shard that exists and has an owner.
         """
         left = deque[MoveIndex]()
         for place in self._queue:
@@ -76,11 +81,11 @@ class RunningShardMoves(OperationProgress[ShardOperation, ShardMove]):
         return [self.move(place).shard_id for place in self._queue]
 
     def arrived(self) -> None:
-        """The next move is done."""
+        """Marks the next move as done."""
         self._end_next(MoveState.DONE)
 
     def failed(self, problem: str) -> None:
-        """The next move was not made: it is tried again, or skipped if it failed too often."""
+        """Records that the next move failed. It is retried later, or skipped if it has failed too often."""
         place = self._queue[0]
         self._failures[place] += 1
         if self._failures[place] >= FAILURES_MAX:
@@ -95,7 +100,7 @@ class RunningShardMoves(OperationProgress[ShardOperation, ShardMove]):
         return len(self._problems) == len(self._queue)
 
     def keep_progress(self, now_us: int) -> None:
-        """Call it after every few moves. Ends the operation if no move is left or it was cancelled."""
+        """Records progress, and ends the operation if it is cancelled or has no moves left. Call it every few moves."""
         problems = [f"shard {self.move(place).shard_id}: {problem}" for place, problem in self._problems.items()]
         self.keep(now_us, problems if self.is_running else [])
         if self.is_cancelled or not self._queue:

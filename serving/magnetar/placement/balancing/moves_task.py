@@ -1,7 +1,7 @@
-"""Runs rebalancings of brokers, on the one broker that is elected to balance.
+"""Runs broker rebalancing operations on the broker that is elected as balancer.
 
-A pass over each operation that has not ended (`repair/rebalance/operation_loop.py`): for STORE_S shards are handed off
-one by one, at most one each PACE_S, then the progress is stored. A pause or a cancellation waits for that long at most.
+Each pass over an unfinished operation (`repair/rebalance/operation_loop.py`) hands off shards one by one for STORE_S,
+at most one every PACE_S, and then stores the progress. A pause or cancellation takes effect within that time.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from magnetar.repair.rebalance.operation_txns import StoredOperation
 from magnetar.shard.metrics import BrokerMetrics
 
 PACE_S = 0.05
-"""From one hand-off to the next: at most twenty shards a second pause their producers."""
+"""Minimum interval between hand-offs, so that at most twenty shards per second pause their producers."""
 STORE_S = 0.5
 PASS_PAUSED_S = 2.0
 RETRY_S = 1.0
-"""After hand-offs that failed."""
+"""Delay before failed hand-offs are retried."""
 
 
 class ShardMovesTask(OperationLoop[ShardOperation, ShardMove, RunningShardMoves]):
-    """See the module. `run` it while this broker is elected."""
+    """Executes the moves of rebalancing operations as hand-offs. Call `run` while this broker is elected."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class ShardMovesTask(OperationLoop[ShardOperation, ShardMove, RunningShardMoves]
 
     @property
     def is_busy(self) -> bool:
-        """An operation is running. The balancer moves no shards meanwhile."""
+        """Whether an operation is running, in which case the balancer moves no shards."""
         return any(held.core.is_running for held in self._running.values())
 
     async def _advance_all(self, live: Sequence[StoredOperation[ShardOperation]], leader: Compare) -> float | None:
@@ -63,7 +63,8 @@ class ShardMovesTask(OperationLoop[ShardOperation, ShardMove, RunningShardMoves]
         if core.is_running:
             await self._hand_off_some(core)
         elif core.is_cancelled:
-            # These hand-offs were made, but not stored before the cancellation. A rollback must take them back, too.
+            # Some hand-offs may have been made but not stored before the cancellation. A rollback must reverse them
+            # too.
             core.end_arrived(await self._owners(core.pending_shards()))
         core.keep_progress(self._now_us())
         if core.operation != before:

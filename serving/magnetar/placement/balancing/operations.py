@@ -1,6 +1,6 @@
-"""An operator's orders to rebalance brokers: make a plan, apply it, roll an operation back.
+"""Admin requests to rebalance brokers: create a plan, apply it, or roll back an operation.
 
-All other orders are the same for brokers and bookies: `repair/rebalance/requests.py`.
+All other requests are the same for brokers and bookies, and are in `repair/rebalance/requests.py`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ from magnetar.repair.rebalance.requests import Ordered, RebalanceRequests, check
 
 
 class ShardOperations:
-    """Every call raises InvalidOperation if the order is impossible, MetadataUnavailable if its outcome is unknown."""
+    """Plans, starts and rolls back broker rebalancing operations.
+
+    Every call raises InvalidOperation if the request is impossible, or MetadataUnavailable if its outcome is unknown.
+    """
 
     def __init__(
         self, store: MetadataStore, keyspace: Keyspace, orders: RebalanceRequests, view: ClusterView, peers: Peers
@@ -43,7 +46,7 @@ class ShardOperations:
         return await asyncio.to_thread(plan, snapshot, shards)
 
     async def apply(self, revision: int, moves: Sequence[ShardMove], mark: bytes, *, dry_run: bool = False) -> Ordered:
-        """Begins a plan. The same order again (by its `mark`) is answered as before."""
+        """Starts executing a plan. A repeated request with the same `mark` gets the same response."""
         check_size(moves)
 
         async def propose() -> Ordered:
@@ -64,7 +67,7 @@ class ShardOperations:
         return await self._orders.begin(mark, propose, dry_run=dry_run)
 
     async def _snapshot(self, loads: Mapping[int, ShardLoad] | None = None) -> BrokerSnapshot:
-        """The records in the store. None is older than the snapshot's revision; shards with newer ones are busy."""
+        """Reads a snapshot from the store. No record is older than its revision, and newer shards are marked busy."""
         keys = self._keyspace
         revision = (await self._store.range(keys.brokers_prefix(), limit=1)).revision
         sessions: dict[str, int] = {}

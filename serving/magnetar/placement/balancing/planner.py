@@ -1,23 +1,26 @@
-"""Which shards to move so that brokers have even parts of the load and of the shards. Pure: a function of one snapshot.
+"""Plans which shards to move so that all brokers have an even share of the load and of the shards.
 
-The balancer makes a few moves at a time, and only for a busy cluster. A plan has all moves at once, for quiet shards,
-too. It measures load as the balancer does: the mean of a shard's shares of the cluster's bytes/s and messages/s. Two
-steps:
+The balancer makes a few moves at a time, and only in a busy cluster. A plan contains all moves at once, including moves
+of quiet shards. It measures load as the balancer does: the mean of a shard's shares of the cluster's bytes/s and
+messages/s. Planning has two steps:
 
-1. Shards with traffic move until the loads are even, or no shard is left that would bring two brokers closer together.
-2. Quiet shards move until the numbers of shards are even. This changes no load. In a quiet cluster it is the only step.
+1. Shards with traffic move until the loads are even, or until no shard would bring two brokers closer together.
+2. Quiet shards move until the shard counts are even. This changes no load. In a quiet cluster it is the only step.
 
-Rules of every plan:
+Rules for every plan:
 
-1. Nothing moves while all brokers are within TRIGGER of the average, because measured loads fluctuate. Once one is not,
-   moves go on until all are within TARGET, or no shard is left that fits.
-2. A move takes a shard from a broker above the average to the one that has least: the largest shard that brings these
-   two closer together.
-3. A shard moves once in a plan, so no move depends on another one.
-4. Stopping and drained brokers do not count: they hand off their shards anyway, and get none.
-5. Shards without a living owner stay: they are claimed at the next request.
+1. Nothing moves while all brokers are within TRIGGER of the average, because measured loads fluctuate. Once a broker is
+   outside that range, moves continue until all are within TARGET or no remaining shard fits.
+2. A move takes a shard from a broker above the average to the least loaded broker. It picks the largest shard that
+   brings these two brokers closer together.
+3. A shard moves at most once in a plan, so no move depends on another.
+4. Stopping and drained brokers are not counted. They hand off their shards anyway, and receive none.
+5. Shards without a live owner do not move. They are claimed at the next request.
 
-skew   the largest |part - average| / average of any counted broker, of the loads or of the numbers, whichever is larger
+The skew is the largest |share - average| / average of any counted broker, computed for both loads and shard counts,
+whichever is larger.
+
+Pure: a plan is a function of one snapshot.
 """
 
 from __future__ import annotations
@@ -37,15 +40,16 @@ TARGET = 0.01
 
 @dataclass(frozen=True, slots=True)
 class BrokerSnapshot:
-    """The brokers with their shards, as of `revision`, and the loads measured then.
+    """The brokers and their shards as of `revision`, and the loads measured at that time.
 
-    sessions   of the living brokers
-    leaving    brokers that are stopping
-    draining   brokers that an operator wants to have no shards
-    owners     of every shard that has one, living or not
-    changed    the revision at which each of these became the owner
-    loads      of the shards that are not quiet
-    busy       shards that must not move, each with the reason in words
+    Attributes:
+        sessions: The session of each live broker.
+        leaving: The brokers that are stopping.
+        draining: The brokers that an operator has drained.
+        owners: The recorded owner of every shard that has one, whether or not that owner is alive.
+        changed: The revision at which each shard got its current owner.
+        loads: The loads of the shards that are not quiet.
+        busy: The shards that must not move, each with a readable reason.
     """
 
     revision: int
@@ -97,9 +101,12 @@ class ShardPlan:
 
 
 def plan(snapshot: BrokerSnapshot, shards: Collection[int] | None = None, targets: Collection[str] = ()) -> ShardPlan:
-    """The moves that make brokers even; none if they are even. `shards`: only these may move, but all count.
+    """Returns the moves that even out the brokers. The plan has no moves if they are already even.
 
-    targets   counted brokers that get an even part each, while the others stay as they are; by default all are evened
+    Args:
+        shards: If given, only these shards may move, although all shards are counted.
+        targets: If given, only these counted brokers are filled to an even share, and the others are not evened out
+            among themselves. By default all brokers are evened out.
     """
     placed = snapshot.placed()
     counted = {shard_id for owned in placed.values() for shard_id in owned}

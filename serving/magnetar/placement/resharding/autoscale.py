@@ -1,16 +1,19 @@
-"""When a topic's shards are split and merged by themselves. Pure.
+"""Decides when a topic's shards are automatically split and merged.
 
-A shard's load is its traffic, as a multiple of what a shard should take at most: of the policy's `split_above`, or as
-many batches or deliveries in proportion. The first rule that applies decides:
+A shard's load is its traffic as a multiple of the maximum that a shard should handle. That maximum is the policy's
+`split_above`, or a proportional rate of batches or deliveries. The first rule that applies decides:
 
-1. During a pause after a cut nothing happens.
-2. A shard with a load above 1 is split, the busiest first, if a broker has room for it and the policy allows more.
-3. Neighbours that were quiet for long enough are merged, the quietest pair first.
-4. What was refused is left out for a while (`FailedReshards`): others have their turn, and producers are seldom paused
-   for nothing.
+1. Nothing happens during the pause that follows a split or merge.
+2. A shard with a load above 1 is split, busiest first, if a broker has spare capacity and the policy allows more
+   shards.
+3. Adjacent shards that have been quiet for long enough are merged, quietest pair first.
+4. A rejected split or merge is skipped for a while (`FailedReshards`), so that other shards are considered and
+   producers are rarely paused for nothing.
 
-A merge that was wrong costs the topic a longer quiet time before the next one (`layout.quiet_s`), so that a load that
-comes and goes does not split and merge shards forever.
+After a merge that proved wrong, the topic must be quiet for longer before the next merge (`layout.quiet_s`). This keeps
+an intermittent load from splitting and merging shards forever.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -27,27 +30,27 @@ from magnetar.placement.balancing.loads import ShardLoad
 
 BATCHES_PER_S = 3_500
 DELIVERED_BYTES_PER_S = 80_000_000
-"""A load of 1, where `split_above` has its default."""
+"""The rates that correspond to a load of 1 when `split_above` has its default value."""
 
 BROKER_LOAD = 3.0
-"""What one broker takes, in loads of such shards."""
+"""The total shard load that one broker can handle."""
 CAPACITY = 0.7
-"""A broker with a smaller part of that has room for another shard."""
+"""A broker whose load is below this fraction of BROKER_LOAD has capacity for another shard."""
 
 QUIET_LOAD = 0.1
-"""Ten times less than what splits a shard. So a merged shard is far from being split again."""
+"""The load below which a shard is quiet. It is a tenth of the split threshold, so a merged shard is far below that."""
 
 SPLIT_PAUSE_S = 60
 MERGE_PAUSE_S = 300
 PART_LOAD = 0.5
-"""A split makes so many parts that each has about this load."""
+"""The approximate load that each child of a split should have. It determines the number of children."""
 
 REFUSED_S = 60
 REFUSED_S_MAX = 3600
-"""Pause after a split or merge was refused. It doubles with each refusal."""
+"""Initial and maximum pause after a split or merge was rejected. The pause doubles with each rejection."""
 
 RESHARDS_PER_ROUND = 4
-"""Cuts in the whole cluster."""
+"""Maximum number of splits and merges per round in the whole cluster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +70,12 @@ class MergeDecision:
 
 @dataclass(frozen=True, slots=True)
 class Overload:
-    """A busy shard that cannot be split. `kind`: "hot_key", "no_room" or "refused"; `problem`: with the remedy."""
+    """A busy shard that cannot be split.
+
+    Attributes:
+        kind: "hot_key", "no_room" or "refused".
+        problem: A description of the problem and its remedy.
+    """
 
     kind: str
     shard_id: int
@@ -93,12 +101,12 @@ def has_capacity(broker: Iterable[ShardLoad]) -> bool:
 
 @dataclass(slots=True)
 class QuietShards:
-    """Since when each shard has been quiet, as far as this broker knows. The others are not in it."""
+    """Tracks since when each shard has been quiet, as far as this broker knows. Other shards have no entry."""
 
     since_us: dict[int, int] = field(default_factory=dict)
 
     def measured(self, shards: Iterable[int], loads: Mapping[int, float], now_us: int) -> None:
-        """`loads`: a shard that is missing has none."""
+        """Records a measurement. A shard that is missing from `loads` has no load."""
         for shard_id in shards:
             if loads.get(shard_id, 0.0) < QUIET_LOAD:
                 self.since_us.setdefault(shard_id, now_us)
@@ -106,14 +114,16 @@ class QuietShards:
                 self.since_us.pop(shard_id, None)
 
     def keep(self, shards: Iterable[int]) -> None:
-        """Forgets all others."""
+        """Forgets all shards except the given ones."""
         self.since_us = {shard: self.since_us[shard] for shard in shards if shard in self.since_us}
 
 
 @dataclass(slots=True)
 class FailedReshards:
-    """The shards that could not be split, or merged, as one tuple each: how often, until when they are left out, and
-    why."""
+    """Tracks rejected splits and merges.
+
+    Each tuple of shard ids maps to the number of rejections, the time until which it is skipped, and the reason.
+    """
 
     refusals: dict[tuple[int, ...], tuple[int, int, str]] = field(default_factory=dict)
 
@@ -123,11 +133,11 @@ class FailedReshards:
         self.refusals[shards] = times + 1, now_us + pause_s * 1_000_000, why
 
     def left_out(self, now_us: int) -> dict[tuple[int, ...], str]:
-        """With the reasons."""
+        """Returns the splits and merges that are currently skipped, with the reason for each."""
         return {shards: why for shards, (_, until_us, why) in self.refusals.items() if now_us < until_us}
 
     def keep(self, shards: Collection[int]) -> None:
-        """Forgets those with others."""
+        """Forgets the entries that involve any shard other than the given ones."""
         known = set(shards)
         self.refusals = {refused: times for refused, times in self.refusals.items() if known.issuperset(refused)}
 
@@ -141,15 +151,16 @@ def decide(
     now_us: int,
     left_out: Mapping[tuple[int, ...], str] = MappingProxyType({}),
 ) -> Decision | None:
-    """What to do to the topic's shards, if anything.
+    """Returns what to do with the topic's shards, or None.
 
-    loads   of its shards; one that is missing has none
-    quiet   since when shards have been quiet (`QuietShards`)
-    room    a broker has room for another shard
-    left_out  those of `FailedReshards`
+    Args:
+        loads: The load of each shard. A missing shard has no load.
+        quiet: Since when each shard has been quiet (see `QuietShards`).
+        capacity: Whether any broker has capacity for another shard.
+        left_out: The splits and merges to skip (see `FailedReshards`).
     """
     scaling = record.scaling
-    # A broker whose clock was days ahead may have made the last cut: that is not a pause of days.
+    # The last reshard may come from a broker whose clock was days ahead. That must not cause a pause of days.
     if (
         abs(now_us - scaling.split_us) < SPLIT_PAUSE_S * 1_000_000
         or abs(now_us - scaling.merged_us) < MERGE_PAUSE_S * 1_000_000
@@ -176,7 +187,7 @@ def decide(
 def _split(
     record: TopicRecord, busy: list[LayoutShard], loads: Mapping[int, float], parts_max: int, capacity: bool
 ) -> SplitDecision | Overload | None:
-    """`parts_max`: how many shards may replace one."""
+    """Decides how to split one of the busy shards into at most `parts_max` children."""
     shard = next((shard for shard in busy if shard.first_slot < shard.last_slot), busy[0])
     load = loads[shard.shard_id]
     named = _named(record.topic, shard.shard_id, load)

@@ -1,8 +1,8 @@
-"""Has shards split and merged by themselves, on the one broker that is elected to balance (`autoscale.py` decides).
+"""Runs automatic splits and merges on the broker that is elected as balancer. `autoscale.py` makes the decisions.
 
-Each round it asks all brokers for the loads of their shards. If one does not answer nothing is cut: its shards would
-seem to be quiet. It looks at busy topics, and at those with several shards or a policy of their own, which it lists
-once and then follows.
+In each round the task asks all brokers for the loads of their shards. If a broker does not respond, nothing is
+resharded, because its shards would appear to be quiet. The task considers busy topics, and topics that have several
+shards or their own policy. It lists the latter once and then follows them with a watch.
 """
 
 from __future__ import annotations
@@ -52,13 +52,16 @@ CutRequest = pb.SplitShardRequest | pb.MergeShardsRequest
 
 
 class AutoscaleTask:
-    """See the module. `run` it while this broker is elected.
+    """Periodically measures shard loads and requests splits and merges. Call `run` while this broker is elected.
 
-    may_reshard    whether the cluster's level allows cuts
-    own_loads  returns the loads of this broker's shards
-    is_moving  brokers are being rebalanced: nothing is cut meanwhile
-    cut        carries out a request as if an operator had sent it; the broker sets it
-    notices    busy shards that cannot be split, in words
+    Args:
+        may_reshard: Returns whether the cluster's feature level allows resharding.
+        own_loads: Returns the loads of this broker's shards.
+        is_moving: Returns whether brokers are being rebalanced, in which case nothing is resharded.
+
+    Attributes:
+        cut: Executes a split or merge request as if an operator had sent it. The broker sets this attribute.
+        notices: Descriptions of the busy shards that cannot be split.
     """
 
     def __init__(
@@ -91,14 +94,14 @@ class AutoscaleTask:
         self._quiet = QuietShards()
         self._refused = FailedReshards()
         self._watched: set[str] | None = None
-        """Topics with several open shards or a policy; None: they have to be listed."""
+        """Topics that have several open shards or a policy. None if they still have to be listed."""
         self.cut: Callable[[CutRequest], Awaitable[object]] = _refuse
         self.notices: list[str] = []
         topics.on_topic.append(self._topic_changed)
         topics.on_gap.append(self._forget_topics)
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Runs a round at each interval until cancelled."""
         self._quiet = QuietShards()
         try:
             while True:
@@ -114,7 +117,7 @@ class AutoscaleTask:
             self._forget_topics()
 
     async def round(self) -> None:
-        """Measures the loads, and makes the cuts that they call for. Raises Refused, MetadataUnavailable."""
+        """Measures the loads and makes the resulting splits and merges. Raises Refused or MetadataUnavailable."""
         if not self._may_reshard() or self._is_moving():
             self.notices = []
             return
@@ -131,7 +134,8 @@ class AutoscaleTask:
         self.notices += [overload.problem for overload in refused if overload is not None]
 
     async def _measure(self) -> Sequence[BrokerLoad]:
-        """The loads of all living brokers, also of drained and stopping ones. Raises Refused if one does not report."""
+        """Returns the loads of all live brokers, even drained and stopping ones. Raises Refused if any fails to
+        report."""
 
         async def one(broker: LiveBroker) -> BrokerLoad:
             if broker.owner.broker_id == self._broker_id:
@@ -212,10 +216,14 @@ class AutoscaleTask:
                 return refused_split(topic, decision.shard_id, decision.load, refusal.message)
         return None
 
-    # --- topics that may need a cut without being busy ---
+    # --- topics that may need resharding without being busy ---
 
     async def _list_topics(self) -> None:
-        """The watch may be ahead: what it reports meanwhile is kept. A topic that is listed in vain does no harm."""
+        """Lists the topics to watch.
+
+        The watch may be ahead of the listing, so changes that it reports meanwhile are kept. Including a topic
+        unnecessarily does no harm.
+        """
         watched = self._watched = set()
         try:
             async for record in self._topics.all():

@@ -1,23 +1,28 @@
-"""A cut of shards: what its children begin with, and what to do while its outcome is unknown. Pure.
+"""Resharding (a split or merge): the initial state of the child shards, and what to do when the outcome is unknown.
 
-The broker that owns all parents makes the cut, in one transaction. Before it nothing has changed; after it the parents
-are sealed, and the children are complete and have an owner. No plan is stored, so a crash leaves nothing to repair:
+The broker that owns all parents reshards them in one transaction. Before the transaction nothing has changed. After it,
+the parents are sealed, and the children are complete and have an owner. No plan is stored, so a crash leaves nothing to
+repair. The steps are:
 
-1. Prepare: plan the children. The parents are served as ever.
-2. Pause: the parents take no more messages. What they accepted is stored and answered, their data ledgers are closed.
-3. Cut: one transaction, which compares every record that it replaces.
-4. Serve: the children are opened from memory, and producers are sent there. Consumers of the parents notice nothing.
+1. Prepare: plan the children. The parents are served as usual.
+2. Pause: the parents stop accepting messages. Messages already accepted are stored and acknowledged, and the data
+   ledgers are closed.
+3. Commit: run one transaction, which compares every record that it replaces.
+4. Serve: open the children from memory and redirect producers to them. Consumers of the parents are unaffected.
 
 Invariants:
 
-1. Only the topic's record shows the outcome. The cut compares and writes it, and no other request uses these ids of
-   children. A read may be old: to take an applied cut for a failed one is harmless, because no broker appends to a
-   SEALED shard.
-2. Until the outcome is known, no other change of the parents' records is made here: it would exclude the cut.
-3. To give up is to open the parents again from their records. A late transaction then fails on the new claim.
-4. A child begins at the highest end of its parents, and no message of it is older than theirs: offsets and publish
-   times of a key grow through all of its shards.
-5. A child has a higher id than its parents: in the order of their ids, shards follow those that they continue.
+1. Only the topic's record shows the outcome. The transaction compares and writes that record, and no other request uses
+   the same child ids. A read may be stale, but mistaking an applied reshard for a failed one is harmless, because no
+   broker appends to a SEALED shard.
+2. Until the outcome is known, this broker makes no other change to the parents' records, because such a change would
+   make the transaction fail.
+3. To abort, the broker reopens the parents from their records. A delayed transaction then fails on the new claim.
+4. A child starts at the highest end offset of its parents, and none of its messages is older than theirs. The offsets
+   and publish times of a key therefore increase across all of its shards.
+5. A child has a higher id than its parents, so sorting by id puts every shard after its parents.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -44,15 +49,15 @@ from magnetar.shard.producers.inherited import ParentProducers, child_producers
 from magnetar.shard.producers.snapshot import TooManyProducers, encode_within
 
 FIRST_EPOCH = 1
-"""The first epoch of a child: its owner needs no claim."""
+"""The first epoch of a child shard. Its owner does not need to claim it."""
 
 STATE_BYTES_MAX = 512 << 10
 STATES_BYTES_MAX = 1_200_000
-"""Bytes of cursors and producers, for one child and for all: they are in the transaction."""
+"""Size limits for the cursor and producer state of one child and of all children, which is part of the transaction."""
 
 
 class NextStep(Enum):
-    """What follows a cut without a plain success, after the topic's record was read."""
+    """What to do after a reshard transaction did not clearly succeed and the topic's record was read."""
 
     SERVE = "the cut was applied"
     SEND_AGAIN = "send the same transaction again: at most one of the two can be applied"
@@ -69,16 +74,19 @@ def next_step(
     *,
     refused: bool,
 ) -> NextStep:
-    """Judges by the topic's record, `found` at this revision, whether the cut was applied.
+    """Decides from the topic's record whether the reshard was applied, and what to do next.
 
-    `compared`: the revision that the transaction compares. `refused`: the store answered that a compare has failed.
+    Args:
+        compared: The revision that the transaction compares.
+        found: The topic's record, as read at `revision`.
+        refused: Whether the store responded that a comparison failed.
     """
     if found is not None and is_applied(found, child_ids):
         return NextStep.SERVE
     if found is None or found.deleting:
         return NextStep.GIVE_UP
     if revision == compared:
-        # Only the topic is unchanged: a parent has another owner, or this broker another session.
+        # The topic is unchanged, so a rejection means that a parent's owner or this broker's session changed.
         return NextStep.GIVE_UP if refused else NextStep.SEND_AGAIN
     shards = [shard_of(found, parent.shard_id) for parent in plan.parents]
     is_open = not found.partitions and all(shard is not None and shard.state is ShardState.OPEN for shard in shards)
@@ -86,17 +94,20 @@ def next_step(
 
 
 def is_applied(record: TopicRecord, child_ids: Sequence[int]) -> bool:
-    """The children are in the layout, or were there: a cut may have replaced them since."""
+    """Returns whether the children are in the layout, or were in it before a later reshard replaced them."""
     born = {child.shard_id for done in record.cuts for child in done.children}
     return child_ids[0] in born or shard_of(record, child_ids[0]) is not None
 
 
 @dataclass(frozen=True, slots=True)
 class EndedParent:
-    """A parent that takes no more messages: one past its last offset, the publish time of its last message (0 = it had
-    none), its producers.
+    """A parent shard that accepts no more messages.
 
-    seeks   that its cursors have applied, by subscription id
+    Attributes:
+        end_offset: One past the shard's last offset.
+        last_time_us: The publish time of its last message, or 0 if it had none.
+        producers: The state of its producers.
+        seeks: The number of seeks that its cursors have applied, by subscription id.
     """
 
     end_offset: int
@@ -105,14 +116,17 @@ class EndedParent:
     seeks: Mapping[int, int] = field(default_factory=dict)
 
     def seeks_of(self, subscription: SubscriptionRecord) -> int:
-        """A record that was restored from a backup may have fewer. Its parent counts as drained for a child only under
-        the same number."""
+        """Returns the higher of the seek counts in the subscription's record and in this shard's cursor.
+
+        A record that was restored from a backup may have the lower count. A child treats its parent as fully consumed
+        only if both have the same count.
+        """
         return max(subscription.seeks, self.seeks.get(subscription.subscription_id, 0))
 
 
 @dataclass(frozen=True, slots=True)
 class InheritedState:
-    """What the children begin with. `states`: of each one its cursors and producers, as in `inline_cursors`."""
+    """The initial state of the children. `states` has each child's cursors and producers, as in `inline_cursors`."""
 
     start_offset: int
     last_time_us: int
@@ -122,7 +136,7 @@ class InheritedState:
 def inherited_state(
     plan: ReshardPlan, parents: Sequence[EndedParent], subscriptions: Iterable[SubscriptionRecord], now_us: int
 ) -> InheritedState:
-    """Raises CannotReshard if it does not fit into the transaction."""
+    """Computes the children's initial state. Raises CannotReshard if it does not fit into the transaction."""
     start_offset = max(parent.end_offset for parent in parents)
     cursors = tuple(
         CursorPiece(
@@ -183,10 +197,13 @@ def new_shards(
 def expected_consumers(
     parents: Iterable[Mapping[str, Sequence[str]]], subscriptions: Iterable[SubscriptionRecord]
 ) -> dict[str, list[str]]:
-    """The consumers that the children wait for, by subscription: those of streams, so that the same one becomes active.
+    """Returns the consumers that the children wait for, by subscription.
 
-    `parents`: those of each parent, in the order of their ids. Queues wait for none: no consumer holds messages of a
-    child.
+    Children wait for the consumers of stream subscriptions, so that the same consumer becomes active. Queue
+    subscriptions do not wait, because no consumer holds messages of a child.
+
+    Args:
+        parents: The consumers of each parent, in order of shard id.
     """
     attached = list(parents)
     streams = [one.name for one in subscriptions if one.type is SubscriptionType.STREAM]

@@ -1,7 +1,7 @@
-"""Splits and merges shards that this broker owns (`reshard.py` has the steps, and decides).
+"""Splits and merges shards that this broker owns. `reshard.py` describes the steps and makes the decisions.
 
-Each cut is a task of its own, so a caller that is cancelled stops nothing. Its parents are not handed off, closed or
-cut a second time meanwhile.
+Each reshard runs in its own task, so cancelling a caller does not stop it. While it runs, its parents are not handed
+off, closed or resharded by another request.
 """
 
 from __future__ import annotations
@@ -55,42 +55,48 @@ from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.shard_subscriptions import Consumers
 
 SPREAD_S = 1.0
-"""After a cut its children move to other brokers: clients have found them here by then."""
+"""Delay before the children of a reshard move to other brokers. By then, clients have found them on this broker."""
 
 RESHARDS_MAX = 64
-"""At a time."""
+"""Maximum number of concurrent reshards."""
 
 ACCEPTED_S = 10.0
-"""From the pause until everything is stored that was accepted before. Behind busy disks new messages would wait as long
-without a cut. Giving up costs more: the parents are recovered, also by these disks."""
+"""Timeout for storing all previously accepted messages once producers are paused.
+
+With busy disks, new messages would wait just as long without a reshard. Aborting costs more, because the parents must
+then be recovered from the same disks.
+"""
 
 PRODUCERS_IN_THREAD_MIN = 1_000
-"""With fewer, a thread would only make the pause longer."""
+"""Minimum number of producers for which the state is built in a thread. With fewer, that would lengthen the pause."""
 
 PAUSE_S = 2.0
-"""From then until the transaction is sent; then the cut is given up."""
+"""Timeout from when the accepted messages are stored until the transaction is sent. On expiry the reshard is aborted.
+"""
 
 STATE_S = 2.0
-"""For parents that are new themselves to store their state, before the pause."""
+"""Timeout, before the pause, for parents that are themselves new to store their state."""
 
 OLDER_S = 24 * 3600.0
-"""Brokers cut no shard by themselves to which a client of an older version has produced within this time: it could not
-come back."""
+"""A shard is not resharded automatically if a client of an older version has produced to it within this time, because
+that client could not reconnect.
+"""
 
 GIVE_UP_ERRORS = (*CLOSE_ERRORS, TimeoutError, ValueError)
-"""After these the parents are opened again. ValueError: the transaction is too large."""
+"""Errors after which the parents are reopened. ValueError means that the transaction is too large."""
 
 log = structlog.get_logger("magnetar.cutter")
 
 
 @dataclass(frozen=True, slots=True)
 class ReshardRequest:
-    """A request to cut shards of a topic.
+    """A request to split or merge shards of a topic.
 
-    shard_id  one of the parents, whose owner makes the cut
-    plan      what to do to the present layout, by the sample of this shard's traffic; raises CannotReshard
-    mark      random, the same when the request is sent again: it is carried out once
-    is_automatic  brokers decided it
+    Attributes:
+        shard_id: One of the parents. Its owner performs the reshard.
+        plan: Computes the change from the current layout and a sample of this shard's traffic. Raises CannotReshard.
+        mark: A random idempotency key. A retry has the same mark, so the request is executed only once.
+        is_automatic: Whether the brokers, rather than an operator, initiated the request.
     """
 
     topic: str
@@ -103,8 +109,13 @@ class ReshardRequest:
 
 @dataclass(frozen=True, slots=True)
 class ReshardResult:
-    """`paused_s`: how long the parents accepted nothing before the children did; 0 = it was done before, or is only
-    planned. `shares`: of each child in the traffic; empty = not known."""
+    """The result of a reshard.
+
+    Attributes:
+        paused_s: How long neither the parents nor the children accepted messages. 0 if the reshard was already done or
+            is only planned.
+        shares: Each child's share of the traffic. Empty if unknown.
+    """
 
     cut: Reshard
     paused_s: float = 0.0
@@ -112,7 +123,7 @@ class ReshardResult:
 
 
 class _Child:
-    """A shard that is being created. It counts as being opened here, or the watches would have it claimed again."""
+    """A shard that is being created. It counts as opening, because the watches would otherwise trigger a new claim."""
 
     def __init__(self, shard_id: int, ledger: LedgerRecord | None) -> None:
         self.shard_id = shard_id
@@ -120,7 +131,7 @@ class _Child:
         self.arrival: asyncio.Future[tuple[ShardMetadata | None, Arrival]] = asyncio.get_running_loop().create_future()
 
     def born(self, metadata: ShardMetadata | None, arrival: Arrival) -> None:
-        """`metadata`: None if it has to be read."""
+        """Signals that the shard was created. `metadata` is None if it has to be read from the store."""
         if not self.arrival.done():
             self.arrival.set_result((metadata, arrival))
 
@@ -146,15 +157,15 @@ class _Prepared:
 
 
 class _GivenUp(Exception):
-    """The parents cannot be cut, and are opened again."""
+    """The parents cannot be resharded, and are reopened."""
 
 
 class _TooSlow(_GivenUp):
-    """Bookies did not store in time what was accepted. Another attempt would pause producers again."""
+    """The bookies did not store the accepted messages in time. Another attempt would pause producers again."""
 
 
 class ReshardTask:
-    """The cuts of one broker. `open_again` opens shards in the background."""
+    """Runs the splits and merges of one broker. `open_again` opens shards in the background."""
 
     def __init__(
         self,
@@ -187,7 +198,7 @@ class ReshardTask:
         self._spreading = TaskSet()
 
     async def stop(self) -> None:
-        """Waits for the cuts under way. One whose outcome stays unknown is given up."""
+        """Waits for the reshards in progress, and aborts any whose outcome remains unknown."""
         for spreading in self._spreading:
             spreading.cancel()
         tasks = set(self._in_flight.values())
@@ -198,16 +209,22 @@ class ReshardTask:
             await asyncio.gather(*stuck, return_exceptions=True)
 
     async def check_allowed(self) -> None:
-        """Raises Refused while a broker could append to a sealed shard, or an operator may go back to such a version;
-        MetadataUnavailable."""
+        """Checks that the feature level allows resharding.
+
+        Raises Refused while some broker could append to a sealed shard, or an operator could downgrade to such a
+        version. May also raise MetadataUnavailable.
+        """
         if obstacle := await feature_blocker(self._store, self._keyspace, ELASTIC):
             raise operation_refused(obstacle)
 
     async def cut(self, order: ReshardRequest) -> ReshardResult:
-        """Makes the cut; on return the children are served here. Other brokers hand their parents to this one.
+        """Performs the reshard. On return, this broker serves the children.
 
-        Raises Refused: NOT_OWNER if the order's shard is another broker's; REFUSED, with what to do instead;
-        UNAVAILABLE, to be tried again with the same mark.
+        Parents that other brokers own are first handed off to this broker.
+
+        Raises:
+            Refused: NOT_OWNER if another broker owns the request's shard; REFUSED, with advice on what to do instead;
+                or UNAVAILABLE, in which case the caller should retry with the same mark.
         """
         if not order.mark:
             raise invalid_argument("the request must have a random mark: set mark")
@@ -222,14 +239,14 @@ class ReshardTask:
         return await asyncio.shield(task)
 
     async def planned(self, order: ReshardRequest) -> ReshardResult:
-        """What `cut` would do. The children have no ids yet. Raises as `cut`."""
+        """Returns what `cut` would do, without ids for the children. Raises the same errors as `cut`."""
         await self.check_allowed()
         shard = await self._open(order.shard_id)
         stored = await self._topics.read(order.topic)
         try:
             plan = order.plan(stored.record, shard.slot_sample)
             await self._checked_limit(stored.record, plan)
-            # The owners of the other parents check those.
+            # The remaining parents are checked by their owners.
             here = [one for parent in plan.parents if (one := self._served.get(parent.shard_id)) is not None]
             _check_usable(order, here)
             await self._check_size(order.topic, plan, here)
@@ -241,7 +258,7 @@ class ReshardTask:
     def _ended(self, mark: bytes, task: asyncio.Task[ReshardResult]) -> None:
         del self._in_flight[mark]
         if not task.cancelled():
-            task.exception()  # The callers that wait get it. There may be none left.
+            task.exception()  # Mark the exception as retrieved, since there may be no waiting caller left.
 
     async def _run(self, order: ReshardRequest) -> ReshardResult:
         stored = await self._topics.read(order.topic)
@@ -261,7 +278,7 @@ class ReshardTask:
             raise operation_refused(str(error)) from None
 
     async def _checked_limit(self, record: TopicRecord, plan: ReshardPlan) -> int:
-        """How many open shards the topic may have after this cut. Raises CannotReshard, MetadataUnavailable."""
+        """Returns the topic's limit of open shards for this reshard. Raises CannotReshard or MetadataUnavailable."""
         if len(plan.ranges) < len(plan.parents):
             return layout.OPEN_SHARDS_MAX
         max_shards = policy_of(record, await self._topics.policies.over(record.topic)).scaling.max_shards
@@ -269,17 +286,17 @@ class ReshardTask:
         return max_shards
 
     async def _open(self, shard_id: int) -> ServedShard:
-        """Raises as `ServedShards.open`, but for a shard that is gone: the layout says by then what became of it."""
+        """Like `ServedShards.open`, but a missing shard is a retryable error: the layout will show what replaced it."""
         try:
             return await self._served.open(shard_id)
         except ShardNotFound:
             raise _try_again(f"shard {shard_id} was split or merged meanwhile, and is gone") from None
 
     async def _gather(self, plan: ReshardPlan) -> list[ServedShard]:
-        """The parents, open here. Those of other brokers are handed to this one, in the order of their ids.
+        """Opens all parents on this broker. Parents on other brokers are handed off to it in order of shard id.
 
-        So of several merges that want each other's shards one gets all of them. Raises Refused, or an error of the
-        store: what was gathered stays here.
+        The order ensures that, of several merges competing for the same shards, one gets all of them. Raises Refused or
+        a store error, in which case the shards gathered so far stay here.
         """
         first, *others = sorted(parent.shard_id for parent in plan.parents)
         parents = [await self._open(first)]
@@ -292,7 +309,7 @@ class ReshardTask:
 
     @contextmanager
     def _reserved(self, parents: Sequence[ServedShard]) -> Iterator[None]:
-        """Raises Refused(UNAVAILABLE) while one of them is handed off or cut, or if it was cut a moment ago."""
+        """Reserves the parents. Raises Refused(UNAVAILABLE) if any is being handed off or resharded, or is sealed."""
         for shard in parents:
             if shard.is_sealed:
                 raise _try_again(f"shard {shard.shard_id} was split or merged meanwhile")
@@ -317,7 +334,7 @@ class ReshardTask:
         parents: Sequence[ServedShard],
         max_shards: int,
     ) -> _Prepared:
-        """Raises CannotReshard, Refused, or an error of a log or the store. Nothing has changed then."""
+        """Prepares the reshard. Raises CannotReshard, Refused, or a log or store error, with nothing changed."""
         _check_usable(order, parents)
         await _store_large_states(parents)
         subscriptions = await self._check_size(order.topic, plan, parents)
@@ -326,16 +343,16 @@ class ReshardTask:
         for _ in plan.ranges:
             shard_id = await self._ids.next_id(COUNTER_SHARD, at_least=newest + 1)
             children.append(_Child(shard_id, await self._served.plan_ledger(shard_id, FIRST_EPOCH)))
-        # A shard may have been lost meanwhile, or got other producers. From here to the pause nothing is awaited.
+        # A shard may have been lost or gained producers meanwhile. Nothing is awaited from here until the pause.
         _check_usable(order, parents)
         return _Prepared(order, stored, plan, parents, subscriptions, children, max_shards)
 
     async def _check_size(
         self, topic: str, plan: ReshardPlan, parents: Sequence[ServedShard]
     ) -> Sequence[SubscriptionRecord]:
-        """Whether what the children begin with fits into the transaction. Returns the topic's subscriptions.
+        """Checks that the children's initial state fits into the transaction, and returns the topic's subscriptions.
 
-        Raises CannotReshard, or an error of a log or the store.
+        Raises CannotReshard, or a log or store error.
         """
         subscriptions = await self._topics.subscriptions.all(topic)
         await self._inherited_state(plan, [await _ended(shard) for shard in parents], subscriptions)
@@ -344,12 +361,12 @@ class ReshardTask:
     async def _inherited_state(
         self, plan: ReshardPlan, parents: Sequence[EndedParent], subscriptions: Sequence[SubscriptionRecord]
     ) -> InheritedState:
-        """With ten thousand producers it takes half a second: other shards are served meanwhile."""
+        """Computes the inherited state, in a thread if it is large: ten thousand producers take half a second."""
         if sum(len(parent.producers.states) for parent in parents) < PRODUCERS_IN_THREAD_MIN:
             return inherited_state(plan, parents, subscriptions, self._now_us())
         return await asyncio.to_thread(inherited_state, plan, parents, subscriptions, self._now_us())
 
-    # --- 2. pause, 3. cut, 4. serve ---
+    # --- 2. pause, 3. commit, 4. serve ---
 
     async def _pause_and_reshard(self, prepared: _Prepared) -> ReshardResult:
         loop = asyncio.get_running_loop()
@@ -385,9 +402,10 @@ class ReshardTask:
         return ReshardResult(done, paused_s)
 
     async def _cut(self, prepared: _Prepared, held: AsyncExitStack) -> tuple[Reshard, list[ShardTxn], int]:
-        """Until `held` is closed nothing else changes the parents' records. Returns what it did to them, and when.
+        """Pauses the parents and commits the reshard. Nothing else changes their records until `held` is closed.
 
-        Raises as `_pause_and_reshard` handles it: the cut was not applied, or that is not known.
+        Returns the reshard, the changes to the parents' records, and the revision. Raises the errors that
+        `_pause_and_reshard` handles, which mean that the reshard was not applied or that its outcome is unknown.
         """
         for shard in prepared.parents:
             shard.pause_producers()
@@ -417,9 +435,9 @@ class ReshardTask:
     async def _transact(
         self, prepared: _Prepared, seals: Sequence[ShardTxn], children: Sequence[ShardTxn]
     ) -> tuple[StoredTopic, Reshard, int]:
-        """Sends the cut until its outcome is known. Raises _GivenUp.
+        """Sends the transaction until its outcome is known. Raises _GivenUp.
 
-        Returns the topic as it is then, and the revision of the cut, 0 if it is not known.
+        Returns the resulting topic, the reshard, and the transaction's revision (0 if unknown).
         """
         backoff = ExponentialBackoff(self._rng.random)
         compared, order = prepared.stored, prepared.order
@@ -463,7 +481,7 @@ class ReshardTask:
                 await asyncio.sleep(backoff.next_s())
 
     def _give_up(self, prepared: _Prepared) -> None:
-        """A cut that was sent may still be applied, until the parents are claimed again."""
+        """Aborts the reshard. A transaction that was sent may still be applied until the parents are claimed again."""
         for child in prepared.children:
             child.unborn()
         for shard in prepared.parents:
@@ -482,7 +500,7 @@ class ReshardTask:
             try:
                 return await self._ownership.accept(child.shard_id, FIRST_EPOCH), arrived
             except ClaimLost:
-                # This broker has another session by now, and others may have claimed it.
+                # This broker has a new session by now, and another broker may have claimed the shard.
                 return await self._ownership.claim(child.shard_id), None
 
         self._served.expect(child.shard_id, arrival)
@@ -499,7 +517,7 @@ class ReshardTask:
             child.born(metadata, Arrival(Inheritance(inherited.last_time_us, (state,)), consumers, tables))
 
     async def _spread(self, child_ids: Sequence[int]) -> None:
-        """All but the busiest go to the brokers whose turn it is. What fails is left to the balancer."""
+        """Hands off all children but the busiest to their preferred brokers. Failed moves are left to the balancer."""
         await asyncio.sleep(SPREAD_S)
         children = [shard for shard in map(self._served.get, child_ids) if shard is not None and not shard.is_sealed]
         children.sort(key=lambda shard: shard.published_bytes)
@@ -512,7 +530,7 @@ class ReshardTask:
                 if target is not None:
                     await self._hand_off_task.hand_off(shard.shard_id, target, "its shard was split")
             except ShardNotFound:
-                continue  # It was cut again and retired, or its topic was deleted.
+                continue  # The shard was resharded again and retired, or its topic was deleted.
             except Exception as error:
                 if rpc_error_of(error) is None:
                     raise
@@ -533,9 +551,10 @@ def _check_usable(order: ReshardRequest, parents: Sequence[ServedShard]) -> None
 
 
 async def _store_large_states(parents: Sequence[ServedShard]) -> None:
-    """The cut writes the parents' records, too. Those of new shards may be so large that it would not fit.
+    """Stores the parents' large inline states outside their records.
 
-    Raises Refused(UNAVAILABLE) if bookies are missing, LogReleased.
+    The reshard transaction also writes the parents' records, and the records of new shards may be too large to fit.
+    Raises Refused(UNAVAILABLE) if bookies are missing, or LogReleased.
     """
     try:
         async with asyncio.timeout(STATE_S):
@@ -546,14 +565,14 @@ async def _store_large_states(parents: Sequence[ServedShard]) -> None:
 
 
 async def _seal(shard: ServedShard, part: ShardTxn, revision: int) -> None:
-    """The shard goes on without producers."""
+    """Marks the shard as sealed. It continues to be served, without producers."""
     with suppress(LogReleased):  # Another broker has claimed it since, and serves it as a sealed one.
         await shard.log.sealed(part, revision)
         shard.end_producers()
 
 
 async def _ended(shard: ServedShard) -> EndedParent:
-    """The shard as its children see it, if it ended here. Raises ReadFailed."""
+    """Returns the state that the shard's children would inherit if it were sealed now. Raises ReadFailed."""
     producers = ParentProducers(shard.first_slot, shard.last_slot, tuple(shard.producers.states()))
     last_time_us = await shard.log.last_time_us()
     seeks = {cursor.subscription_id: cursor.seeks for cursor in shard.log.cursors.values()}

@@ -1,13 +1,13 @@
-"""Retires sealed shards in which nothing is left: they leave the topic's layout, and their records are deleted.
+"""Retires empty sealed shards by removing them from the topic's layout and deleting their records.
 
-A shard is sealed when others get its slots. It is consumed and trimmed after that, and retires when
+A shard is sealed when other shards take over its slots. It is then consumed and trimmed, and is retired when:
 
-1. all of its messages were deleted, as subscriptions and retention allow;
-2. none of its parents is in the layout. Parents go first: consumers see the ancestors of a shard in the layout, and
-   would otherwise pass over one that still has messages.
+1. all of its messages have been deleted, as subscriptions and retention allow; and
+2. none of its parents is in the layout. Parents are retired first because consumers find a shard's ancestors through
+   the layout, and would otherwise skip an ancestor that still has messages.
 
-One transaction deletes the shard and changes the topic's record. If its outcome is not known, the shard is closed here
-and claimed again, if it is still there: a claim changes the shard's record, and so excludes the transaction.
+One transaction deletes the shard and updates the topic's record. If its outcome is unknown, the broker closes the shard
+and, if it still exists, claims it again. The claim changes the shard's record, so the transaction can no longer apply.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ log = structlog.get_logger("magnetar.retirement")
 
 
 class Retirement:
-    """See the module. `open_again` opens shards in the background."""
+    """Retires the empty sealed shards of one broker. `open_again` opens shards in the background."""
 
     def __init__(
         self,
@@ -49,14 +49,14 @@ class Retirement:
         self._open_again = open_again
 
     async def retire_empty(self) -> None:
-        """Retires what can be retired of the shards that are open here. Call it after each trimming."""
+        """Retires every eligible shard that is open on this broker. Call this after each round of trimming."""
         empty = [shard for shard in self._served if shard.is_sealed and shard.log.is_empty]
-        # One after the other: each changes its topic's record, and may be the parent of the next one.
+        # Retire sequentially: each shard changes its topic's record, and may be the parent of the next shard.
         for shard in sorted(empty, key=lambda shard: shard.shard_id):
             await self._served.for_each(self._retire, [shard])
 
     async def _retire(self, shard: ServedShard) -> None:
-        """Raises Refused or an error of the log or the store: the shard stays as it is."""
+        """Retires the shard if eligible. Raises Refused, or a log or store error, leaving the shard unchanged."""
         if not may_retire(await self._topics.get(shard.topic), shard.shard_id):
             return
         stored = await self._topics.read(shard.topic)
@@ -76,7 +76,7 @@ class Retirement:
             if isinstance(error, MetadataUnavailable):
                 return
             raise
-        if result.succeeded:  # Otherwise the topic has changed, and the next round looks again.
+        if result.succeeded:  # Otherwise the topic has changed, and the next round checks again.
             self._end(shard, "the shard was retired: everything in it was consumed")
             self._topics.written(StoredTopic(after, result.revision))
             log.info("shard retired", shard=shard.shard_id, topic=shard.topic)

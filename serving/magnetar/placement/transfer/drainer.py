@@ -1,11 +1,11 @@
 """Hands off all shards of a drained broker, for as long as it is drained.
 
-An operator drains a broker by a key in metadata. It outlives the broker, which goes on when it starts again. Each shard
-goes to its preferred broker among the others, a limited number at a time, and failed hand-offs are retried. Without
-another broker that may have shards nothing is handed off.
+An operator drains a broker by writing a metadata key. The key outlives the broker process, so draining continues after
+a restart. Each shard goes to its preferred broker among the others, a limited number at a time, and failed hand-offs
+are retried. Nothing is handed off if no other broker may own shards.
 
-A broker that takes long to stop hands its idle shards off, too: no other one claims them before its session ends, and
-their clients would wait for that.
+A broker that takes a long time to stop also hands off its idle shards. No other broker would claim them before its
+session ends, and their clients would have to wait until then.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from magnetar.placement.transfer.hand_off_task import HandOffTask
 from magnetar.runtime.backoff import ExponentialBackoff
 
 DRAINED_AT_ONCE = 8
-"""Shards. Each hand-off pauses the shard's producers, and the pause is shorter when few run at a time."""
+"""Maximum number of concurrent hand-offs. Each pauses a shard's producers, and pauses are shorter when few overlap."""
 
 IDLE_KEPT_S = 1.0
-"""A broker that stops within this time leaves its idle shards to those that claim them in groups afterwards."""
+"""A broker that stops within this time leaves its idle shards for other brokers to claim in batches afterwards."""
 
 DRAINED = "the broker is being drained"
 STOPPING = "the broker is stopping"
@@ -36,7 +36,10 @@ log = structlog.get_logger("magnetar.drain")
 
 
 class Drainer:
-    """See the module. Call `changed` when brokers, drains or owners may have changed."""
+    """Hands off this broker's shards while it is drained.
+
+    Call `changed` whenever brokers, drains or owners may have changed.
+    """
 
     def __init__(
         self,
@@ -59,7 +62,7 @@ class Drainer:
         self._changed.set()
 
     async def run(self) -> None:
-        """Until it is cancelled. Hand-offs under way go on."""
+        """Runs until cancelled. Hand-offs in progress continue after the cancellation."""
         backoff = ExponentialBackoff(self._rng.random)
         while True:
             await self._changed.wait()
@@ -71,24 +74,26 @@ class Drainer:
                     await asyncio.sleep(backoff.next_s())
 
     async def hand_off_idle(self) -> None:
-        """While this broker stops. One by one, because clients use the others. What is left when this is cancelled is
-        claimed as after a crash."""
+        """Hands off the idle shards of a stopping broker, one at a time because clients are using the other shards.
+
+        Shards that remain when this is cancelled are claimed as they would be after a crash.
+        """
         await asyncio.sleep(IDLE_KEPT_S)
         for shard_id in self._served.idle:
             await self._hand_off(shard_id, STOPPING)
 
     def shards(self) -> set[int]:
-        """This broker's shards, open or not, that another broker may have."""
+        """Returns this broker's shards, open or not, for which there is a broker to hand off to."""
         shards = {shard.shard_id for shard in self._served} | set(self._ownership.mine())
         return {shard_id for shard_id in shards if self._target(shard_id) is not None}
 
     def _target(self, shard_id: int) -> LiveBroker | None:
-        """Never another drained broker: the two would hand the shard to each other without end."""
+        """Returns the shard's target. It is never a drained broker, or the two would pass the shard back and forth."""
         target = self._ownership.successor(shard_id)
         return None if target is None or self._view.drained(target.owner.broker_id) else target
 
     async def _hand_off_all(self, shards: set[int]) -> bool:
-        """Whether at least one of them has another owner."""
+        """Hands off the shards, and returns whether at least one of them has a new owner."""
         slots = asyncio.Semaphore(DRAINED_AT_ONCE)
 
         async def one(shard_id: int) -> bool:

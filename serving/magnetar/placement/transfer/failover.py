@@ -1,16 +1,18 @@
-"""Shards that this broker should own before a client requests them: claimed in groups, closed, and kept idle.
+"""Takes over shards before a client requests them: claims them in batches, closes their ledgers and keeps them idle.
 
-They are the shards of ended sessions, those that another broker handed off closed, and those that a claim left behind.
-A round:
+This covers the shards of expired sessions, shards that another broker handed off while closed, and shards that a claim
+left behind. Each round has these steps:
 
-1. Their records are read, those with neighbouring ids in one request.
-2. They are claimed, many in a transaction. First come those with open ledgers, the newest first: they were in use when
-   their owner went. If one record of a transaction has changed since it was read, each of its shards is claimed alone.
-3. Those with open ledgers are recovered and closed in the same order, a limited number at a time. The others are idle.
+1. Read the shards' records, with one request for neighbouring ids.
+2. Claim the shards, many per transaction. Shards with open ledgers come first, newest first, because they were in use
+   when their owner disappeared. If any record in a transaction has changed since it was read, each shard in that
+   transaction is claimed individually.
+3. Recover and close the shards with open ledgers in the same order, a limited number at a time. The others become idle
+   immediately.
 
-Requests of clients wait for none of this: their shards are claimed and opened at once, and left out here. Claims
-exclude each other, also within one broker. A failed takeover is tried again a few times, then left to the next sweep or
-request.
+Client requests do not wait for any of this: a requested shard is claimed and opened at once, and is skipped here.
+Claims are mutually exclusive, even within one broker. A failed takeover is retried a few times, and then left to the
+next sweep or request.
 """
 
 from __future__ import annotations
@@ -34,22 +36,22 @@ from magnetar.shard.metrics import BrokerMetrics
 from magnetar.v1 import common_pb2
 
 ROUND_MAX = 10_000
-"""Shards whose records are in memory at a time."""
+"""Maximum number of shards whose records are in memory at a time."""
 
 TOGETHER_MAX = 32
-"""Shards in one transaction of claims, if they fit."""
+"""Maximum number of shards claimed in one transaction, if they fit."""
 
 RECOVERIES_MAX = 32
-"""At a time. Each makes a few calls one after the other to bookies and to the metadata store."""
+"""Maximum number of concurrent recoveries. Each makes a few sequential calls to bookies and the metadata store."""
 
 ATTEMPTS = 5
-"""For one shard, before it is left to the next sweep."""
+"""Number of attempts for one shard before it is left to the next sweep."""
 
 log = structlog.get_logger("magnetar.takeovers")
 
 
 class Takeovers:
-    """See the module."""
+    """Claims and recovers shards in the background, and leaves them idle."""
 
     def __init__(
         self,
@@ -75,11 +77,11 @@ class Takeovers:
         self._stopped = False
 
     def __len__(self) -> int:
-        """Shards that wait or are under way."""
+        """Returns the number of takeovers that are waiting or in progress."""
         return len(self._waiting) + len(self._round) + len(self._claimed) + len(self._recovering)
 
     def begin(self, shards: Iterable[int]) -> None:
-        """Takes these shards over in the background, each once, however often it is named meanwhile."""
+        """Takes these shards over in the background. Shards whose takeover is already pending are ignored."""
         for shard_id in shards:
             under_way = shard_id in self._round or shard_id in self._claimed or shard_id in self._recovering
             if not under_way and not self._stopped:
@@ -87,11 +89,11 @@ class Takeovers:
         self._go_on()
 
     async def idle(self) -> None:
-        """Until every takeover has succeeded or was given up."""
+        """Waits until every takeover has succeeded or been abandoned."""
         await self._idle.wait()
 
     async def stop(self) -> None:
-        """Recoveries under way go on."""
+        """Stops taking over shards. Recoveries in progress continue."""
         self._stopped = True
         self._waiting.clear()
         self._claimed.clear()
@@ -156,13 +158,16 @@ class Takeovers:
                 del some[: len(claimed)]
 
     async def _claim_each(self, shards: Sequence[int]) -> None:
-        """Reads them again first. A shard that another broker has claimed since is left to it."""
+        """Rereads the shards and claims them individually, skipping any that another broker has claimed meanwhile."""
         for snapshot in self._still_due(await self._ownership.read(shards)):
             if self._served.is_closed(snapshot.record.shard_id):
                 self._keep(await self._ownership.claim_together([snapshot]))
 
     def _still_due(self, found: Iterable[ShardSnapshot]) -> list[ShardSnapshot]:
-        """Those still to claim: not open or busy here, and not this session's already, with all ledgers closed."""
+        """Returns the shards that still need a claim.
+
+        Skips shards that are open or busy here, and shards that this session already owns with all ledgers closed.
+        """
         due = []
         for snapshot in found:
             record = snapshot.record

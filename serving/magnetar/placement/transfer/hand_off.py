@@ -1,4 +1,4 @@
-"""The hand-off of a shard between living brokers: the protocol, and the decisions of its target. Pure.
+"""The protocol for handing off a shard between live brokers, and the decisions that the target makes.
 
     source                                        target
     SERVING                                       -
@@ -13,29 +13,34 @@
       | TakeShard(handed off, consumers, state) --> serves it; queues wait for the named consumers
     -
 
-A closed shard needs none of this: there are no unstored messages and no clients. The source makes the transaction that
-the target's claim would be (`Ownership.transfer`), and the target opens the shard at the first request.
+A closed shard needs none of this, because it has no unstored messages and no clients. The source runs the transaction
+that the target would run to claim it (`Ownership.transfer`), and the target opens the shard at the first request.
 
 Invariants:
 
-1. Before the transaction the source owns the shard, or the broker that claims it after the source's lease has ended.
-   After the transaction it is the target, or the broker that claims it from there. An unknown outcome is read again
-   (`metadata/cluster/shards.py`). Only the record names the owner.
-2. Messages that the source accepted are stored and answered before the transaction. Producers send later ones to the
-   target, which knows their last sequences from the state that the shard carries.
-3. The source's ledgers are closed in that transaction, so nothing has to be fenced. The only open ledger is the
-   target's, and empty.
-4. One consumer holds a message: from HANDING OFF on the source delivers nothing, and the target delivers nothing of a
-   queue until all consumers that the source named have reported what they hold, for RECONNECT_GRACE_S at most.
+1. Before the transaction, the owner is the source, or a broker that claims the shard after the source's lease has
+   expired. After the transaction, the owner is the target, or a broker that claims the shard from the target. If the
+   outcome is unknown, the record is read again (`metadata/cluster/shards.py`). Only the record determines the owner.
+2. Messages that the source accepted are stored and acknowledged before the transaction. Producers send later messages
+   to the target, which knows their last sequence numbers from the shard's state.
+3. The transaction closes the source's ledgers, so nothing has to be fenced. The only open ledger belongs to the target
+   and is empty.
+4. A message is held by only one consumer. The source delivers nothing once it is HANDING OFF. The target delivers
+   nothing to a queue subscription until all consumers that the source named have reported which messages they hold,
+   waiting at most RECONNECT_GRACE_S.
 
 Crashes:
 
-- The target before the transaction: the transaction fails on its session, and the source opens the shard again. If the
-  target's session outlives it, the shard waits for its lease. After the transaction: like any owner that crashes.
-- The source before the transaction: the target asks it after SILENCE_S, gets no answer, and claims with fencing. A
-  source that is alive after all is fenced and finds the other claim. After the transaction: the record names the
-  target, which learns it from its watch, when it asks the source in vain, or with the next request for the shard.
-- A lost message between them is like silence: the target asks, and the records decide.
+- If the target crashes before the transaction, the comparison of its session fails and the source reopens the shard. If
+  the target's session outlives the target, the shard waits for that lease to expire. A crash after the transaction is
+  handled like the crash of any owner.
+- If the source crashes before the transaction, the target queries it after SILENCE_S, gets no response, and claims the
+  shard with fencing. If the source is alive after all, it is fenced and discovers the other claim. If the source
+  crashes after the transaction, the record names the target. The target learns this from its watch, after querying the
+  source without success, or with the next request for the shard.
+- A message lost between the two is handled like an unresponsive source: the target queries, and the records decide.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -44,22 +49,22 @@ from dataclasses import dataclass
 from enum import Enum
 
 SILENCE_S = 1.0
-"""How long a target waits for a report on an expected shard before it asks the source, and then for the answer."""
+"""How long a target waits for a report on an expected shard before it queries the source, and then for the response."""
 
 STOP_FIRST_S = 10.0
 STOP_SHARD_S = 0.05
-"""A busy host of two cores takes 0.02 s to hand a shard off."""
+"""Shutdown time allowed per shard. A busy host with two cores takes 0.02 s to hand off a shard."""
 STOP_MAX_S = 150.0
-"""The supervisors' limits in deploy/ are longer."""
+"""Maximum shutdown time. The supervisor timeouts in deploy/ are longer."""
 
 
 def stop_s_for(shards: int) -> float:
-    """How long a broker may take to stop that has so many shards to hand off."""
+    """Returns how long a broker with this many shards to hand off may take to stop."""
     return min(STOP_FIRST_S + STOP_SHARD_S * shards, STOP_MAX_S)
 
 
 class SourceResponse(Enum):
-    """What the source answered when it was asked whether it still hands the shard off."""
+    """The source's response when asked whether it is still handing off the shard."""
 
     HANDING_OFF = "yes"
     NOT_HANDING_OFF = "no"
@@ -77,11 +82,13 @@ class HandOffStep(Enum):
 
 @dataclass(slots=True)
 class Expectation:
-    """A shard that another broker is about to hand off, as its target sees it.
+    """The target's view of a shard that another broker is about to hand off.
 
-    reported  by TakeShard: it was handed off, or it stays; None = no report yet
-    recorded  a watch showed this broker as the owner
-    source    the answer to the last question; None = the source was not asked since the last report
+    Attributes:
+        reported: What TakeShard reported: True if the shard was handed off, False if it stays, None if there is no
+            report yet.
+        recorded: Whether a watch has shown this broker as the owner.
+        source: The response to the last query, or None if the source has not been queried since the last report.
     """
 
     reported: bool | None = None

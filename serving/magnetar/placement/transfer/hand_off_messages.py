@@ -1,4 +1,4 @@
-"""The records and states that two brokers exchange during a hand-off, as messages and back."""
+"""Converts the records and state that brokers exchange during a hand-off to and from protobuf messages."""
 
 from __future__ import annotations
 

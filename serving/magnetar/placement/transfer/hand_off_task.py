@@ -1,7 +1,6 @@
-"""Moves shards between brokers: the source's side of a hand-off (`hand_off.py` has the protocol).
+"""Moves shards between brokers. This is the source's side of the hand-off protocol described in `hand_off.py`.
 
-Each hand-off is a task of its own, so a caller that is cancelled stops nothing. `incoming.py` has the target's
-side.
+Each hand-off runs in its own task, so cancelling a caller does not stop it. The target's side is in `incoming.py`.
 """
 
 from __future__ import annotations
@@ -36,24 +35,29 @@ HAND_OFFS_MAX = 64
 """Shards handed off at a time."""
 
 READY_S = 2.0
-"""For a target to get ready. The shard is served meanwhile."""
+"""Timeout for a target to get ready. The shard is still served during this time."""
 
 TAKE_S = 2 * CLOSE_S
-"""For a target to open the shard."""
+"""Timeout for a target to open the shard."""
 
 MOVE_ATTEMPTS = 3
 MOVE_AGAIN = (common_pb2.ERROR_REASON_NOT_OWNER, common_pb2.ERROR_REASON_UNAVAILABLE)
-"""Refusals after which a move is tried again: the records may have changed by then."""
+"""Errors after which a move is retried, because the records may have changed by then."""
 
 MOVE_S = READY_S + CLOSE_S + TAKE_S
-"""For a shard to arrive at its new owner."""
+"""Timeout for a shard to arrive at its new owner."""
 
 log = structlog.get_logger("magnetar.hand_off")
 
 
 @dataclass(frozen=True, slots=True)
 class Moved:
-    """`source`: the former owner, empty if there was none. `paused_s`: how long the shard was not served."""
+    """The result of a move.
+
+    Attributes:
+        source: The former owner, or "" if there was none.
+        paused_s: How long the shard was not served.
+    """
 
     source: str
     paused_s: float = 0.0
@@ -89,15 +93,15 @@ class HandOffTask:
         return {"MoveShard": self.move_shard}
 
     def methods_of_a_stopping_broker(self) -> Mapping[str, Callable[[bytes, Context], Awaitable[bytes]]]:
-        """Answered until the end: a stopping broker hands its shards off."""
+        """Returns the RPC methods that stay available during shutdown, when the broker hands off its shards."""
         return {"AskHandOff": self.ask_hand_off}
 
     async def stop(self) -> None:
-        """Waits for the hand-offs under way."""
+        """Waits for the hand-offs in progress."""
         await asyncio.gather(*self.tasks(), return_exceptions=True)
 
     def tasks(self) -> set[asyncio.Task[Moved]]:
-        """The hand-offs under way."""
+        """Returns the tasks of the hand-offs in progress."""
         return {task for _, task in self._outgoing.values()}
 
     # --- moving ---
@@ -140,7 +144,7 @@ class HandOffTask:
             raise invalid_argument(f"there is no such shard shard=`{shard_id}`") from None
 
     async def _move_recorded(self, record: ShardRecord, target: LiveBroker, reason: str, forwarded: bool) -> Moved:
-        """The owner moves it; the target does if there is no living owner, or if the owner is silent."""
+        """Has the owner move the shard, or has the target claim it if the owner is gone or unresponsive."""
         shard_id = record.shard_id
         owner = None if record.owner is None else self._view.living(record.owner)
         if owner is not None and owner.owner == target.owner:
@@ -176,7 +180,7 @@ class HandOffTask:
         return found
 
     async def _take_from_silent(self, owner: LiveBroker, target: LiveBroker, record: ShardRecord) -> None:
-        """The target expects the shard, finds its owner silent, too, and claims it with fencing."""
+        """Makes the target expect the shard. It also finds the owner unresponsive, and claims with fencing."""
         log.warning("owner is silent", shard=record.shard_id, owner=owner.owner.broker_id)
         await self._ask_target(target, record, owner)
         if self._is_me(target):
@@ -189,9 +193,9 @@ class HandOffTask:
     # --- handing off ---
 
     async def hand_off(self, shard_id: int, target: LiveBroker, reason: str) -> Moved:
-        """Hands a shard of this broker off, open or not.
+        """Hands off one of this broker's shards, whether or not it is open.
 
-        Raises Refused, ShardNotFound, or an error of the store if it stays here, or if its new owner is not known.
+        Raises Refused, ShardNotFound or a store error if the shard stays here or its new owner is unknown.
         """
         await self._served.wait_while_busy(shard_id)
         shard = self._served.get(shard_id)
@@ -207,7 +211,7 @@ class HandOffTask:
             await asyncio.wait({known[1]})
 
     async def _transfer_closed(self, shard_id: int, target: LiveBroker, reason: str) -> Moved:
-        """One transaction, and the target owns the shard. It stays closed."""
+        """Transfers a closed shard to the target in one transaction. The shard stays closed."""
         await self._served.transfer_closed(shard_id, target.owner)
         self._metrics.hand_offs.labels("unopened").inc()
         log.info("closed shard handed off", shard=shard_id, to=target.owner.broker_id, reason=reason)
@@ -242,7 +246,7 @@ class HandOffTask:
     def _hand_off_ended(self, shard_id: int, task: asyncio.Task[Moved]) -> None:
         del self._outgoing[shard_id]
         if not task.cancelled():
-            task.exception()  # The callers that wait get it. There may be none left.
+            task.exception()  # Mark the exception as retrieved, since there may be no waiting caller left.
 
     async def _run_hand_off(self, shard: ServedShard, target: LiveBroker, reason: str) -> Moved:
         facts = {"shard": shard.shard_id, "topic": shard.topic, "to": target.owner.broker_id, "reason": reason}
@@ -285,7 +289,10 @@ class HandOffTask:
     async def _transfer_open(
         self, shard: ServedShard, new_owner: Owner, address: str, ledger: LedgerRecord | None
     ) -> Inheritance | None:
-        """The transaction. None: the new owner has the shard, without its state. Raises Refused if it failed."""
+        """Runs the hand-off transaction, and raises Refused if it fails.
+
+        Returns the state for the new owner, or None if the new owner has the shard without that state.
+        """
         try:
             async with asyncio.timeout(CLOSE_S):
                 inheritance = await shard.hand_off(new_owner, address, ledger)
@@ -299,7 +306,7 @@ class HandOffTask:
                 retry_after_ms=RETRY_AFTER_MS,
             ) from error
         finally:
-            # This broker stops serving it in every case: its next owner, if need be this broker, opens it.
+            # This broker stops serving the shard in every case. The next owner, possibly this broker, opens it.
             shard.log.abandon()
             shard.release("the shard could not be handed off")
             self._served.remove(shard)

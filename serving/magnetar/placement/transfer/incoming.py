@@ -1,6 +1,6 @@
-"""The shards that other brokers are about to hand off to this one: the target's side (`hand_off.py` has the protocol).
+"""The target's side of the hand-off protocol (`hand_off.py`): shards that other brokers are about to hand off.
 
-An expected shard is opened like any other (`served_shards.py`). The number of these is limited.
+An expected shard is opened like any other (`served_shards.py`). The number of expected shards is limited.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2
 
 EXPECTED_MAX = 64
-"""Shards expected at a time; beyond it this broker refuses more."""
+"""Maximum number of shards expected at a time. The broker rejects further hand-offs."""
 
 EXPECT_S = 2 * CLOSE_S
-"""How long a shard is expected from a source that still hands it off."""
+"""How long the broker waits for a shard while its source reports that the hand-off is still in progress."""
 
 REPORT_S = 0.1
-"""For the source's report to arrive after a watch has shown this broker as the owner."""
+"""How long to wait for the source's report after a watch has shown this broker as the owner."""
 
 log = structlog.get_logger("magnetar.hand_off")
 
 
 class Incoming:
-    """A shard that this broker expects. `ready`: what it answered to the source."""
+    """A shard that this broker expects. `ready` is the response that it sent to the source."""
 
     def __init__(
         self, shard_id: int, topic: str, epoch: int, source: Owner, address: str, ready: pb.ReceiveShardResponse
@@ -59,7 +59,7 @@ class Incoming:
 
 
 class ExpectedShards:
-    """Each is expected from `expect` on, until it has arrived or was claimed."""
+    """Tracks each expected shard from the call to `expect` until the shard has arrived or been claimed."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class ExpectedShards:
         self._incoming: dict[int, Incoming] = {}
 
     def methods(self) -> Mapping[str, Callable[[bytes, Context], Awaitable[bytes]]]:
-        """Calls of the brokers that hand shards off."""
+        """Returns the RPC methods that the source of a hand-off calls."""
         return {"ReceiveShard": self.receive_shard, "TakeShard": self.take_shard}
 
     def stop(self) -> None:
@@ -94,7 +94,7 @@ class ExpectedShards:
         return (await self.expect(parse(pb.ReceiveShardRequest, data))).SerializeToString()
 
     async def expect(self, request: pb.ReceiveShardRequest) -> pb.ReceiveShardResponse:
-        """From now on the shard is being opened here. Raises Refused."""
+        """Starts expecting the shard, which counts as opening from now on. Raises Refused."""
         topic = topic_of_shard(request.topic)
         await self._topics.get(topic)
         source = Owner(request.source.broker_id, request.source.session)
