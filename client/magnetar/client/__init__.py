@@ -1,4 +1,4 @@
-"""The client library of Magnetar, for asyncio. `magnetar.client.sync` is its blocking form.
+"""The asyncio client library for Magnetar. `magnetar.client.sync` offers the same API with blocking calls.
 
 async with connect("localhost:7650") as client:
     async with client.producer("clicks") as producer:

@@ -1,6 +1,6 @@
-"""Administration, as `client.admin`: topics, subscriptions, access, ledgers, servers, health.
+"""The admin API, available as `client.admin`: manages topics, subscriptions, access, ledgers, servers and health.
 
-Results are frozen dataclasses: see `_admin/results.py`.
+Results are frozen dataclasses, defined in `_admin/results.py`.
 """
 
 from __future__ import annotations
@@ -73,11 +73,11 @@ from magnetar.wire.slots import SLOTS, slot_of
 SHARDS_MAX = 64
 PAGE_SIZE = 1000
 MARK_BYTES = 16
-"""The length of a random value by which brokers recognise a request that is sent again."""
+"""Length of the random request id that lets brokers recognise a retried request."""
 
 
 class Topics(PolicyCalls):
-    """Topics, by name or as `tenant/namespace/topic`."""
+    """Manages topics. A topic is identified by its short name or as `tenant/namespace/topic`."""
 
     def __init__(self, brokers: Callable[[], Brokers], lifetime: Lifetime, client: RedriveClient) -> None:
         super().__init__(brokers, lifetime)
@@ -86,14 +86,25 @@ class Topics(PolicyCalls):
     async def create(
         self, topic: str, *, shards: int | None = None, partitions: int | None = None, dry_run: bool = False
     ) -> TopicDescription:
-        """Create a topic with one shard, or with this number, of equal slot ranges. Raises AlreadyExists.
+        """Creates a topic.
 
-        A topic that appeared with its first use, and has no message yet, is split into them.
+        If the topic was created automatically on first use and has no messages yet, it is split into the requested
+        shards.
 
-        partitions   instead of `shards`: so many, for Kafka clients, which know them by their numbers. They never
-                     split or merge, and messages are kept for 7 days unless the topic's policy says otherwise
+        Args:
+            topic: The topic name.
+            shards: The number of shards, which get equal slot ranges. The default is one.
+            partitions: Alternative to `shards` for Kafka clients, which address partitions by number. Partitions never
+                split or merge, and messages are retained for 7 days unless the topic's policy says otherwise.
+            dry_run: If true, nothing is changed.
 
-        If the connection breaks meanwhile, the call is repeated, and AlreadyExists may be about its first attempt.
+        Returns:
+            A description of the topic.
+
+        Raises:
+            AlreadyExists: The topic exists. The call is retried if the connection breaks, so the first attempt may have
+                created the topic.
+            InvalidArgument: Both `shards` and `partitions` are set, or the number is not between 1 and 64.
         """
         if shards is not None and partitions is not None:
             raise InvalidArgument("a topic has a shard for each partition: set shards or partitions")
@@ -106,7 +117,7 @@ class Topics(PolicyCalls):
         return topic_description(response.topic)
 
     async def list(self, prefix: str = "") -> list[str]:
-        """The names of all topics, or of those of a `tenant` or `tenant/namespace`, in order."""
+        """Returns the sorted names of all topics, or of the topics under `prefix` (`tenant` or `tenant/namespace`)."""
         topics: list[str] = []
         more = True
         while more:
@@ -117,19 +128,33 @@ class Topics(PolicyCalls):
         return topics
 
     async def describe(self, topic: str, *, open_only: bool = False) -> TopicDescription:
-        """The topic's shards and subscriptions. Raises TopicNotFound.
+        """Returns a description of the topic's shards and subscriptions.
 
-        open_only   idle shards stay closed, and are described from their records: for programs that look at many topics
+        Args:
+            topic: The topic name.
+            open_only: If true, idle shards are not opened and are described from their metadata records. This is meant
+                for programs that inspect many topics.
+
+        Raises:
+            TopicNotFound: The topic does not exist.
         """
         request = admin_pb2.DescribeTopicRequest(topic=full_topic(topic), open_only=open_only)
         response = await self._ask("DescribeTopic", request, admin_pb2.DescribeTopicResponse)
         return topic_description(response.topic)
 
     async def delete(self, topic: str, *, dry_run: bool = False) -> TopicDeletion:
-        """Delete a topic with all its messages. Raises TopicNotFound.
+        """Deletes a topic and all its messages.
 
-        If the connection breaks meanwhile, the call is repeated, and the error may be about its first attempt. That is
-        so for all calls that delete or revoke something.
+        Args:
+            topic: The topic name.
+            dry_run: If true, nothing is changed.
+
+        Returns:
+            The number of shards, messages and bytes that the deletion covers.
+
+        Raises:
+            TopicNotFound: The topic does not exist. The call is retried if the connection breaks, so the first attempt
+                may have deleted the topic. The same applies to every call that deletes or revokes something.
         """
         name = full_topic(topic)
         request = admin_pb2.DeleteTopicRequest(topic=name, dry_run=dry_run)
@@ -146,14 +171,25 @@ class Topics(PolicyCalls):
         key: str | bytes | None = None,
         dry_run: bool = False,
     ) -> CutDescription:
-        """Split a shard while it is in use: producers pause for some milliseconds, and each key keeps its order.
+        """Splits a shard while it is in use.
 
-        shard   None: the one with the slots of `at` or `key`, or else the busiest
-        at      slots that begin the second part and those after it
-        parts   without `at` and `key`: this number of parts, with equal traffic
-        key     the slot of this key gets a shard of its own
+        Producers pause for a few milliseconds, and the order of each key is preserved. Cancelling the call does not
+        stop the split.
 
-        Raises OrderRefused with the reason and the next step. Cancelling the call does not stop the split.
+        Args:
+            topic: The topic name.
+            shard: The shard to split. If None, the shard that contains the slots of `at` or `key`, or else the busiest
+                shard.
+            at: The first slot of each new shard, starting with the second.
+            parts: The number of new shards, which get equal traffic. Cannot be combined with `at` or `key`.
+            key: A key whose slot gets a shard of its own.
+            dry_run: If true, nothing is changed.
+
+        Returns:
+            A description of the split.
+
+        Raises:
+            OrderRefused: The split is not possible now. The message gives the reason and the next step.
         """
         request = _split_request(topic, shard, [_checked_slot(slot) for slot in _listed("at", at)], parts, key)
         if shard is None and (request.at_slots or key is not None):
@@ -164,7 +200,7 @@ class Topics(PolicyCalls):
             planned = await self._ask("SplitShard", request, admin_pb2.SplitShardResponse)
             if dry_run:
                 return reshard_description(request.topic, planned.cut)
-            # Named from here on: when the request is sent again, another shard may be the busiest.
+            # Pin the shard id: if the request is retried, a different shard may be the busiest by then.
             request.shard_id = planned.cut.parents[0].shard_id
             request.dry_run = False
         request.mark = os.urandom(MARK_BYTES)
@@ -172,9 +208,20 @@ class Topics(PolicyCalls):
         return reshard_description(request.topic, done.cut)
 
     async def merge(self, topic: str, shards: Iterable[int], *, dry_run: bool = False) -> CutDescription:
-        """Merge neighbouring shards while they are in use: as `split`, the other way round.
+        """Merges adjacent shards while they are in use. This is the inverse of `split`.
 
-        Raises OrderRefused with the reason and the next step. Cancelling the call does not stop the merge.
+        Cancelling the call does not stop the merge.
+
+        Args:
+            topic: The topic name.
+            shards: The ids of two or more adjacent shards.
+            dry_run: If true, nothing is changed.
+
+        Returns:
+            A description of the merge.
+
+        Raises:
+            OrderRefused: The merge is not possible now. The message gives the reason and the next step.
         """
         shard_ids = [_checked_number("shard", shard) for shard in _listed("shards", shards)]
         if not shard_ids:
@@ -196,27 +243,45 @@ class Topics(PolicyCalls):
         dry_run: bool = False,
         **values: Unpack[PolicyValues],
     ) -> PolicyDescription:
-        """What applies to the topic: when its shards split and merge by themselves, and what it keeps for how long.
+        """Reads or changes the topic's policy, which controls automatic splits and merges, and retention.
 
-        `values` are changed first, and those that `unset` names are removed. PolicyDescription explains each.
+        Args:
+            topic: The topic name.
+            unset: The names of settings to remove.
+            dry_run: If true, nothing is changed.
+            **values: The settings to change. `PolicyDescription` explains each setting.
+
+        Returns:
+            The policy that applies to the topic after the changes.
         """
         return await self._configure(values, unset, dry_run, topic=full_topic(topic))
 
     async def redrive(
         self, dead_topic: str, *, to: str | None = None, count: int | None = None, dry_run: bool = False
     ) -> Redriven:
-        """Publish dead letters again, in the topics where they failed. Only the subscription that failed gets them.
+        """Republishes dead letters to the topics where they failed. Only the subscription that failed receives them.
 
-        to      another topic, for all its subscriptions
-        count   of the oldest; None: all that are there now
+        Each message is published to a target once, even if the call is interrupted and repeated. The redrive stops at
+        the first message that cannot be published.
 
-        Each goes to a target once, also if the call is interrupted and repeated. One that cannot be published stops it.
-        Raises TopicNotFound, SubscriptionNotFound if the one that failed is gone, MessageTooLarge.
+        Args:
+            dead_topic: The dead letter topic.
+            to: A different target topic. All of its subscriptions receive the messages.
+            count: How many of the oldest messages to republish. None means all that are stored now.
+            dry_run: If true, nothing is changed.
+
+        Returns:
+            A summary of the republished messages.
+
+        Raises:
+            TopicNotFound: A topic does not exist.
+            SubscriptionNotFound: The subscription that failed no longer exists.
+            MessageTooLarge: A message is too large to publish.
         """
         return await Redriving(self._client, dead_topic, to, count, dry_run=dry_run).run()
 
     async def _open_shard(self, topic: str, slot: int) -> int:
-        """The shard that takes messages of this slot."""
+        """Returns the id of the open shard that contains the slot, or 0 if there is none."""
         shards = (await self.describe(topic)).shards
         return next((s.shard for s in shards if s.state == "OPEN" and s.slots[0] <= slot <= s.slots[1]), 0)
 
@@ -224,7 +289,7 @@ class Topics(PolicyCalls):
 def _split_request(
     topic: str, shard: int | None, at: list[int], parts: int, key: str | bytes | None
 ) -> admin_pb2.SplitShardRequest:
-    """Raises InvalidArgument."""
+    """Builds a split request. Raises InvalidArgument if the arguments are invalid or conflict."""
     if not isinstance(key, str | bytes | None):
         raise InvalidArgument(f"a key must be str or bytes: type=`{type(key).__name__}`")
     text = readable_key(key) if isinstance(key, bytes) else key
@@ -254,7 +319,7 @@ def _checked_slot(slot: int) -> int:
 
 
 def _checked_number(name: str, number: int) -> int:
-    """Ids of shards have 64 bits: a restore of the metadata skips billions of them."""
+    """Validates a positive number. Shard ids are 64-bit values, because a metadata restore skips billions of ids."""
     bits = 63 if name == "shard" else 31
     if not isinstance(number, int) or not 0 < number < 1 << bits:
         raise InvalidArgument(f"{name} must be a positive number below 2^{bits}: {name}=`{number}`")
@@ -262,7 +327,7 @@ def _checked_number(name: str, number: int) -> int:
 
 
 class Namespaces(PolicyCalls):
-    """What topics of a namespace have in common. A namespace is named as `tenant/namespace`."""
+    """Manages the settings shared by the topics of a namespace. A namespace is named `tenant/namespace`."""
 
     async def policy(
         self,
@@ -272,20 +337,33 @@ class Namespaces(PolicyCalls):
         dry_run: bool = False,
         **values: Unpack[PolicyValues],
     ) -> PolicyDescription:
-        """As `topics.policy`, for all topics of the namespace that have no value of their own."""
+        """Reads or changes the namespace's policy, in the same way as `topics.policy`.
+
+        A setting applies to every topic in the namespace that does not override it.
+        """
         return await self._configure(values, unset, dry_run, namespace=checked_namespace(namespace))
 
 
 class Subscriptions(AdminCalls):
-    """Subscriptions of a topic. All calls raise TopicNotFound; those that name a subscription, except `create`, also
-    SubscriptionNotFound."""
+    """Manages the subscriptions of a topic.
+
+    Every method raises TopicNotFound if the topic does not exist. Methods that take a subscription name, except
+    `create`, also raise SubscriptionNotFound.
+    """
 
     async def create(
         self, topic: str, subscription: str, *, type: SubscriptionType | None = None, start: Position = LATEST
     ) -> None:
-        """Create a subscription; it is durable on return. type None: its first consumer decides.
+        """Creates a subscription, which is durable when the call returns.
 
-        Raises AlreadyExists.
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            type: "stream" or "queue". If None, the first consumer determines the type.
+            start: Where the subscription starts: EARLIEST, LATEST or a time.
+
+        Raises:
+            AlreadyExists: The subscription exists.
         """
         if type not in SUBSCRIPTION_TYPES:
             raise InvalidArgument(f"the type of a subscription must be stream or queue: type=`{type}`")
@@ -299,9 +377,12 @@ class Subscriptions(AdminCalls):
         await self._call("CreateSubscription", request, admin_pb2.CreateSubscriptionResponse)
 
     async def list(self, topic: str, *, open_only: bool = False) -> list[SubscriptionSummary]:
-        """The topic's subscriptions.
+        """Returns a summary of each of the topic's subscriptions.
 
-        open_only   idle shards stay closed. Those whose records do not count the messages are `uncounted_shards`
+        Args:
+            topic: The topic name.
+            open_only: If true, idle shards are not opened. Idle shards whose metadata records have no message count are
+                reported in `uncounted_shards`.
         """
         request = admin_pb2.ListSubscriptionsRequest(topic=full_topic(topic), open_only=open_only)
         response = await self._ask("ListSubscriptions", request, admin_pb2.ListSubscriptionsResponse)
@@ -313,21 +394,29 @@ class Subscriptions(AdminCalls):
         ]
 
     async def describe(self, topic: str, subscription: str, *, open_only: bool = False) -> SubscriptionDescription:
-        """The subscription's positions and consumers, and why nothing is delivered, if so. open_only: as in `list`."""
+        """Returns the subscription's positions and consumers and, if nothing is being delivered, the reason.
+
+        `open_only` has the same meaning as in `list`.
+        """
         request = admin_pb2.DescribeSubscriptionRequest(
             topic=full_topic(topic),
-            subscription=subscription,  # Not checked: groups of Kafka clients have any names.
+            subscription=subscription,  # Not validated: a Kafka consumer group can have any name.
             open_only=open_only,
         )
         response = await self._ask("DescribeSubscription", request, admin_pb2.DescribeSubscriptionResponse)
         return subscription_description(response.subscription)
 
     async def explain(self, topic: str, subscription: str | None = None, *, open_only: bool = False) -> Sequence[Cause]:
-        """Why the subscription gets no messages, most likely first; empty if messages are being delivered.
+        """Explains why a subscription receives no messages.
 
-        Without a subscription: the same for all of the topic, after what keeps messages from being stored.
+        Args:
+            topic: The topic name.
+            subscription: The subscription name. If None, the result covers all subscriptions of the topic, preceded by
+                anything that prevents messages from being stored.
+            open_only: If true, idle shards are not opened.
 
-        open_only   idle shards stay closed
+        Returns:
+            The causes, most likely first. The result is empty if messages are being delivered.
         """
         request = admin_pb2.ExplainSubscriptionRequest(topic=full_topic(topic), open_only=open_only)
         if subscription is not None:
@@ -337,9 +426,13 @@ class Subscriptions(AdminCalls):
     async def peek(
         self, topic: str, subscription: str, *, state: MessageState | None = None, count: int = 10
     ) -> Sequence[PeekedMessage]:
-        """The first messages that the subscription has not acknowledged, by shard and offset. It changes nothing.
+        """Returns the first unacknowledged messages, ordered by shard and offset, without changing the subscription.
 
-        state   "waiting", "pending" at a consumer, or "delayed"; None: all
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            state: Selects messages that are "waiting", "pending" (held by a consumer) or "delayed". None selects all.
+            count: The maximum number of messages.
         """
         request = admin_pb2.PeekSubscriptionRequest(
             topic=full_topic(topic),
@@ -359,9 +452,11 @@ class Subscriptions(AdminCalls):
         return found
 
     async def locate(self, id: MessageId) -> MessageLocation:
-        """Which topic has a message, and its state in each subscription. Kafka's consumer groups are left out.
+        """Returns a message's topic and the message's state in each subscription, except Kafka consumer groups.
 
-        Raises TopicNotFound if no topic has its shard, and InvalidArgument if the shard has no such message yet.
+        Raises:
+            TopicNotFound: No topic has the message's shard.
+            InvalidArgument: The shard does not contain the message yet.
         """
         request = admin_pb2.LocateMessageRequest(shard_id=id.shard, offset=start_position(id).offset)
         return message_location(id, await self._ask("LocateMessage", request, admin_pb2.LocateMessageResponse))
@@ -376,13 +471,21 @@ class Subscriptions(AdminCalls):
         id: MessageId | None = None,
         dry_run: bool = False,
     ) -> int:
-        """Acknowledge messages that no consumer has to process; returns how many. It is stored on return.
+        """Acknowledges messages so that no consumer has to process them. The change is stored when the call returns.
 
-        count   the oldest ones, in each shard by its share of the backlog
-        until   those that were published before this time
-        id      one message
+        Pass exactly one of `count`, `until` and `id`. A consumer that has already received some of the messages may
+        still process them.
 
-        A consumer that has some of them may still handle them.
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            count: Skips this many of the oldest messages, spread over the shards in proportion to their backlog.
+            until: Skips the messages that were published before this time.
+            id: Skips one message.
+            dry_run: If true, nothing is changed.
+
+        Returns:
+            The number of skipped messages.
         """
         request = admin_pb2.SkipMessagesRequest(
             topic=full_topic(topic), subscription=checked_name("subscription", subscription), dry_run=dry_run
@@ -396,7 +499,7 @@ class Subscriptions(AdminCalls):
         elif count is not None:
             request.count = _checked_number("count", count)
             if not dry_run:
-                # Named from here on: a request that is sent again must not skip as many once more.
+                # Resolve the count to offset ranges, so that a retried request does not skip further messages.
                 request.dry_run = True
                 planned = await self._ask("SkipMessages", request, admin_pb2.SkipMessagesResponse)
                 if not planned.messages:
@@ -409,7 +512,17 @@ class Subscriptions(AdminCalls):
     async def seek(
         self, topic: str, subscription: str, position: Position, *, dry_run: bool = False
     ) -> tuple[CursorDescription, ...]:
-        """Move the subscription; a MessageId moves only its shard. Returns the new positions, which are durable."""
+        """Moves the subscription to a position.
+
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            position: The new position. A MessageId moves only the cursor of its own shard.
+            dry_run: If true, nothing is changed.
+
+        Returns:
+            The new cursor positions, which are durable.
+        """
         request = admin_pb2.SeekSubscriptionRequest(
             topic=full_topic(topic),
             subscription=checked_name("subscription", subscription),
@@ -422,7 +535,7 @@ class Subscriptions(AdminCalls):
         return tuple(cursor_description(cursor) for cursor in response.shards)
 
     async def delete(self, topic: str, subscription: str, *, dry_run: bool = False) -> SubscriptionDeletion:
-        """Delete the subscription. Messages that only it needed are deleted later."""
+        """Deletes the subscription. Messages that were retained only for this subscription are deleted later."""
         name = checked_name("subscription", subscription)
         request = admin_pb2.DeleteSubscriptionRequest(topic=full_topic(topic), subscription=name, dry_run=dry_run)
         response = await self._call("DeleteSubscription", request, admin_pb2.DeleteSubscriptionResponse)
@@ -430,10 +543,10 @@ class Subscriptions(AdminCalls):
 
 
 class Ledgers(LedgerVerifier):
-    """Ledgers, by id."""
+    """Inspects and recovers ledgers, which are identified by id."""
 
     async def list(self, topic: str | None = None) -> list[LedgerDescription]:
-        """All ledgers, or those of a topic, by ascending id."""
+        """Returns all ledgers, or the ledgers of one topic, in ascending order of id."""
         ledgers: list[LedgerDescription] = []
         more = True
         while more:
@@ -448,23 +561,31 @@ class Ledgers(LedgerVerifier):
         return ledgers
 
     async def describe(self, ledger: int) -> LedgerDescription:
-        """One ledger. Raises LedgerNotFound."""
+        """Returns a description of one ledger. Raises LedgerNotFound if it does not exist."""
         _checked_ledger(ledger)
         request = admin_pb2.DescribeLedgerRequest(ledger_id=ledger)
         response = await self._ask("DescribeLedger", request, admin_pb2.DescribeLedgerResponse)
         return ledger_description(response.ledger)
 
     async def verify(self, ledger: int) -> LedgerVerification:
-        """Compare the copies of a closed ledger, by the checksums of all entries on all bookies that must have them.
+        """Compares the replicas of a closed ledger, using the checksums of all entries on every bookie that must store
+        them.
 
-        Raises LedgerNotFound, also for a ledger that is not closed.
+        Raises:
+            LedgerNotFound: The ledger does not exist or is not closed.
         """
         return await self._verify_ledger(ledger)
 
     async def recover(self, ledger: int, *, accept_loss: bool = False) -> LedgerLoss:
-        """What a ledger has lost for good; with `accept_loss` it goes on without that, else nothing changes.
+        """Reports the data that a ledger has lost permanently, and optionally accepts the loss.
 
-        Raises LedgerNotFound, and OrderRefused while a bookie that may have the entries does not answer.
+        Args:
+            ledger: The ledger id.
+            accept_loss: If true, the ledger continues without the lost data. Otherwise nothing is changed.
+
+        Raises:
+            LedgerNotFound: The ledger does not exist.
+            OrderRefused: A bookie that may have the entries is not responding.
         """
         _checked_ledger(ledger)
         request = admin_pb2.RecoverLedgerRequest(ledger_id=ledger, accept_loss=accept_loss)
@@ -472,7 +593,7 @@ class Ledgers(LedgerVerifier):
 
 
 def _checked_start(position: Position) -> metadata_pb2.StartPosition:
-    """It applies to all shards, so it cannot be a message."""
+    """Converts the start of a new subscription. The start applies to all shards, so it cannot be a message id."""
     if shard_of(position) is not None:
         raise InvalidArgument("a subscription is created at EARLIEST, LATEST or a time: use seek() to go to a message")
     return start_position(position)
@@ -484,10 +605,10 @@ def _checked_ledger(ledger: int) -> None:
 
 
 class BrokerServers(AdminCalls):
-    """The cluster's brokers."""
+    """Manages the cluster's brokers."""
 
     async def list(self) -> list[BrokerDescription]:
-        """All brokers with a session, by id."""
+        """Returns all brokers that have a session, ordered by id."""
         response = await self._ask("ListBrokers", admin_pb2.ListBrokersRequest(), admin_pb2.ListBrokersResponse)
         return [
             BrokerDescription(b.broker_id, b.address, b.shards, b.http_address, b.version, broker_state(b.state))
@@ -495,46 +616,66 @@ class BrokerServers(AdminCalls):
         ]
 
     async def drain(self, broker: str, *, dry_run: bool = False) -> BrokerDrain:
-        """Hand off all shards of the broker, one by one. It gets no new ones, even after a restart.
+        """Hands off the broker's shards one at a time. The broker gets no new shards, even after a restart.
 
-        Clients see no errors. The drain is complete when `list` shows no shards for the broker. Raises OrderRefused if
-        the broker is unknown, or if no other broker can have its shards.
+        Clients see no errors. The drain is complete when `list` shows no shards for the broker.
+
+        Args:
+            broker: The broker id.
+            dry_run: If true, nothing is changed.
+
+        Raises:
+            OrderRefused: The broker is unknown, or no other broker can take its shards.
         """
         request = admin_pb2.DrainBrokerRequest(broker_id=broker, dry_run=dry_run)
         response = await self._ask("DrainBroker", request, admin_pb2.DrainBrokerResponse)
         return BrokerDrain(broker, response.shards, {share.broker_id: share.shards for share in response.shares})
 
     async def undrain(self, broker: str, *, dry_run: bool = False) -> bool:
-        """Allow the broker to have shards again. Returns whether it was being drained. Raises OrderRefused."""
+        """Allows the broker to own shards again.
+
+        Returns:
+            Whether the broker was being drained.
+
+        Raises:
+            OrderRefused: The cluster rejected the request.
+        """
         request = admin_pb2.UndrainBrokerRequest(broker_id=broker, dry_run=dry_run)
         return (await self._call("UndrainBroker", request, admin_pb2.UndrainBrokerResponse)).was_draining
 
 
 class BookieServers(AdminCalls):
-    """The cluster's bookies."""
+    """Manages the cluster's bookies (storage nodes)."""
 
     async def list(self) -> list[BookieDescription]:
-        """All bookies that have a session, or have ever stored something, by id."""
+        """Returns all bookies that have a session or have ever stored data, ordered by id."""
         response = await self._ask("ListBookies", admin_pb2.ListBookiesRequest(), admin_pb2.ListBookiesResponse)
         return [bookie_description(bookie) for bookie in response.bookies]
 
     async def drain(self, bookie: str, *, dry_run: bool = False) -> BookieOrder:
-        """Empty a bookie while it serves: it gets no new ledgers, and its copies move to others.
+        """Empties a running bookie: the bookie gets no new ledgers, and its replicas move to other bookies.
 
-        Returns at once; `list` shows how many ledgers are left. Raises OrderRefused if there are too few other bookies.
+        The call returns immediately. Use `list` to see how many ledgers remain.
+
+        Args:
+            bookie: The bookie id.
+            dry_run: If true, nothing is changed.
+
+        Raises:
+            OrderRefused: There are too few other bookies.
         """
         request = repair_pb2.DrainBookieRequest(bookie_id=bookie, dry_run=dry_run)
         response = await self._call("DrainBookie", request, repair_pb2.DrainBookieResponse)
         return BookieOrder(bookie, response.changed, response.ledgers, response.warning)
 
     async def undrain(self, bookie: str, *, dry_run: bool = False) -> BookieOrder:
-        """End a drain: the bookie keeps the ledgers that it still has, and gets new ones."""
+        """Stops a drain. The bookie keeps its remaining ledgers and gets new ledgers again."""
         request = repair_pb2.UndrainBookieRequest(bookie_id=bookie, dry_run=dry_run)
         response = await self._call("UndrainBookie", request, repair_pb2.UndrainBookieResponse)
         return BookieOrder(bookie, response.changed, response.ledgers)
 
     async def decommission(self, bookie: str, *, dry_run: bool = False) -> None:
-        """Remove a bookie that has stopped and has no ledgers. Raises OrderRefused while it has any."""
+        """Removes a bookie that has stopped and has no ledgers. Raises OrderRefused if it still has ledgers."""
         request = repair_pb2.DecommissionBookieRequest(bookie_id=bookie, dry_run=True)
         await self._ask("DecommissionBookie", request, repair_pb2.DecommissionBookieResponse)
         if dry_run:
@@ -543,24 +684,28 @@ class BookieServers(AdminCalls):
         try:
             await self._call("DecommissionBookie", request, repair_pb2.DecommissionBookieResponse)
         except OrderRefused:
-            # It was there a moment ago: the answer to a first attempt may have been lost.
+            # The bookie existed during the dry run, so a first attempt may have succeeded and its response been lost.
             if any(one.id == bookie for one in await self.list()):
                 raise
 
     async def forget_disk(self, bookie: str, *, dry_run: bool = False) -> int:
-        """Let a bookie whose disk is lost for good start once with an empty directory.
+        """Allows a bookie whose disk is permanently lost to start once with an empty directory.
 
-        Returns how many ledgers it will copy from others. Raises OrderRefused while it runs.
+        Returns:
+            The number of ledgers that the bookie will copy from other bookies.
+
+        Raises:
+            OrderRefused: The bookie is running.
         """
         request = repair_pb2.ForgetDiskRequest(bookie_id=bookie, dry_run=dry_run)
         return (await self._call("ForgetDisk", request, repair_pb2.ForgetDiskResponse)).ledgers
 
 
 class Cluster(PolicyCalls):
-    """The cluster as a whole."""
+    """Inspects and configures the cluster as a whole."""
 
     async def health(self) -> ClusterHealth:
-        """The state of all ledgers and shards, from their records."""
+        """Returns the health of all ledgers and shards, based on their metadata records."""
         response = await self._ask("ClusterHealth", admin_pb2.ClusterHealthRequest(), admin_pb2.ClusterHealthResponse)
         return ClusterHealth(
             response.healthy,
@@ -582,12 +727,17 @@ class Cluster(PolicyCalls):
         forget_unknown: bool = False,
         dry_run: bool = False,
     ) -> RepairStatus:
-        """The state of repair. Settings that are given are changed first, for the whole cluster.
+        """Applies any given repair settings to the whole cluster, and returns the repair status.
 
-        enabled   False: no copy is started, for maintenance
-        delay     seconds until a single lost bookie is replaced
-        throttle  bytes per second that each bookie copies
-        forget_unknown   bookies delete the ledgers that metadata from a backup does not know
+        Args:
+            enabled: If false, no new copies are started, for example during maintenance.
+            delay: Seconds to wait before a single lost bookie is replaced.
+            throttle: The copy rate limit of each bookie, in bytes per second.
+            forget_unknown: If true, bookies delete the ledgers that are missing from metadata restored from a backup.
+            dry_run: If true, nothing is changed.
+
+        Raises:
+            MagnetarError: The broker is too old to support `forget_unknown`.
         """
         request = repair_pb2.ConfigureRepairRequest(
             delay_s=delay, bytes_per_s=throttle, forget_unknown=forget_unknown, dry_run=dry_run
@@ -600,26 +750,34 @@ class Cluster(PolicyCalls):
         return repair_status(response)
 
     async def check_rollout(self, *, bookies: int | None = None) -> tuple[str, ...]:
-        """Why bookies must not restart one by one now, as in an upgrade, each with its remedy; empty: they may.
+        """Checks whether a rolling restart of the bookies, such as an upgrade, is safe now.
 
-        bookies   only those whose ids end with a lower number stay afterwards, as in Kubernetes
+        Args:
+            bookies: If set, only bookies whose ids end in a lower number remain after the rollout, as in Kubernetes.
+
+        Returns:
+            The blockers, each with its remedy. The result is empty if the restart is safe.
         """
         found = await self._ask("ListBookies", admin_pb2.ListBookiesRequest(), admin_pb2.ListBookiesResponse)
         return obstacles([bookie_description(one) for one in found.bookies], await self.repair(), bookies)
 
     async def traffic(self, *, count: int = 20) -> ClusterTraffic:
-        """The busiest topics, and the subscriptions that keep most: so many of each. Idle shards stay closed."""
+        """Returns the `count` busiest topics and the `count` subscriptions that retain the most data.
+
+        Idle shards are not opened.
+        """
         request = admin_pb2.DescribeTrafficRequest(limit=_checked_number("count", count))
         return cluster_traffic(await self._ask("DescribeTraffic", request, admin_pb2.DescribeTrafficResponse))
 
     async def level(self) -> ClusterLevel:
-        """Which features of newer versions the cluster uses, and could use."""
+        """Returns the cluster's feature level: the features of newer versions that it uses, and could use."""
         return _level(await self._ask("ClusterLevel", admin_pb2.ClusterLevelRequest(), admin_pb2.ClusterLevelResponse))
 
     async def raise_level(self, *, dry_run: bool = False) -> ClusterLevel:
-        """Use all features that every broker knows. After that you cannot go back to an older version.
+        """Enables all features that every broker supports. Afterwards the cluster cannot be downgraded.
 
-        Raises OrderRefused if a broker has to be upgraded first.
+        Raises:
+            OrderRefused: A broker must be upgraded first.
         """
         request = admin_pb2.ClusterLevelRequest(raise_it=True, dry_run=dry_run)
         return _level(await self._call("ClusterLevel", request, admin_pb2.ClusterLevelResponse))
@@ -631,7 +789,10 @@ class Cluster(PolicyCalls):
         dry_run: bool = False,
         **values: Unpack[PolicyValues],
     ) -> PolicyDescription:
-        """As `topics.policy`, for all topics that have no value of their own or of their namespace."""
+        """Reads or changes the cluster's policy, in the same way as `topics.policy`.
+
+        A setting applies to every topic unless the topic or its namespace overrides it.
+        """
         return await self._configure(values, unset, dry_run)
 
 
@@ -642,7 +803,7 @@ def _level(response: admin_pb2.ClusterLevelResponse) -> ClusterLevel:
 
 
 class Admin:
-    """Administration, as `client.admin`."""
+    """The admin API, available as `client.admin`."""
 
     def __init__(self, brokers: Callable[[], Brokers], lifetime: Lifetime, client: RedriveClient) -> None:
         self.topics = Topics(brokers, lifetime, client)

@@ -37,14 +37,14 @@ SERVERS_MAX = 64
 
 DEFAULT_SERVER = f"localhost:{BROKER_PORT}"
 FROM_ENVIRONMENT = f"${SERVER_VARIABLE}"
-"""What `connect` uses without an argument."""
+"""The default for the `servers` argument of `connect`."""
 
 
 class Client(OnlyAsync):
     """A connection to a cluster. Create it with `connect`, and use it with `async with`.
 
-    Leaving the block closes its producers and consumers. A client works only in the event loop where it was entered,
-    and not in a forked process. Elsewhere its calls raise ClientClosed.
+    Leaving the block closes the client's producers and consumers. A client works only in the event loop in which it was
+    entered. In any other loop, or in a forked process, its methods raise ClientClosed.
     """
 
     def __init__(self, servers: str, *, timeout: float, rpc: Callable[[], BrokerRpc] = GrpcRpc) -> None:
@@ -56,8 +56,11 @@ class Client(OnlyAsync):
         self.admin = Admin(lambda: self._entered().brokers, self._lifetime, self)
 
     async def __aenter__(self) -> Self:
-        """Does not connect: the first call does. Raises ClientClosed in a process that was forked while a client was
-        open."""
+        """Opens the client. No connection is made until the first request.
+
+        Raises:
+            ClientClosed: This process was forked while a client was open.
+        """
         rpc = self._rpc()
         self._lifetime.begin()
         self._parts = _Parts(rpc, self._servers, self._timeout_s)
@@ -71,12 +74,13 @@ class Client(OnlyAsync):
             await self.close()
         except MagnetarError:
             if kind is None:
-                raise  # Else the error of the block is raised.
+                raise  # Otherwise the block's own exception propagates.
 
     async def close(self) -> None:
-        """Close producers, consumers and connections. Waits at most `timeout` until what was sent is confirmed.
+        """Closes all producers, consumers and connections.
 
-        A second call waits for the first.
+        Waits up to the client's `timeout` for outstanding sends to be confirmed. A second call waits for the first to
+        finish.
         """
         if not self._lifetime.close():
             if not is_awaited():
@@ -85,7 +89,8 @@ class Client(OnlyAsync):
         children = [child for child in self._lifetime.children if child.closer is not None]
         results: list[BaseException | None] = []
         try:
-            for calls_user in (True, False):  # What the user's functions need is still open.
+            # Close children with user callbacks first: the callbacks may use the other children.
+            for calls_user in (True, False):
                 closing = (_close(child) for child in children if child.calls_user is calls_user)
                 results += await asyncio.gather(*closing, return_exceptions=True)
         finally:
@@ -111,19 +116,27 @@ class Client(OnlyAsync):
         schema: SchemaLike | None = None,
         timeout: float | None = None,
     ) -> Producer:
-        """A producer for a topic. Use it with `async with`. A topic that does not exist is created with one shard.
+        """Creates a producer for a topic. Use it with `async with`.
 
-        name               with `sequence=`, messages are stored once, also across restarts. The newest producer of a
-                           name ends older ones
-        batching           when a batch is full
-        compression        none, lz4 or zstd
-        max_pending_bytes  of unconfirmed messages; at this limit `send` waits, and `send_nowait` raises QueueFull
-        create             False: entering it raises TopicNotFound if the topic does not exist
-        schema             a Pydantic model, Schema.avro(text) or Schema.json(text): `send` takes its objects, or dicts.
-                           Entering the producer registers it, or raises SchemaMismatch
-        timeout            seconds without progress until calls fail; None: the client's
+        Args:
+            topic: The topic name. A topic that does not exist is created with one shard.
+            name: The producer name. With a name and `sequence=`, each message is stored once, even across restarts. The
+                newest producer with a name fences older producers with that name.
+            batching: The limits at which a batch is full.
+            compression: "none", "lz4" or "zstd".
+            max_pending_bytes: The limit on unconfirmed message bytes. At the limit, `send` waits and `send_nowait`
+                raises QueueFull.
+            access: The access mode. Only "shared" is supported.
+            create: If false, entering the producer raises TopicNotFound if the topic does not exist.
+            schema: A Pydantic model, `Schema.avro(text)` or `Schema.json(text)`. `send` then takes model instances or
+                dicts. Entering the producer registers the schema, or raises SchemaMismatch.
+            timeout: Seconds without progress after which calls fail. None uses the client's timeout.
 
-        Raises InvalidArgument.
+        Returns:
+            A producer that is not open yet.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
         """
         parts = self._entered()
         lifetime = Lifetime("producer", parent=self._lifetime)
@@ -154,24 +167,33 @@ class Client(OnlyAsync):
         schema: SchemaLike | None = None,
         timeout: float | None = None,
     ) -> StreamConsumer:
-        """A consumer of a stream subscription. Use it with `async with`.
+        """Creates a consumer for a stream subscription. Use it with `async with`.
 
-        Messages come in the order of their shard, and an acknowledgement covers all before it. Several consumers share
-        the shards: each shard has one of them at a time.
+        Messages arrive in order within each shard, and acknowledgements are cumulative. The consumers of a subscription
+        divide the shards among themselves, so that each shard has one consumer at a time.
 
-        topic        also several: a list, or a pattern such as "metrics-*", which brings in new topics by itself
-        by_priority  what the first topic of a list has comes before the second; else topics take turns
-        start        where a new subscription begins: EARLIEST, LATEST, a time with a timezone, a message, After(a
-                     message), or the first offset in each shard as {3: 1200, 4: 0}
-        create       False: entering it raises TopicNotFound if the topic does not exist. Else it is created, with one
-                     shard
-        on_shards    `async def on_shards(gained, released)`, with lists of shard ids. It is awaited while the consumer
-                     is asked for messages: before the first message of a gained shard, and before another consumer gets
-                     a released one. A shard in both lists was with another consumer meanwhile. Closing releases all
-        schema       a Pydantic model, Schema.avro(text) or Schema.json(text): messages have a `value`
-        timeout      seconds without an answer until calls fail; None: the client's
+        Args:
+            topic: A topic name, a list of names, or a pattern such as "metrics-*". A pattern picks up new topics
+                automatically.
+            subscription: The subscription name.
+            by_priority: If true, messages from earlier topics in the list are delivered first. Otherwise the topics
+                take turns.
+            start: Where a new subscription starts: EARLIEST, LATEST, a timezone-aware time, a message id, `After(id)`,
+                or the first offset of each shard, such as `{3: 1200, 4: 0}`.
+            create: If true, a missing topic is created with one shard. If false, entering the consumer raises
+                TopicNotFound instead.
+            on_shards: A callback `async def on_shards(gained, released)` that takes two lists of shard ids. It is
+                awaited while the application asks for messages: before the first message of a gained shard, and before
+                another consumer gets a released shard. A shard that is in both lists was assigned to another consumer
+                in between. Closing the consumer releases all shards.
+            schema: A Pydantic model, `Schema.avro(text)` or `Schema.json(text)`, used to decode `Message.value`.
+            timeout: Seconds without a response after which calls fail. None uses the client's timeout.
 
-        Raises InvalidArgument.
+        Returns:
+            A consumer that is not open yet.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
         """
         parts = self._entered()
         lifetime = Lifetime("stream consumer", parent=self._lifetime)
@@ -207,25 +229,33 @@ class Client(OnlyAsync):
         schema: SchemaLike | None = None,
         timeout: float | None = None,
     ) -> QueueConsumer:
-        """A consumer of a queue subscription. Use it with `async with`.
+        """Creates a consumer for a queue subscription. Use it with `async with`.
 
-        Each message goes to one consumer, which acknowledges it individually or gives it back.
+        Each message goes to one consumer, which acknowledges or nacks it individually.
 
-        topic        as for `stream_consumer`
-        by_priority  as for `stream_consumer`
-        key_ordered  messages with the same key are delivered in order, to one consumer at a time
-        redelivery   when a message that failed comes again: after 0.1 s, then twice as long each time, up to 60 s
-        dead_letter  after how many deliveries a message that keeps failing goes to a topic of its own; None: never
-        ack_timeout  seconds that the user has to acknowledge a message before it comes again; None: it comes again only
-                     if its consumer is lost
-        prefetch     about how many messages are buffered here, at least one for each shard; None: as many as are taken
-                     in a second, at most 1,000
-        start        as for `stream_consumer`
-        create       as for `stream_consumer`
-        schema       as for `stream_consumer`
-        timeout      as for `stream_consumer`
+        Args:
+            topic: See `stream_consumer`.
+            subscription: The subscription name.
+            by_priority: See `stream_consumer`.
+            key_ordered: If true, messages with the same key are delivered in order, to one consumer at a time.
+            redelivery: The delay before a failed message is redelivered. By default it starts at 0.1 s and doubles each
+                time, up to 60 s.
+            dead_letter: After how many deliveries a message that keeps failing moves to a dead letter topic. None
+                disables dead lettering.
+            ack_timeout: Seconds that the application has to acknowledge a message before it is redelivered. If None, an
+                unacknowledged message is redelivered only if its consumer is lost.
+            prefetch: The approximate number of messages to buffer in the client, at least one per shard. If None, the
+                client buffers as many as the application takes in one second, up to 1,000.
+            start: See `stream_consumer`.
+            create: See `stream_consumer`.
+            schema: See `stream_consumer`.
+            timeout: See `stream_consumer`.
 
-        Raises InvalidArgument.
+        Returns:
+            A consumer that is not open yet.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
         """
         parts = self._entered()
         lifetime = Lifetime("queue consumer", parent=self._lifetime)
@@ -261,19 +291,26 @@ class Client(OnlyAsync):
         schema: SchemaLike | None = None,
         timeout: float | None = None,
     ) -> Reader:
-        """A reader without a subscription: the broker keeps nothing about it. Use it with `async with`.
+        """Creates a reader. A reader has no subscription, so the broker stores no state for it. Use it with `async
+        with`.
 
-        start    as for `stream_consumer`; a message only if its shard has all keys
-        stop     LATEST: iteration ends where the topic ended when the reader was opened
-        by_time  messages of all shards come in the order of their publish times. A shard that may have more messages,
-                 and sends none for a second, is not waited for
-        shards   only these, and none that continue them; None: all. For a look at a few messages of a large topic
-        prefetch  about how many messages are buffered here; None: up to 32 MiB
-        schema   as for `stream_consumer`
-        timeout  as for `stream_consumer`
+        Args:
+            topic: The topic name.
+            start: See `stream_consumer`. A message id is allowed only if its shard covers all keys.
+            stop: If LATEST, iteration stops at the position where the topic ended when the reader was opened.
+            by_time: If true, messages from all shards are merged in order of publish time. The reader stops waiting for
+                a shard that may have more messages but sends none for one second.
+            shards: The only shards to read; their child shards are not read. None reads all shards. This is useful for
+                sampling a few messages from a large topic.
+            prefetch: The approximate number of messages to buffer in the client. None buffers up to 32 MiB.
+            schema: See `stream_consumer`.
+            timeout: See `stream_consumer`.
 
-        Entering it raises TopicNotFound if the topic does not exist.
-        Raises InvalidArgument.
+        Returns:
+            A reader that is not open yet. Entering it raises TopicNotFound if the topic does not exist.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
         """
         parts = self._entered()
         lifetime = Lifetime("reader", parent=self._lifetime)
@@ -296,7 +333,7 @@ class Client(OnlyAsync):
         return await self.admin.subscriptions.describe(topic, subscription)
 
     def _redriver(self, topic: str, name: str, subscription: str | None) -> Producer:
-        """A producer of dead letters that are published again, for this subscription only; None: for all."""
+        """Creates a producer that republishes dead letters to one subscription, or to all if `subscription` is None."""
         return Producer(
             self._entered().producing,
             Lifetime("producer", parent=self._lifetime),
@@ -318,7 +355,7 @@ class Client(OnlyAsync):
 
 
 async def _close(child: Lifetime) -> None:
-    """Returns when it is closed, also if another call has begun that: it needs the connections."""
+    """Closes the child and waits for it, even if another call started the close: the child needs the connections."""
     if child.closer is not None:
         await child.closer()
         await child.closed()
@@ -337,7 +374,7 @@ class _Parts:
         self.consuming = LinkContext(self.brokers, layouts, self._consume_streams, timeout_s)
 
     async def close(self) -> None:
-        """Closes all of them, also if the caller is cancelled meanwhile."""
+        """Closes all parts, even if the caller is cancelled in the meantime."""
         async with AsyncExitStack() as last_first:
             last_first.push_async_callback(self.rpc.close)
             last_first.push_async_callback(self._consume_streams.stop)
@@ -355,22 +392,31 @@ def connect(
     certificate: PathLike | None = None,
     context: PathLike | None = None,
 ) -> Client:
-    """A client for a cluster. Use it with `async with`.
+    """Creates a client for a cluster. Use it with `async with`.
 
-    servers      "host:port" of one or more brokers, separated by commas; the client finds the others. Without a port it
-                 is 7650. Without this argument it is that of the context, or localhost:7650
-    timeout      seconds without progress until a call fails with ClusterUnavailable or RetriableError
-    tls          True: TLS, for all connections. Any of the next three arguments switches it on, too. False: no TLS
-    ca           file with the certificate of the cluster's CA; without it, the client trusts whom its system trusts
-    token        who the client is: the token, the Path of its file, which is read again when a call begins, or a
-                 function (`def` or `async def`), which is called again when its last token is refused
-    certificate  folder with `tls.crt` and `tls.key`, for operators at the port for servers
-    context      TOML file with `server`, `ca`, `token_file` and `certificate`, for what no argument names
+    If `context` is not given, the environment variable MAGNETAR_CONTEXT names the context file. If neither is set, the
+    client uses MAGNETAR_SERVER, MAGNETAR_CA, MAGNETAR_TOKEN_FILE and MAGNETAR_CERTIFICATE.
 
-    Without `context`, the variable MAGNETAR_CONTEXT names it. Without both, MAGNETAR_SERVER, MAGNETAR_CA,
-    MAGNETAR_TOKEN_FILE and MAGNETAR_CERTIFICATE count.
+    Args:
+        servers: The comma-separated "host:port" addresses of one or more brokers; the client discovers the rest. The
+            default port is 7650. If omitted, the context's server is used, or else localhost:7650.
+        timeout: Seconds without progress after which a call fails with ClusterUnavailable or RetriableError.
+        tls: True enables TLS for all connections, and False disables it. Passing `ca`, `token` or `certificate` also
+            enables TLS.
+        ca: The file with the cluster's CA certificate. By default the client uses the system's trust store.
+        token: The client's access token, in one of three forms: the token itself; the Path of a token file, which is
+            reread when a call starts; or a function (`def` or `async def`), which is called again when its last token
+            is rejected.
+        certificate: A directory with `tls.crt` and `tls.key`, for operators who connect to the inter-server port.
+        context: A TOML file with `server`, `ca`, `token_file` and `certificate`. It supplies the settings that are not
+            passed as arguments.
 
-    Raises InvalidArgument. The first call does so, too, if other servers than brokers answer at these addresses.
+    Returns:
+        A client that is not open yet.
+
+    Raises:
+        InvalidArgument: An argument is invalid. The client's first request also raises this error if the servers at
+            these addresses are not brokers.
     """
     needs_context = context is not None or tls is not False or servers == FROM_ENVIRONMENT
     found = client_context(context) if needs_context else ClientContext()
@@ -381,7 +427,7 @@ def connect(
 
 
 def parse_servers(servers: str) -> tuple[str, ...]:
-    """The addresses in "host[:port][,host[:port]]". Raises InvalidArgument."""
+    """Parses "host[:port][,host[:port]]" into addresses. Raises InvalidArgument if the text is invalid."""
     if not isinstance(servers, str):
         raise InvalidArgument(f"servers must be a str such as 'localhost:7650': type=`{type(servers).__name__}`")
     addresses = tuple(dict.fromkeys(_with_port(part.strip()) for part in servers.split(",")))
@@ -396,6 +442,6 @@ def parse_servers(servers: str) -> tuple[str, ...]:
 
 
 def _with_port(address: str) -> str:
-    """A host without a port gets the usual one. A number alone is not a host."""
+    """Appends the default port to a host that has no port. A bare number is not treated as a host."""
     is_host = re.fullmatch(r"(?!\d+$)[\w.-]+|\[[^\[\]]+\]", address)
     return f"{address}:{BROKER_PORT}" if is_host else address

@@ -1,6 +1,6 @@
-"""Consumers and readers: they receive from all shards of a topic.
+"""Consumers and readers, which receive messages from all shards of a topic.
 
-Messages of one shard come in order. There is no order between shards.
+Messages are ordered within a shard, but not across shards.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ from magnetar.client.schema import SchemaLike
 from magnetar.v1 import metadata_pb2
 
 MARK_BYTES = 16
-"""The length of the random mark of a seek."""
+"""Length of the random id that identifies a seek."""
 
 PREFETCH_MAX = 1_000_000
 ADAPTIVE_PREFETCH_MAX = 1000
@@ -81,7 +81,7 @@ log = logging.getLogger("magnetar.client")
 
 
 class Receiver(OnlyAsync):
-    """What consumers and readers share: receiving single messages, lists, or columns."""
+    """Base class of consumers and readers. Receives single messages, lists of messages, or columnar batches."""
 
     _has_strides = True
 
@@ -97,18 +97,21 @@ class Receiver(OnlyAsync):
         self._schemas: SchemaReader | None = None
 
     def _decode_with(self, schema: SchemaLike, schemas: Schemas) -> None:
-        """Before it is opened: messages have values. Raises InvalidArgument."""
+        """Sets the schema used to decode message values. Must be called before opening. May raise InvalidArgument."""
         topic_consumer = self._topic_consumer
         self._schemas = SchemaReader(
             schema, schemas, lambda: topic_consumer.changed.set(), topic_consumer.request_failed
         )
         self._receive_queue.has_schemas = self._schemas.has_schemas
 
-    # --- life ---
+    # --- lifecycle ---
 
     async def __aenter__(self) -> Self:
-        """On return it is open at every shard, so that it gets everything published from now on. Raises
-        MagnetarError."""
+        """Attaches to every shard, so that all messages published after the call returns are received.
+
+        Raises:
+            MagnetarError: The consumer or reader could not be opened.
+        """
         self._lifetime.begin()
         try:
             await self._topic_consumer.open(self._check_layout)
@@ -125,16 +128,19 @@ class Receiver(OnlyAsync):
         if kind is None:
             await self.close()
         else:
-            # The error of the block is raised.
+            # The block's own exception takes precedence over a failure to close.
             try:
                 await self.close()
             except MagnetarError:
                 return
 
     async def close(self) -> None:
-        """Wait until acknowledgements are durable, at most the client's timeout, and close. A second call does nothing.
+        """Waits up to the client's timeout for acknowledgements to become durable, then closes.
 
-        Raises the failure of an acknowledgement that was not awaited.
+        A second call does nothing.
+
+        Raises:
+            MagnetarError: An acknowledgement that was not awaited has failed.
         """
         if not self._lifetime.close():
             return
@@ -161,7 +167,7 @@ class Receiver(OnlyAsync):
         self._topic_consumer.raise_failure()
 
     def _check_layout(self, layout: Layout) -> None:
-        """Raises InvalidArgument if the start is not possible with the topic's shards."""
+        """Raises InvalidArgument if the start position is not valid for the topic's shards."""
         offsets = first_offsets(self._start)
         if offsets is not None:
             check_offsets(self.topic, offsets, _parents(layout), cut=layout.epoch > FIRST_EPOCH)
@@ -172,10 +178,17 @@ class Receiver(OnlyAsync):
     # --- receiving ---
 
     async def receive(self, timeout: float | None = None) -> Message:
-        """The next message. Waits at most `timeout` seconds; None: without limit.
+        """Returns the next message.
 
-        Raises TimeoutError; ClusterUnavailable if a shard was not reached within the client's timeout, and the next
-        call continues; or the failure of an acknowledgement that was not awaited.
+        Args:
+            timeout: The maximum wait in seconds. None waits indefinitely.
+
+        Raises:
+            TimeoutError: No message arrived within `timeout`.
+            ClusterUnavailable: A shard could not be reached within the client's timeout. The next call continues.
+            ConsumerStopped: `stop` was called.
+            EndOfTopic: A reader has reached its stop position.
+            MagnetarError: An acknowledgement that was not awaited has failed.
         """
         for message in self._yield_budget.messages:
             return message
@@ -191,9 +204,18 @@ class Receiver(OnlyAsync):
         return following
 
     async def receive_batch(self, max_messages: int = 1000, timeout: float | None = None) -> list[Message]:
-        """The messages that are buffered, at most `max_messages`. Waits at most `timeout` seconds until there is one.
+        """Returns the buffered messages, waiting until there is at least one.
 
-        Returns an empty list after the timeout, and at the stop of a reader. Raises as `receive`, but no TimeoutError.
+        Args:
+            max_messages: The maximum number of messages to return.
+            timeout: The maximum wait in seconds. None waits indefinitely.
+
+        Returns:
+            The messages. The list is empty after the timeout, or when a reader has reached its stop position.
+
+        Raises:
+            ClusterUnavailable: A shard could not be reached within the client's timeout. The next call continues.
+            MagnetarError: An acknowledgement that was not awaited has failed.
         """
         if not 1 <= max_messages <= RECEIVE_MESSAGES_MAX:
             raise InvalidArgument(f"max_messages must be 1 to {RECEIVE_MESSAGES_MAX}: max_messages=`{max_messages}`")
@@ -208,7 +230,7 @@ class Receiver(OnlyAsync):
         except TimeoutError:
             return []
         if first is None:
-            await asyncio.sleep(0)  # A loop around this call would keep all other tasks from running.
+            await asyncio.sleep(0)  # Otherwise a loop around this call would starve all other tasks.
             return []
         return self._receive_queue.take(max_messages, [first])
 
@@ -228,7 +250,7 @@ class Receiver(OnlyAsync):
         return following
 
     async def _through_outages(self, receive: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """As `receive`, but a cluster that does not answer is logged. Raises only what ends the consumer."""
+        """Calls `receive`, logging and retrying cluster outages. Raises only errors that are fatal to the consumer."""
         while True:
             try:
                 return await receive()
@@ -239,12 +261,12 @@ class Receiver(OnlyAsync):
                 log.warning("waiting for the cluster: %s", error)
 
     def batches(self) -> AsyncIterator[MessageBatch]:
-        """Iterate over deliveries as columns, each from one shard: faster than single messages."""
+        """Iterates over columnar batches, each from one shard. This is faster than receiving single messages."""
         self._topic_consumer.taken_at_once = RECEIVE_MESSAGES_MAX
         return _Batches(self._next_batch)
 
     async def _next_message(self) -> Message | None:
-        """None: everything up to the stop was received, or `stop` was called."""
+        """Returns the next message, or None if the stop position was reached or `stop` was called."""
         while True:
             self._raise_failure()
             if (shares := self._topic_consumer.shares) is not None and shares.is_due:
@@ -272,7 +294,10 @@ class Receiver(OnlyAsync):
             await self._topic_consumer.next_arrival()
 
     def _go_on_at_once(self) -> bool:
-        """Returns whether the caller may take a message now: it has nothing to raise or wait for. Begins a stride."""
+        """Returns whether the caller may take a message now, with no error to raise and nothing to wait for.
+
+        If so, a new yield budget starts.
+        """
         topic_consumer = self._topic_consumer
         if topic_consumer.failure is not None or self._lifetime.over is not None:
             return False
@@ -285,15 +310,19 @@ class Receiver(OnlyAsync):
         return True
 
     async def _take_turns(self) -> None:
-        """Let other tasks run if this one has received for TIME_SLICE_S. Nothing is taken yet that a cancellation
-        loses."""
+        """Yields to other tasks if this task has been receiving for TIME_SLICE_S.
+
+        No message has been taken at this point, so a cancellation loses nothing.
+        """
         if 0.0 < self._turn.ends <= time.monotonic() and self._receive_queue:
             await asyncio.sleep(0)
 
     def _raise_failure(self, *, outages: bool = True) -> None:
-        """Raises a failure that was not awaited, once, or the reason why this cannot be used.
+        """Raises the failure of a request that was not awaited (once), or the reason why this object is unusable.
 
-        outages: also if a shard is out of reach. What needs no answer now is sent later.
+        Args:
+            outages: Whether to raise for an unreachable shard too. Requests that need no immediate response are sent
+                later instead.
         """
         self._lifetime.check_loop()
         self._topic_consumer.raise_failure(outages=outages)
@@ -301,19 +330,31 @@ class Receiver(OnlyAsync):
 
 
 class Consumer(Receiver):
-    """What stream and queue consumers share: a subscription."""
+    """Base class of stream and queue consumers, which both belong to a subscription."""
 
     def __init__(self, lifetime: Lifetime, topic_consumer: TopicConsumer, timeout_s: float, start: Start) -> None:
         super().__init__(lifetime, topic_consumer, timeout_s, start)
         self.subscription = topic_consumer.subscription
 
     def ack(self, messages: Message | MessageBatch | MessageId) -> Acknowledgement:
-        """Acknowledge messages, so that they are not delivered again. `await` the result if that must be durable.
+        """Acknowledges messages, so that they are not redelivered.
 
-        A stream acknowledges the message and everything before it in its shard, and in the shards that were split or
-        merged into it: finish those first if you work on several shards in parallel. The id is enough: keep that if you
-        acknowledge later, as a message keeps its whole batch in memory. A queue acknowledges only the message, or each
-        one of the batch. The next call raises the failure of an acknowledgement that was not awaited.
+        A stream consumer acknowledges the message and all earlier messages in its shard and in that shard's ancestors
+        (the shards that were split or merged into it). If you process several shards in parallel, finish the ancestors
+        first. The message id is sufficient here. If you acknowledge later, keep only the id, because a message keeps
+        its whole batch in memory.
+
+        A queue consumer acknowledges only the given message, or each message of the given batch.
+
+        Args:
+            messages: A message, a batch or a message id.
+
+        Returns:
+            An awaitable that completes when the acknowledgement is durable. If it is not awaited and fails, the next
+            call on the consumer raises the failure.
+
+        Raises:
+            InvalidArgument: The argument has the wrong type, or belongs to another consumer or topic.
         """
         if (
             self._topic_consumer.failure is not None
@@ -335,29 +376,37 @@ class Consumer(Receiver):
         if id.offset is None or (fetcher is None and not self._topic_consumer.may_have_had(id.shard)):
             raise InvalidArgument(f"this is not the id of a message of this topic: topic=`{self.topic}` id=`{id}`")
         if fetcher is None:
-            return nothing_to_do()  # Its shard was acknowledged to the end, and deleted.
+            return nothing_to_do()  # The shard was fully acknowledged and then deleted.
         if fetcher.generation and any(
             message.batch.source is fetcher and message.batch.offsets[message.index] <= id.offset
             for message in self._topic_consumer.created_messages()
         ):
-            return nothing_to_do()  # It was received before a seek, and comes again.
+            return nothing_to_do()  # The message was received before a seek and will be redelivered.
         return fetcher.ack_up_to(id.offset)
 
     def stop(self) -> None:
-        """Deliver nothing more: iteration ends, and `receive` raises ConsumerStopped.
+        """Stops delivery: iteration ends, and `receive` raises ConsumerStopped.
 
-        What the user has can still be acknowledged. What a queue has buffered goes to other consumers.
+        Messages that the application has already received can still be acknowledged. A queue consumer releases its
+        buffered messages to other consumers.
         """
         if self._lifetime.is_open:
             self._lifetime.check_loop()
             self._topic_consumer.stop_delivery()
 
     async def seek(self, position: Position) -> None:
-        """Move the subscription to EARLIEST, LATEST, a time or a message. The move is durable on return.
+        """Moves the subscription to a position. The move is durable when the call returns.
 
-        A message is delivered again, and only its shard moves. Messages from before the seek are no longer delivered,
-        and acknowledging them does nothing. Raises InvalidArgument, RetriableError. After the latter, or if the call is
-        cancelled, the subscription may or may not move: seek again.
+        Messages fetched before the seek are no longer delivered, and acknowledging them has no effect.
+
+        Args:
+            position: EARLIEST, LATEST, a time or a message id. A message id moves only the cursor of its own shard, and
+                that message is delivered again.
+
+        Raises:
+            InvalidArgument: The position is invalid.
+            RetriableError: The seek was not confirmed in time. After this error, or if the call is cancelled, the
+                subscription may or may not move, so seek again.
         """
         self._raise_failure()
         where = start_position(position)
@@ -372,10 +421,10 @@ class Consumer(Receiver):
         await _all_sought([fetcher.seek(where) for fetcher in fetchers])
 
     async def _seek_all(self, topic_consumer: TopicConsumer, where: metadata_pb2.StartPosition) -> None:
-        """Move all open shards, also those that the client hears of meanwhile.
+        """Seeks on all open shards, including shards that the client discovers during the seek.
 
-        The move is stored with the subscription, and brokers of sealed shards follow it. A request to them could come
-        late, after the next seek, and undo it.
+        The seek is stored with the subscription, and the brokers of sealed shards apply it from there. A direct request
+        to those brokers could arrive after the next seek and undo it.
         """
         mark = secrets.token_bytes(MARK_BYTES)
         seeks: dict[SubscriptionFetcher, Seek] = {}
@@ -409,24 +458,27 @@ class Consumer(Receiver):
 
 
 class StreamConsumer(Consumer):
-    """A consumer of a stream subscription: ordered and acknowledged cumulatively, with one active consumer for each
-    shard. Create it with `Client.stream_consumer`, and use it with `async with`."""
+    """A consumer of a stream subscription.
+
+    Delivery is ordered, acknowledgements are cumulative, and each shard has one active consumer. Create it with
+    `Client.stream_consumer`, and use it with `async with`.
+    """
 
     def ack_up_to(self, message: Message | MessageBatch | MessageId) -> Acknowledgement:
-        """Acknowledge this message and everything before it in its shard: as `ack`, whose name does not say so."""
+        """Acknowledges this message and all earlier messages in its shard. This is a more explicit name for `ack`."""
         return self.ack(message)
 
     async def close(self) -> None:
-        """As for every consumer. Before that, `on_shards` is called with all shards that are left."""
+        """Calls `on_shards` to release all remaining shards, then closes like any other consumer."""
         shares = self._topic_consumer.shares
         try:
             if shares is not None and self._lifetime.over is None:
                 self.stop()
                 shares.lose_all()
-                if not shares.is_calling_this:  # Else the call for which that returns announces it.
+                if not shares.is_calling_this:  # Inside the callback, the call that invoked it announces the release.
                     await shares.announce()
         finally:
-            # Else a consumer whose function fails would keep its shards.
+            # Close even if the callback fails. Otherwise the consumer would keep its shards.
             await super().close()
 
 
@@ -447,7 +499,9 @@ class QueueConsumer(Consumer):
     """
 
     _has_strides = False
-    """Acknowledgements never wait behind several slow jobs: after a crash, all those would be done again."""
+    """Disables the yield budget, so that acknowledgements never wait behind several slow jobs. After a crash, all of
+    those jobs would run again.
+    """
 
     async def run(
         self,
@@ -457,19 +511,26 @@ class QueueConsumer(Consumer):
         grace: float = 30.0,
         stop_on: Sequence[signal.Signals] = STOP_SIGNALS,
     ) -> None:
-        """Call `handle(message)` for each message, until `stop` is called or the process gets one of these signals.
+        """Calls `handle(message)` for each message, until `stop` is called or the process receives a stop signal.
 
-        A message is acknowledged when the handler returns. If it raises, the exception is logged and the message is
-        delivered again. An `async def` runs in this event loop, a plain `def` in a thread.
+        A message is acknowledged when the handler returns. If the handler raises, the exception is logged and the
+        message is redelivered.
 
-        concurrency  messages that are handled at once; with `key_ordered`, those of a key one after the other
-        grace        seconds that handlers have to end after the stop. Then, or at a second signal, they are cancelled,
-                     and other consumers get their messages. A thread cannot be cancelled
-        stop_on      signals; their former handlers are back on return. Only the main thread gets signals
+        When this method returns, the acknowledgements are durable. If the cluster does not confirm them within the
+        client's timeout, closing the consumer waits again and then raises.
 
-        On return, what was acknowledged is durable. If the cluster does not confirm it within the client's timeout,
-        closing the consumer waits again, and raises. Raises InvalidArgument, and MagnetarError if the consumer
-        cannot be used.
+        Args:
+            handle: The handler. An `async def` runs in this event loop, and a plain `def` runs in a thread.
+            concurrency: The number of messages handled at the same time. With `key_ordered`, messages with the same key
+                are handled one after another.
+            grace: Seconds that handlers have to finish after the stop. After that, or on a second signal, they are
+                cancelled and their messages go to other consumers. A thread cannot be cancelled.
+            stop_on: The stop signals. Their previous handlers are restored on return. Only the main thread receives
+                signals.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+            MagnetarError: The consumer is unusable.
         """
         self._raise_failure()
         worker = WorkerTask(self, self._topic_consumer, handle, concurrency, grace)
@@ -478,17 +539,23 @@ class QueueConsumer(Consumer):
             await worker.run()
 
     async def close(self) -> None:
-        """As for every consumer. What is buffered goes to others, and does not count as delivered."""
+        """Closes the consumer. Buffered messages go to other consumers and do not count as delivered."""
         self.stop()
         await super().close()
 
     def nack(self, messages: Message | MessageBatch, delay: float | timedelta | None = None) -> Acknowledgement:
-        """Give messages back. They are delivered again, to this or another consumer, after the delay.
+        """Negatively acknowledges messages, so that they are redelivered to this or another consumer after a delay.
 
-        delay   seconds or a timedelta, at most 24 hours; None: as the consumer's `redelivery` says
+        Args:
+            messages: A message or a batch.
+            delay: Seconds or a timedelta, at most 24 hours. None uses the consumer's `redelivery` backoff.
 
-        `await` the result until that is stored. Raises InvalidArgument; OrderRefused if the cluster's level does not
-        allow delays yet.
+        Returns:
+            An awaitable that completes when the nack is stored.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+            OrderRefused: The cluster's feature level does not allow delays yet.
         """
         delay_s = None if delay is None else delay_in_s(delay)
         if (
@@ -504,10 +571,17 @@ class QueueConsumer(Consumer):
         return Acknowledgement(self._source(messages).nack_batch(messages, delay_s))
 
     def dead_letter(self, message: Message, reason: str | BaseException = "") -> Acknowledgement:
-        """Give a message up: it goes to the consumer's dead letter topic, with this reason, and does not come again.
+        """Moves a message to the consumer's dead letter topic, so that it is not redelivered.
 
-        `await` the result until that is stored. If it fails, the message is delivered again later. Raises
-        InvalidArgument if the consumer has no `dead_letter`.
+        Args:
+            message: The message.
+            reason: A text or an exception to record with the dead letter.
+
+        Returns:
+            An awaitable that completes when the dead letter is stored. If that fails, the message is redelivered later.
+
+        Raises:
+            InvalidArgument: The consumer was created without `dead_letter`.
         """
         self._raise_failure(outages=False)
         if not isinstance(message, Message):
@@ -523,15 +597,17 @@ class QueueConsumer(Consumer):
 
 
 class Reader(Receiver):
-    """Reads a topic without a subscription: the broker keeps nothing about it. Create it with `Client.reader`, and use
-    it with `async with`."""
+    """Reads a topic without a subscription, so the broker stores no state for it.
+
+    Create it with `Client.reader`, and use it with `async with`.
+    """
 
     def shards(self) -> dict[int, ShardPosition]:
-        """How far its user is in each shard: `next_offset`, and `at_end` if nothing more is stored.
+        """Returns the application's position in each shard: `next_offset`, and `at_end` if nothing more is stored.
 
-        The user has everything before these positions, and nothing behind them. So another reader goes on there with
-        `start={shard: position.next_offset for shard, position in reader.shards().items()}`. Each key belongs to one of
-        these shards, also while shards are split and merged.
+        The application has received every message before these positions and none after them. Another reader can
+        therefore resume with `start={shard: position.next_offset for shard, position in reader.shards().items()}`. Each
+        key belongs to one of these shards, even during splits and merges.
         """
         self._raise_failure(outages=False)
         return self._topic_consumer.positions()
@@ -561,7 +637,7 @@ def _parents(layout: Layout) -> dict[int, Sequence[int]]:
 
 
 def topic_consumer_of(consumer: Consumer) -> TopicConsumer:
-    """For `magnetar consume --no-wait`, which asks it what still comes."""
+    """Returns the topic consumer, which `magnetar consume --no-wait` asks whether more messages will arrive."""
     return consumer._topic_consumer
 
 
@@ -576,7 +652,7 @@ def stream_consumer(
     create: bool,
     on_shards: OnShards | None,
 ) -> StreamConsumer:
-    """Raises InvalidArgument."""
+    """Builds a stream consumer. Raises InvalidArgument for invalid options."""
     topic_consumer = consumer_of_topics(
         cluster,
         lifetime,
@@ -607,7 +683,7 @@ def queue_consumer(
     start: Start,
     create: bool,
 ) -> QueueConsumer:
-    """Raises InvalidArgument."""
+    """Builds a queue consumer. Raises InvalidArgument for invalid options."""
     if not isinstance(redelivery, Backoff):
         raise InvalidArgument(f"redelivery must be a Backoff, such as Backoff(1, 60): redelivery=`{redelivery}`")
     if dead_letter is not None and not isinstance(dead_letter, DeadLetter):
@@ -634,7 +710,7 @@ def queue_consumer(
         letters_for=letters_for,
         start=start_of_subscription(start),
         create=create,
-        # A message's time begins when the user gets it, so each is taken by itself.
+        # A message's timer starts when the application receives it, so messages are taken one at a time.
         chunk_messages=1 if adapts or ack_timeout is not None else chunk_for(prefetch),
         adapts=adapts,
         subscription=subscription,
@@ -658,7 +734,7 @@ def reader(
     shards: frozenset[int] | None,
     prefetch: int | None,
 ) -> Reader:
-    """Raises InvalidArgument."""
+    """Builds a reader. Raises InvalidArgument for invalid options."""
     if prefetch is not None and not 1 <= prefetch <= PREFETCH_MAX:
         raise InvalidArgument(f"prefetch must be 1 to {PREFETCH_MAX}: prefetch=`{prefetch}`")
     if stop is not None and stop is not LATEST:
@@ -681,7 +757,7 @@ def reader(
 
 
 async def _all_sought(seeks: Sequence[Seek]) -> None:
-    """Wait for all of them. Raises the first failure."""
+    """Waits for all seeks to finish, then raises the first failure, if any."""
     failure: MagnetarError | None = None
     for seek in seeks:
         await EndOf(seek)

@@ -1,27 +1,27 @@
-"""The errors of this library, by what to do about them.
+"""The client library's exceptions, with the action to take for each.
 
     MagnetarError
-    ├── RetriableError            the cluster could not do it in time: try again later
-    │   ├── ClusterUnavailable    no broker answered or confirmed in time: a message may or may not be stored
-    │   └── QuotaExceeded         consumers are too far behind: add some, or raise the topic's quota
-    ├── InvalidArgument           an argument is wrong: correct the call (also a ValueError)
-    ├── MessageTooLarge           divide the message
-    ├── QueueFull                 await receipts, or use `send`, which waits for room
+    ├── RetriableError            the cluster could not complete the request in time: try again later
+    │   ├── ClusterUnavailable    no broker responded or confirmed in time: a message may or may not be stored
+    │   └── QuotaExceeded         consumers are too far behind: add consumers, or raise the topic's quota
+    ├── InvalidArgument           an argument is invalid: correct the call (also a ValueError)
+    ├── MessageTooLarge           split the message into smaller messages
+    ├── QueueFull                 await receipts, or use `send`, which waits for capacity
     ├── TopicNotFound
     ├── SubscriptionNotFound
     ├── LedgerNotFound
     ├── AlreadyExists
-    ├── NotAuthorized             no grant allows this to the client
-    │   └── NotAuthenticated      its token or certificate is not valid, or has ended
-    ├── OrderRefused              not possible now: the message says why, and what to change
-    ├── SchemaMismatch            a value or a schema does not fit: the message names the field
-    ├── ProducerFenced            a newer producer has this name: stop this one
-    ├── EndOfTopic                a reader with stop=LATEST has delivered everything
+    ├── NotAuthorized             no grant permits the client to do this
+    │   └── NotAuthenticated      the client's token or certificate is invalid or has expired
+    ├── OrderRefused              an admin request is not possible now: the message says why, and what to change
+    ├── SchemaMismatch            a value or a schema is incompatible: the message names the field
+    ├── ProducerFenced            a newer producer has the same name: stop this producer
+    ├── EndOfTopic                a reader with stop=LATEST has delivered all messages
     ├── ConsumerStopped           `stop` was called
-    ├── ConsumerBusy              the subscription has another type, or another `key_ordered`: use another name
-    └── ClientClosed              closed, not entered with `async with`, or of another event loop or process
+    ├── ConsumerBusy              the subscription has a different type or `key_ordered`: use another name
+    └── ClientClosed              closed, not entered with `async with`, or used in another event loop or process
 
-The client itself retries until its `timeout`, so a RetriableError means that this was not enough.
+The client retries automatically until its `timeout` expires, so a RetriableError means that those retries failed.
 """
 
 from __future__ import annotations
@@ -34,41 +34,46 @@ if TYPE_CHECKING:
 
 
 class MagnetarError(Exception):
-    """Base of all errors of this library. A wait with a `timeout` of the caller raises TimeoutError instead.
+    """Base class of this library's exceptions. When a caller's own `timeout` expires, TimeoutError is raised instead.
 
-    ids   from `send_many`: the id of each message in order, None if it was not confirmed; otherwise empty
+    Attributes:
+        ids: For errors from `send_many`, the id of each message in order, or None for a message that was not confirmed.
+            Empty for other errors.
     """
 
     ids: Sequence[MessageId | None] = ()
 
     def again(self) -> Self:
-        """A copy. One failure is raised for each message of a batch, each time with its own traceback."""
+        """Returns a copy, so that one failure can be raised for each message of a batch with a separate traceback."""
         return type(self)(*self.args)
 
 
 class RetriableError(MagnetarError):
-    """Not possible within the client's timeout, for a reason that passes. Try again later."""
+    """A temporary condition prevented the request from completing within the client's timeout. Try again later."""
 
 
 class ClusterUnavailable(RetriableError):
-    """No broker answered in time. A message that was being sent may or may not be stored."""
+    """No broker responded in time. A message that was being sent may or may not be stored."""
 
 
 class QuotaExceeded(RetriableError):
-    """Producers had to wait longer than the client's timeout, because a subscription of the topic is too far behind, or
-    too many messages wait for their time. A message that was being sent may or may not be stored."""
+    """The producer was blocked by a quota for longer than the client's timeout.
+
+    Either a subscription of the topic is too far behind, or too many scheduled messages are waiting for their delivery
+    time. A message that was being sent may or may not be stored.
+    """
 
 
 class InvalidArgument(MagnetarError, ValueError):
-    """An argument is wrong. Nothing was done."""
+    """An argument is invalid. The call had no effect."""
 
 
 class MessageTooLarge(MagnetarError):
-    """Payload, key and properties of a message are more than 5 MiB together. Nothing was sent."""
+    """A message's payload, key and properties exceed 5 MiB in total. Nothing was sent."""
 
 
 class QueueFull(MagnetarError):
-    """`max_pending_bytes` are unconfirmed, so `send_nowait` did not accept the message."""
+    """`send_nowait` rejected the message because the unconfirmed messages have reached `max_pending_bytes`."""
 
 
 class TopicNotFound(MagnetarError):
@@ -92,7 +97,7 @@ class NotAuthorized(MagnetarError):
 
 
 class NotAuthenticated(NotAuthorized):
-    """The cluster does not accept the client's token or certificate, or not any longer."""
+    """The cluster does not accept, or no longer accepts, the client's token or certificate."""
 
 
 class OrderRefused(MagnetarError):
@@ -104,7 +109,7 @@ OperationRefused = OrderRefused
 
 
 class SchemaMismatch(MagnetarError):
-    """A value does not fit its schema, or a schema does not fit the earlier ones of its topic."""
+    """A value does not match its schema, or a schema is incompatible with the topic's earlier schemas."""
 
 
 class ProducerFenced(MagnetarError):
@@ -112,17 +117,20 @@ class ProducerFenced(MagnetarError):
 
 
 class ConsumerBusy(MagnetarError):
-    """The subscription has another type, or its consumers use another `key_ordered`."""
+    """The subscription has a different type, or its consumers use a different `key_ordered` setting."""
 
 
 class EndOfTopic(MagnetarError):
-    """A reader with `stop=LATEST` has delivered everything. Only `receive` raises this: iteration ends."""
+    """A reader with `stop=LATEST` has delivered all messages. Only `receive` raises this; iteration simply ends."""
 
 
 class ConsumerStopped(MagnetarError):
-    """The consumer was stopped, and delivers nothing more. Only `receive` raises this: iteration ends."""
+    """The consumer was stopped and delivers no more messages. Only `receive` raises this; iteration simply ends."""
 
 
 class ClientClosed(MagnetarError):
-    """The client, producer or consumer is closed, was not entered with `async with` or `with`, or is of another event
-    loop, thread or process. Or no client can connect in this process, as it was forked while one was open."""
+    """The client, producer or consumer cannot be used.
+
+    It is closed, was not entered with `async with` or `with`, or belongs to another event loop, thread or process. This
+    error is also raised if the process was forked while a client was open, in which case no client can connect.
+    """

@@ -1,7 +1,7 @@
-"""What a consumer receives: messages, and batches of them as columns.
+"""Received messages and columnar message batches.
 
-A delivery is the producer's columnar batch and stays encoded until it is used. A `Message` is an index in such a batch;
-its values are decoded on access.
+The broker delivers the producer's columnar batch, which stays encoded until it is used. A `Message` is an index into
+such a batch, and its fields are decoded on access.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 TAKEN_S_MAX = 86_400.0
 
 _ONE = b"\x01"
-"""A selection that is not of all messages, whichever it is: `indices` decides."""
+"""A placeholder selection that means "not all messages". `indices` determines which message is selected."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
@@ -49,8 +49,12 @@ _LAST_US = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND
 
 
 def to_microseconds(time: datetime) -> int:
-    """Microseconds since 1970, UTC. Raises InvalidArgument for a time without a timezone, or that is not in the years 1
-    to 9999 in UTC: consumers could not read it."""
+    """Converts a time to microseconds since 1970, UTC.
+
+    Raises:
+        InvalidArgument: The time has no timezone, or is outside the years 1 to 9999 in UTC, so that consumers could not
+            read it.
+    """
     if not isinstance(time, datetime):
         raise InvalidArgument(f"a time must be a datetime: type=`{type(time).__name__}`")
     if time.utcoffset() is None:
@@ -64,17 +68,22 @@ def to_microseconds(time: datetime) -> int:
 
 
 def from_microseconds(time_us: int) -> datetime:
-    """In UTC. A time that a datetime cannot have becomes the nearest one: clients in other languages may send it, and
-    it must not keep anyone from reading on."""
+    """Converts microseconds since 1970 to a UTC datetime.
+
+    Values outside the range of datetime are clamped. Clients in other languages may send them, and they must not block
+    consumers.
+    """
     return _EPOCH + timedelta(microseconds=min(max(time_us, _FIRST_US), _LAST_US))
 
 
 class BatchSource(Protocol):
-    """The shard of a consumer from which a batch came.
+    """The per-shard part of a consumer that delivered a batch.
 
-    generation    grows with each seek: batches of an older one are void
-    individual    its messages are acknowledged one by one (a queue)
-    run_in_loop   of a blocking consumer: runs a function in its event loop; None: it is not blocking
+    Attributes:
+        generation: Increases with each seek. Batches from an older generation are stale.
+        individual: Whether messages are acknowledged individually, as in a queue.
+        run_in_loop: For a blocking consumer, runs a function in the consumer's event loop. None for an asyncio
+            consumer.
     """
 
     topic: str
@@ -87,42 +96,43 @@ class BatchSource(Protocol):
     @property
     def run_in_loop(self) -> Callable[[Callable[[], object]], object] | None: ...
     def check_loop(self) -> None:
-        """Raises ClientClosed in another event loop than that of the consumer."""
+        """Raises ClientClosed if called outside the consumer's event loop."""
 
     def took(self, batch: MessageBatch, start: int, stop: int) -> None:
-        """The user received the messages from index start up to stop."""
+        """Records that the application received the messages from index `start` up to `stop`."""
 
     def untook(self, batch: MessageBatch) -> None:
-        """The user has not received these messages after all."""
+        """Reverses `took`: the application did not receive these messages after all."""
 
     def dropped(self, batch: MessageBatch, start: int) -> None:
-        """The messages from this index on are not given to the user."""
+        """Records that the messages from index `start` onward will not be passed to the application."""
 
     def passed(self, messages: int) -> None:
-        """The user does not get so many messages of a batch whose others are still to come."""
+        """Records that this many messages of a batch are skipped, while the rest are still to be delivered."""
 
     def ack(self, batch: MessageBatch, index: int) -> Completion:
-        """Acknowledge one message; in a stream also everything before it."""
+        """Acknowledges one message and, in a stream, all earlier messages."""
 
     def ack_batch(self, batch: MessageBatch) -> Completion: ...
     def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
-        """Give a message of a queue back; without a delay, the consumer's backoff counts. reason: for a dead letter."""
+        """Nacks a queue message. Without a delay, the consumer's backoff applies. `reason` is used for a dead
+        letter."""
 
     def release(self, batch: MessageBatch) -> None:
-        """The user has not got these messages of a queue, or has not worked on them."""
+        """Releases queue messages that the application has not received or has not processed."""
 
     def interrupted(self, batch: MessageBatch, index: int) -> None:
-        """The user stopped to work on a message of a queue: it comes again, and this delivery does not count."""
+        """Releases a queue message whose processing was interrupted. This delivery does not count as an attempt."""
 
     def extend(self, batch: MessageBatch, index: int, seconds: float) -> None:
-        """The user has so many seconds from now on to finish the message."""
+        """Gives the application `seconds` from now to finish processing the message."""
 
 
 class Message:
     """One message, as the producer sent it.
 
-    It shares the memory of the batch that brought it: `copy()` those that you keep for long. It can be pickled, for
-    another process, but acknowledged only where it was received.
+    A message shares memory with the batch that delivered it, so call `copy()` on messages that you keep for a long
+    time. A message can be pickled for another process, but it can be acknowledged only where it was received.
     """
 
     __slots__ = ("_batch", "_index", "_value", "payload")
@@ -136,9 +146,11 @@ class Message:
 
     @property
     def value(self) -> Any:
-        """The payload as the consumer's `schema` has it: an object of its model, or a dict. None if `deleted`.
+        """The payload decoded with the consumer's `schema`: a model instance or a dict. None if `deleted` is true.
 
-        Raises SchemaMismatch if the payload does not fit, InvalidArgument without a schema.
+        Raises:
+            SchemaMismatch: The payload does not match the schema.
+            InvalidArgument: The consumer has no schema.
         """
         try:
             return self._value
@@ -148,29 +160,29 @@ class Message:
 
     @property
     def key(self) -> str | bytes | None:
-        """str if its bytes are valid UTF-8; None if the message has no key."""
+        """The key: a str if it is valid UTF-8, otherwise bytes. None if the message has no key."""
         return readable_key(self._batch.key_column[self._index]) if self._batch.key_column else None
 
     @property
     def properties(self) -> dict[str, str]:
-        """The message's own; empty if it has none."""
+        """The message's properties, in a dict that no other message shares. Empty if there are none."""
         return self._batch.properties[self._index]
 
     @property
     def deleted(self) -> bool:
-        """A Kafka client sent a null value: its key is deleted. The payload is empty."""
+        """Whether the message is a tombstone: a Kafka client sent a null value for the key. The payload is empty."""
         return self._batch.deleted[self._index]
 
     @property
     def event_time(self) -> datetime | None:
-        """The time that the producer gave, in UTC."""
+        """The event time that the producer set, in UTC, or None."""
         column = self._batch.event_time_column
         time_us = column[self._index] if column else None
         return None if time_us is None else from_microseconds(time_us)
 
     @property
     def publish_time(self) -> datetime:
-        """When the broker accepted it, in UTC. It never decreases in a shard."""
+        """The time when the broker accepted the message, in UTC. It never decreases within a shard."""
         return self._batch.publish_time
 
     @property
@@ -179,7 +191,7 @@ class Message:
 
     @property
     def topic(self) -> str:
-        """`tenant/namespace/topic`."""
+        """The full topic name, `tenant/namespace/topic`."""
         return self._batch.topic
 
     @property
@@ -188,8 +200,11 @@ class Message:
         return self._batch.redelivery_count(self._index)
 
     def copy(self) -> Message:
-        """The same message, with memory of its own. Keep copies where messages stay for long, such as the latest one of
-        each key: one message keeps its whole batch, up to some MiB. A copy can be acknowledged, too."""
+        """Returns a copy of the message that does not share memory with its batch.
+
+        A message keeps its whole batch in memory, which can be several MiB. Use copies for messages that you keep for a
+        long time, such as the latest message of each key. A copy can also be acknowledged.
+        """
         return Message(BatchOfOne.copied(self), 0, self.payload)
 
     __copy__ = copy
@@ -201,15 +216,20 @@ class Message:
         return Message, (self.copy().batch, 0, self.payload)
 
     def extend(self, seconds: float | timedelta) -> None:
-        """Take so much time from now on, instead of the consumer's `ack_timeout`, until the message is delivered again.
+        """Sets a new deadline for redelivery of this message, replacing the consumer's `ack_timeout`.
 
-        At most 24 hours; call it again for more. It can be called in any thread, and does nothing if the time was over.
-        Raises InvalidArgument.
+        This method can be called from any thread. It does nothing if the deadline has already passed.
+
+        Args:
+            seconds: The time from now, at most 24 hours. Call the method again if you need longer.
+
+        Raises:
+            InvalidArgument: The duration is invalid.
         """
         self._batch.source.extend(self._batch, self._index, time_in_s("extend()", seconds))
 
     async def __aenter__(self) -> Self:
-        """Only for messages of a queue consumer: ack when the block succeeds, nack when it raises."""
+        """Acks the message if the block succeeds, and nacks it if the block raises. For queue consumers only."""
         self._check_scope(blocking=False)
         return self
 
@@ -219,7 +239,7 @@ class Message:
         self._finish(error)
 
     def __enter__(self) -> Self:
-        """As `async with`, for messages of a blocking queue consumer."""
+        """The equivalent of `async with` for messages from a blocking queue consumer."""
         self._check_scope(blocking=True)
         return self
 
@@ -248,19 +268,19 @@ class Message:
         if error is None:
             batch.source.ack(batch, self._index)
         elif isinstance(error, KeyboardInterrupt | GeneratorExit):
-            # The program ends, or the generator whose block this is: no attempt has failed.
+            # The program is exiting or the enclosing generator is closing. This is not a failed attempt.
             batch.source.interrupted(batch, self._index)
         else:
             batch.source.nack(batch, self._index, reason=reason_of(error))
 
     @property
     def batch(self) -> MessageBatch:
-        """The batch that it was delivered in. A copy is alone in its batch."""
+        """The batch in which the message was delivered. A copy is the only message in its batch."""
         return self._batch
 
     @property
     def index(self) -> int:
-        """Its index in `batch`."""
+        """The message's index in `batch`."""
         return self._index
 
     def __repr__(self) -> str:
@@ -268,10 +288,10 @@ class Message:
 
 
 class MessageBatch:
-    """Messages of one shard as columns: what one delivery brought, in order.
+    """The messages of one delivery from one shard, in order, as columns.
 
-    Columns are decoded on access. All lists are as long as the batch. A batch can be pickled, for another process, but
-    acknowledged only where it was received.
+    Columns are decoded on access, and each has one element per message. A batch can be pickled for another process, but
+    it can be acknowledged only where it was received.
     """
 
     def __init__(
@@ -287,10 +307,13 @@ class MessageBatch:
         generation: int = 0,
         hold: Hold | None = None,
     ) -> None:
-        """first_offset   of message 0 of the stored batch, chosen or not
-        chosen         selection of the messages that were delivered
-        redeliveries   index in the stored batch -> earlier deliveries
-        generation     of the source at the delivery
+        """Wraps a stored batch.
+
+        Args:
+            first_offset: The offset of message 0 of the stored batch, whether or not that message was delivered.
+            chosen: The selection of messages that were delivered.
+            redeliveries: The number of earlier deliveries, by index in the stored batch.
+            generation: The source's generation at the time of delivery.
         """
         self.source = source
         self.generation = generation
@@ -304,13 +327,13 @@ class MessageBatch:
         self._length = selection.count_of(chosen, header.count)
 
     decode: Callable[[bytes], Any] | None = None
-    """Payload to value, for a consumer with a schema."""
+    """Converts a payload to a value, if the consumer has a schema."""
 
     def __copy__(self) -> Self:
         return self
 
     def __deepcopy__(self, memo: dict[int, object]) -> Self:
-        """The same: another one could not be acknowledged."""
+        """Returns this batch itself, because a copy could not be acknowledged."""
         return self
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -325,7 +348,7 @@ class MessageBatch:
 
     @property
     def topic(self) -> str:
-        """`tenant/namespace/topic`."""
+        """The full topic name, `tenant/namespace/topic`."""
         return self.source.topic
 
     @property
@@ -334,7 +357,7 @@ class MessageBatch:
 
     @cached_property
     def offsets(self) -> Sequence[int]:
-        """Ascending; consecutive unless only some messages of a stored batch were delivered."""
+        """The offsets in ascending order. They are consecutive unless only part of a stored batch was delivered."""
         if not self.chosen:
             return range(self.first_offset, self.first_offset + self._length)
         return [self.first_offset + index for index in self.indices]
@@ -345,7 +368,7 @@ class MessageBatch:
 
     @property
     def values(self) -> list[Any]:
-        """As `Message.value`."""
+        """The decoded value of each message. See `Message.value`."""
         return [self._value_of(index, payload) for index, payload in enumerate(self.payloads)]
 
     def _value_of(self, index: int, payload: bytes) -> Any:
@@ -357,12 +380,12 @@ class MessageBatch:
 
     @cached_property
     def keys(self) -> list[str | bytes | None]:
-        """As `Message.key`."""
+        """The key of each message. See `Message.key`."""
         return list(map(readable_key, self.key_column)) if self.key_column else [None] * self._length
 
     @cached_property
     def properties(self) -> list[dict[str, str]]:
-        """Each message's own dict, empty where it has none."""
+        """A separate dict of properties for each message, which is empty if the message has none."""
         try:
             column = self.body.properties
         except MalformedBatch as error:
@@ -373,12 +396,12 @@ class MessageBatch:
 
     @cached_property
     def deleted(self) -> list[bool]:
-        """As `Message.deleted`."""
+        """Whether each message is a tombstone. See `Message.deleted`."""
         return list(map(bool, self.body.deleted or repeat(0, self._length)))
 
     @cached_property
     def event_times(self) -> list[datetime | None]:
-        """In UTC."""
+        """The event time of each message in UTC, or None."""
         column = self.event_time_column or [None] * self._length
         return [None if time_us is None else from_microseconds(time_us) for time_us in column]
 
@@ -388,29 +411,31 @@ class MessageBatch:
         return from_microseconds(self.publish_time_us)
 
     def redelivery_count(self, index: int) -> int:
-        """How often the message at this index was delivered before."""
+        """Returns how many times the message at this index was delivered before."""
         if not self._redeliveries:
             return 0
         return self._redeliveries.get(self.indices[index] if self.chosen else index, 0)
 
     def to_arrow(self) -> pyarrow.RecordBatch:
-        """Columns payload, key, properties, event_time, publish_time, shard and offset; payloads are not copied. Needs
-        pyarrow."""
+        """Returns the batch as an Arrow record batch, without copying the payloads. Requires pyarrow.
+
+        The columns are payload, key, properties, event_time, publish_time, shard and offset.
+        """
         from magnetar.client._core import arrow
 
         return arrow.record_batch(self.body, self.shard, self.offsets, self.publish_time_us)
 
     @staticmethod
     def arrow_schema() -> pyarrow.Schema:
-        """The schema of `to_arrow()`, for a table without batches. Needs pyarrow."""
+        """Returns the schema that `to_arrow()` uses, for building a table without batches. Requires pyarrow."""
         from magnetar.client._core import arrow
 
         return arrow.SCHEMA
 
     def messages(self, start: int = 0, stop: int | None = None) -> list[Message]:
-        """Message objects for the messages from index start up to stop."""
+        """Returns the messages from index `start` up to `stop` as Message objects."""
         payloads = self.payloads[start:stop] if start or stop is not None else self.payloads
-        # `Message.__init__` written out: calling it would be a twentieth of all that receiving a message costs.
+        # `Message.__init__` is inlined, because the call would be 5% of the total cost of receiving a message.
         messages = list(map(object.__new__, repeat(Message, len(payloads))))
         for message, index, payload in zip(messages, count(start), payloads):
             message._batch = self
@@ -451,18 +476,18 @@ class MessageBatch:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of the stored batch, which count against the credit."""
+        """The size of the stored batch, which counts against the flow control credit."""
         return len(self._data)
 
     def part(self, start: int, stop: int | None = None) -> MessageBatch:
-        """The messages from index start up to stop, as a batch of its own."""
+        """Returns the messages from index `start` up to `stop` as a separate batch."""
         stop = len(self) if stop is None else stop
         if start == 0 and stop == len(self):
             return self
         return self._only(self.indices[start:stop])
 
     def divided(self, slots: Set[int]) -> tuple[MessageBatch | None, MessageBatch | None]:
-        """The messages of these slots, and the others."""
+        """Splits the batch into the messages in these slots and the rest. An empty part is None."""
         if slots.isdisjoint(self.slots):
             return None, self
         found = [index for index, slot in zip(self.indices, self.slots, strict=True) if slot in slots]
@@ -470,7 +495,7 @@ class MessageBatch:
         return self._only(found) if found else None, self._only(rest) if rest else None
 
     def delivered_before(self, times: int) -> tuple[MessageBatch | None, MessageBatch | None]:
-        """The messages that were delivered at least so often before, and the others."""
+        """Splits the batch into the messages with at least `times` earlier deliveries and the rest."""
         if times and not self._redeliveries:
             return None, self
         often = [index for index in range(len(self)) if self.redelivery_count(index) >= times]
@@ -480,7 +505,7 @@ class MessageBatch:
         return self._only(sorted(found)), self._only([index for index in self.indices if index not in found])
 
     def _only(self, indices: Sequence[int]) -> MessageBatch:
-        """The messages with these indices in the stored batch."""
+        """Returns a batch of the messages that have these indices in the stored batch."""
         some = MessageBatch(
             self.source,
             self._data,
@@ -503,9 +528,10 @@ class MessageBatch:
 
 
 class BatchOfOne(MessageBatch):
-    """A message without the others of its batch.
+    """A batch that holds a single message, detached from the rest of its original batch.
 
-    _index   its index in the stored batch, by which a queue acknowledges it
+    Attributes:
+        _index: The message's index in the stored batch, which a queue uses to acknowledge it.
     """
 
     def __init__(
@@ -535,7 +561,7 @@ class BatchOfOne(MessageBatch):
 
     @classmethod
     def copied(cls, message: Message) -> BatchOfOne:
-        """For a copy of the message."""
+        """Returns a batch that holds a copy of the message."""
         batch, index = message.batch, message.index
         keys, event_times = batch.key_column, batch.event_time_column
         properties = batch.properties[index]
@@ -573,7 +599,7 @@ class BatchOfOne(MessageBatch):
 
     @cached_property
     def slots(self) -> Sequence[int]:
-        """Without a key there is no order to keep, and thus no slot."""
+        """The message's slot. A message without a key has no order to preserve, and therefore no slot."""
         key = self._columns.keys[0] if self._columns.keys else None
         return () if key is None else (slot_of(key),)
 
@@ -591,13 +617,13 @@ class BatchOfOne(MessageBatch):
 
     @property
     def body(self) -> BatchBody:
-        # Not kept, as it has the payload a second time.
+        # Not cached, because the body holds a second copy of the payload.
         producer_id = bytes(PRODUCER_ID_SIZE)
         return BatchBody(encode_batch(self._columns, producer_id=producer_id, epoch=0, previous=NO_SEQUENCE, last=0))
 
 
 class Origin:
-    """Where a message came from that was in a pickle: its consumer, which alone can acknowledge it, is elsewhere."""
+    """The source of an unpickled message. It rejects acknowledgements, which only the original consumer can make."""
 
     generation = 0
     run_in_loop = None
@@ -659,7 +685,7 @@ def unpickled_one(
 
 
 def time_in_s(what: str, time: float | timedelta) -> float:
-    """Time that a message may take. Raises InvalidArgument."""
+    """Converts a message's processing time limit to seconds. Raises InvalidArgument if it is out of range."""
     seconds = time.total_seconds() if isinstance(time, timedelta) else time
     if not isinstance(seconds, int | float) or not 0.0 < seconds <= TAKEN_S_MAX:
         raise InvalidArgument(
@@ -669,7 +695,7 @@ def time_in_s(what: str, time: float | timedelta) -> float:
 
 
 def readable_key(key: bytes | None) -> str | bytes | None:
-    """str if the bytes are valid UTF-8."""
+    """Returns the key as a str if it is valid UTF-8, and unchanged otherwise."""
     if key is None:
         return None
     try:

@@ -1,4 +1,7 @@
-"""The id of a message: its shard and offset. Pure."""
+"""Message ids, which consist of a shard and an offset.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +12,18 @@ from magnetar.client.errors import InvalidArgument
 
 _ID = re.compile(r"([0-9]{1,20}):([0-9]{1,20}|-)")
 _END = 1 << 64
-"""Shards and offsets are below this number, as they are sent."""
+"""The exclusive upper bound of shard ids and offsets in the wire format."""
 
 
 @dataclass(frozen=True, slots=True)
 class MessageId:
-    """The place of a message: an offset in a shard. Ids of one shard can be ordered; those of two raise TypeError.
+    """Identifies a message by its shard and offset.
 
-    offset   None: the message is stored, but the broker no longer remembers its offset
+    Ids from the same shard can be ordered. Ordering ids from different shards raises TypeError.
+
+    Attributes:
+        shard: The shard id.
+        offset: The offset in the shard. None if the message is stored but the broker no longer remembers its offset.
     """
 
     shard: int
@@ -24,7 +31,7 @@ class MessageId:
 
     @classmethod
     def parse(cls, text: str) -> MessageId:
-        """The inverse of `str`. Raises InvalidArgument."""
+        """Parses the "shard:offset" text that `str` returns. Raises InvalidArgument if the text is malformed."""
         match = _ID.fullmatch(text)
         shard, offset = (int(match[1]), None if match[2] == "-" else int(match[2])) if match else (_END, None)
         if max(shard, offset or 0) >= _END:

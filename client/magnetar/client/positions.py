@@ -1,4 +1,4 @@
-"""Positions in a topic: its ends, a message, a time, an offset in each shard."""
+"""Positions in a topic: its start or end, a message, a time, or an offset in each shard."""
 
 from __future__ import annotations
 
@@ -22,24 +22,25 @@ class Edge(Enum):
 
 
 EARLIEST: Final = Edge.EARLIEST
-"""The first message that is stored."""
+"""The oldest stored message."""
 
 LATEST: Final = Edge.LATEST
-"""The end: only messages that are published later."""
+"""The end of the topic. Only messages that are published later are delivered."""
 
 
 @dataclass(frozen=True, slots=True)
 class After:
-    """The position behind a message: the next one of its shard is the first."""
+    """The position just after a message. Delivery starts with the next message in the same shard."""
 
     message: MessageId
 
 
 class ShardPosition(NamedTuple):
-    """How far a reader is in one shard.
+    """A reader's position in one shard.
 
-    next_offset   of the next message that its user gets
-    at_end        nothing more is stored for the keys of this shard, as far as the client knows
+    Attributes:
+        next_offset: The offset of the next message that the application will receive.
+        at_end: Whether no further messages are stored for this shard's keys, as far as the client knows.
     """
 
     next_offset: int
@@ -47,11 +48,12 @@ class ShardPosition(NamedTuple):
 
 
 class ReceivedShard(NamedTuple):
-    """What the user of a stream has got of one shard.
+    """How much of one shard the application has received from a stream.
 
-    parents   the shards that it continues; they may be deleted
-    at_end    everything that is stored
-    finished  everything up to its end: it is sealed, and others continue it
+    Attributes:
+        parents: The shard's parent shards, which may have been deleted.
+        at_end: Whether all stored messages have been received.
+        finished: Whether the shard is sealed, has child shards, and has been received to its end.
     """
 
     parents: tuple[int, ...]
@@ -60,22 +62,25 @@ class ReceivedShard(NamedTuple):
 
 
 Position: TypeAlias = Edge | MessageId | After | datetime
-"""EARLIEST, LATEST, a publish time with a timezone, or a message: it is delivered again, and only its shard moves."""
+"""EARLIEST, LATEST, a timezone-aware publish time, or a message id. Seeking to a message id redelivers that message and
+moves only the cursor of its shard.
+"""
 
 Start: TypeAlias = Position | Mapping[int, int]
-"""Where a reader or a new subscription begins: a position, or the first offset in each shard. A shard that is not named
-begins at its first message."""
+"""Where a reader or a new subscription starts: a position, or the first offset of each shard. A shard that is not
+listed starts at its first message.
+"""
 
 SubscriptionType: TypeAlias = Literal["stream", "queue"]
 
 
 def position_before(message: Message) -> ShardPosition:
-    """The position of a user that has not got this message."""
+    """Returns the position of an application that has not yet received this message."""
     return ShardPosition(message.id.offset or 0, at_end=False)
 
 
 def start_position(position: Position) -> metadata_pb2.StartPosition:
-    """The position in a request. Raises InvalidArgument."""
+    """Converts a position to its wire format. Raises InvalidArgument if the position is invalid."""
     match position:
         case Edge():
             return metadata_pb2.StartPosition(earliest=position is EARLIEST)
@@ -89,12 +94,12 @@ def start_position(position: Position) -> metadata_pb2.StartPosition:
 
 
 def shard_of(position: Position) -> int | None:
-    """The shard of a position that is a message."""
+    """Returns the shard id if the position refers to a message, and None otherwise."""
     return _place(position)[0] if isinstance(position, MessageId | After) else None
 
 
 def first_offsets(start: Start) -> dict[int, int] | None:
-    """The first offset in each shard, if the start names messages. Raises InvalidArgument."""
+    """Returns the first offset of each shard, or None if the start has no offsets. May raise InvalidArgument."""
     if isinstance(start, MessageId | After):
         return dict([_place(start)])
     if not isinstance(start, Mapping):
@@ -106,7 +111,7 @@ def first_offsets(start: Start) -> dict[int, int] | None:
 
 
 def start_of_subscription(start: Start) -> metadata_pb2.StartPosition:
-    """The start in a request. Raises InvalidArgument."""
+    """Converts a subscription's start to its wire format. Raises InvalidArgument if the start is invalid."""
     offsets = first_offsets(start)
     if offsets is None:
         assert not isinstance(start, Mapping)
@@ -115,7 +120,7 @@ def start_of_subscription(start: Start) -> metadata_pb2.StartPosition:
 
 
 def _place(position: MessageId | After) -> tuple[int, int]:
-    """Shard and offset."""
+    """Returns the position's shard id and offset."""
     message = position.message if isinstance(position, After) else position
     if message.offset is None:
         raise InvalidArgument(f"this message id has no offset, so it is not a position: use a time: id=`{message}`")

@@ -1,10 +1,10 @@
-"""Producers: from `send` to a message id.
+"""The producer, which batches and sends messages and returns their ids.
 
-Rules:
+Design rules:
 
-1. A message costs two list appends and a receipt. All other work is done for whole batches, when a stream pulls them.
-2. Messages with the same key go through one lane (a shard), in the order of the calls. So do keyless messages of a
+1. The work per message is two list appends and a receipt. All other work is done per batch, when a stream pulls the
    batch.
+2. Messages with the same key go through one shard producer, in call order. So do the keyless messages of one batch.
 """
 
 from __future__ import annotations
@@ -64,10 +64,10 @@ from magnetar.wire.slots import slot_of, slots_of
 PENDING_BYTES_DEFAULT = 64 << 20
 SEQUENCE_MAX = (1 << 62) - 1
 ROUTES_MAX = 65_536
-"""Keys whose lane is remembered. Above this number all are forgotten."""
+"""The maximum number of keys in the route cache. The cache is cleared when it is full."""
 
 ROUTED_KEY_BYTES_MAX = 64
-"""Longer keys are hashed each time, which limits the bytes that are remembered."""
+"""Longer keys are not cached and are hashed each time, which bounds the size of the route cache."""
 
 SEND_MANY_CHUNK = 4096
 """Messages that `send_many` adds before it checks the budget again."""
@@ -79,10 +79,10 @@ _CODECS: Mapping[str, Codec] = {"none": Codec.NONE, "lz4": Codec.LZ4, "zstd": Co
 _new = object.__new__
 
 Span: TypeAlias = tuple[Batch, int, int]
-"""Batch, first index, count: where messages that were sent together are."""
+"""The location of messages that were sent together: batch, first index and count."""
 
 Route: TypeAlias = tuple[bytes, int, PendingBatches]
-"""The bytes of a key, its slot, and the outbox for its messages."""
+"""A key's bytes, its slot, and the pending batches to which its messages are added."""
 
 
 OutgoingMessage: TypeAlias = tuple[bytes, bytes | None, int, Mapping[str, str] | None, int | None, int | None]
@@ -106,12 +106,13 @@ def _check_sequence(first: int, count: int = 1) -> None:
 
 
 class Producer(OnlyAsync):
-    """Sends messages to one topic. Create it with `Client.producer`, and use it with `async with`. Leaving the block
-    waits until everything is confirmed, at most the client's timeout.
+    """Sends messages to one topic. Create it with `Client.producer`, and use it with `async with`.
 
-    A confirmed message is durable and stored once. Retries and reconnects neither duplicate nor reorder messages; with
-    a name and `sequence=` this holds across restarts. The next call raises the failure of a receipt that was not
-    awaited.
+    Leaving the block waits up to the client's timeout for all messages to be confirmed.
+
+    A confirmed message is durable and is stored once. Retries and reconnects neither duplicate nor reorder messages.
+    With a producer name and `sequence=`, this also holds across restarts. If a message fails and its receipt was not
+    awaited, the next call on the producer raises the failure.
     """
 
     def __init__(
@@ -130,8 +131,11 @@ class Producer(OnlyAsync):
         only_subscription: str | None = None,
         schema: SchemaWriter | None = None,
     ) -> None:
-        """only_subscription   of the topic's subscriptions, this one alone gets the messages
-        schema   turns what the user sends into payloads
+        """Validates the options. See `Client.producer` for the public options.
+
+        Args:
+            only_subscription: If set, only this subscription of the topic receives the messages.
+            schema: Serializes the application's values to payloads.
         """
         if not isinstance(batching, Batching):
             raise InvalidArgument(f"batching must be a Batching, such as Batching(linger=0.005): `{batching}`")
@@ -177,18 +181,24 @@ class Producer(OnlyAsync):
         )
         self._lingers = batching.linger > 0.0
         self._max_messages = batching.max_messages - self._lingers
-        """Messages of a batch. It may have room for one more, which ends its linger, and goes through `batch_for`."""
+        """The fast path's limit on messages per batch. With linger, a batch has capacity for one more message, which
+        ends the linger and is added through `batch_for`.
+        """
         self._numbering: Numbering | None = None
         self._schema = schema
         self._checks_each = schema is not None
-        """Messages have more than a payload and a key, or the payload is not what the user gives."""
+        """Disables the fast path, because messages have more than a payload and a key or must be serialized."""
         self._keyless = sealed_batch()
         self._routes: dict[str | bytes, Route] = {}
 
-    # --- life ---
+    # --- lifecycle ---
 
     async def __aenter__(self) -> Self:
-        """On return the topic exists, and brokers refuse older producers of the name. Raises MagnetarError."""
+        """Opens the producer. On return, the topic exists and brokers reject older producers with the same name.
+
+        Raises:
+            MagnetarError: The producer could not be opened.
+        """
         self._lifetime.begin()
         try:
             await self._router.open()
@@ -207,16 +217,17 @@ class Producer(OnlyAsync):
         if kind is None:
             await self.close()
         else:
-            # The error of the block is raised. Failures of messages are in their receipts.
+            # The block's own exception takes precedence. Message failures remain available in the receipts.
             try:
                 await self.close()
             except MagnetarError:
                 return
 
     async def close(self) -> None:
-        """Wait until everything is confirmed, at most the client's timeout, and close. A second call does nothing.
+        """Waits up to the client's timeout for all messages to be confirmed, then closes. A second call does nothing.
 
-        Raises the failure of a message whose receipt was not awaited.
+        Raises:
+            MagnetarError: A message whose receipt was not awaited has failed.
         """
         if not self._lifetime.close():
             return
@@ -224,14 +235,14 @@ class Producer(OnlyAsync):
             async with asyncio.timeout(self._timeout_s):
                 await self._drain()
         except TimeoutError:
-            pass  # `stop` fails what has not ended.
+            pass  # `_stop` fails the messages that are still in flight.
         finally:
             await self._stop()
         if (error := self._unseen()) is not None:
             raise error
 
     async def _stop(self) -> None:
-        """What is not confirmed fails, and later calls raise ClientClosed."""
+        """Fails all unconfirmed messages. Later calls raise ClientClosed."""
         self._lifetime.close()
         try:
             await self._scheduled.stop()
@@ -252,13 +263,23 @@ class Producer(OnlyAsync):
         event_time: datetime | None = None,
         sequence: int | None = None,
     ) -> Receipt:
-        """Add one message to a batch, without waiting. `await` the receipt to get its id when it is durable.
+        """Adds one message to a batch without waiting.
 
         No further call is needed to send the batch: the connection to the shard's broker pulls it as soon as it can
-        send more. Messages that are added until then travel in the same batch.
+        send more. Messages that are added until then go into the same batch.
 
-        Raises QueueFull while `max_pending_bytes` are unconfirmed, MessageTooLarge, InvalidArgument, ProducerFenced,
-        ClientClosed, or the failure of an earlier message whose receipt was never awaited. Then this one is not sent.
+        The arguments are the same as for `send`. If this method raises, the message is not sent.
+
+        Returns:
+            A receipt. Await it to get the message id once the message is durable.
+
+        Raises:
+            QueueFull: The unconfirmed messages have reached `max_pending_bytes`.
+            MessageTooLarge: The message exceeds the size limit.
+            InvalidArgument: An argument is invalid.
+            ProducerFenced: A newer producer has the same name.
+            ClientClosed: The producer is not open.
+            MagnetarError: An earlier message whose receipt was never awaited has failed.
         """
         shard_producers = self._router
         if self._lifetime.over is not None or shard_producers.failed or get_ident() != self._turn.thread:
@@ -272,8 +293,8 @@ class Producer(OnlyAsync):
             or type(payload) is not bytes
         ):
             return self._send_checked(payload, key, properties, event_time, sequence)
-        # Payload and key alone, with room for them: `_checked`, `_enqueue` and `Receipt.__init__` written out, because
-        # calls cost as much as all the rest.
+        # Fast path for a message with only a payload and a key that fits into the budget. `_checked`, `_enqueue` and
+        # `Receipt.__init__` are inlined, because the calls would cost as much as all the other work.
         if key is None:
             cost = len(payload) + MESSAGE_OVERHEAD
             if (pending := shard_producers.pending + cost) > shard_producers.max_pending or cost > MESSAGE_BYTES_MAX:
@@ -313,27 +334,36 @@ class Producer(OnlyAsync):
         deliver_at: datetime | None = None,
         deliver_after: timedelta | None = None,
     ) -> MessageId:
-        """Send one message, waiting for room in the budget; it is durable on return.
+        """Sends one message and waits until it is durable. If `max_pending_bytes` is reached, waits for capacity first.
 
-        payload     bytes, at most 5 MiB together with key and properties; with a `schema`, an object of its model or a
-                    dict
-        key         messages with the same key are delivered in the order in which they were sent
-        event_time  with a timezone
-        sequence    your own number of the message, for a producer with a name; see below
-        deliver_at, deliver_after   when consumers get the message: at a time with a timezone, or so long after now, at
-                    most 366 days ahead. Until then it waits in another topic, `orders.later` for `orders`, and the
-                    returned id is of a message there
+        Sequence numbers must increase, and if one message under a producer name has a sequence number, all must. A
+        message whose sequence number is already stored is not stored again. Its id has no offset if more than 16
+        batches have followed it in its shard. If a message with a sequence number fails, the producer stops: open a new
+        producer with the same name, and resend from the first unconfirmed message.
 
-        Sequences grow, and every message of the name has one. A message whose sequence is stored already is not stored
-        again; its id has no offset if more than 16 batches of its shard followed. When a message with a sequence fails,
-        its producer ends: open the name again, and send again from the first unconfirmed message on.
+        Args:
+            payload: Bytes, at most 5 MiB together with the key and properties. With a `schema`, a model instance or a
+                dict.
+            key: Messages with the same key are delivered in the order in which they were sent.
+            properties: String key-value pairs to attach to the message.
+            event_time: A timezone-aware time to attach to the message.
+            sequence: The application's own sequence number for the message. Requires a producer name.
+            deliver_at: The timezone-aware time at which consumers receive the message, at most 366 days ahead. Until
+                then the message waits in another topic (`orders.later` for `orders`), and the returned id refers to
+                that topic.
+            deliver_after: Like `deliver_at`, but relative to now.
 
-        Raises as `send_nowait`, but never QueueFull. Raises ClusterUnavailable after the client's timeout: then the
-        message may or may not be stored. The same holds if the call is cancelled.
+        Returns:
+            The message id.
+
+        Raises:
+            ClusterUnavailable: The client's timeout expired. The message may or may not be stored. The same is true if
+                the call is cancelled.
+            MagnetarError: Any error that `send_nowait` raises, except QueueFull.
         """
         if deliver_at is not None or deliver_after is not None:
             due_us = due_time_us(deliver_at, deliver_after)
-            # A message with a sequence may be sent again after its time, and must be recognised in the schedule.
+            # A message with a sequence may be resent after its due time, and the schedule topic must deduplicate it.
             if due_us > wall_clock_us() or sequence is not None:
                 self._raise_failure()
                 if sequence is not None:
@@ -363,21 +393,28 @@ class Producer(OnlyAsync):
         *,
         sequence: int | None = None,
     ) -> Sequence[MessageId]:
-        """Send many messages, faster than one by one, waiting for room in the budget. All are durable on return.
+        """Sends many messages and waits until all are durable. This is faster than sending them one by one.
 
-        keys      one for each payload
-        sequence  your own number of the first message, as for `send`; the others have the numbers that follow. They
-                  are sent together, when there is room for all of them
+        The call waits for capacity if `max_pending_bytes` is reached. Arguments are validated before anything is sent.
 
-        Returns their ids in order. Raises the first failure, as `send`; its `ids` has None for each message that is not
-        confirmed. Invalid arguments are found before anything is sent.
+        Args:
+            payloads: The payloads, as for `send`.
+            keys: One key for each payload.
+            sequence: The sequence number of the first message, as for `send`. The other messages are numbered
+                consecutively. All are sent together, once there is capacity for all of them.
+
+        Returns:
+            The message ids, in order.
+
+        Raises:
+            MagnetarError: The first failure, as for `send`. Its `ids` attribute has None for each unconfirmed message.
         """
         self._raise_failure()
         values = payload_column(payloads if self._schema is None else map(self._schema.payload, payloads))
         encoded = None if keys is None else key_column(keys, values)
         if sequence is not None:
             _check_sequence(sequence, len(values))
-        # In several parts, another call could send higher sequences between them.
+        # Messages with sequences form one chunk. Otherwise another call could send higher sequences between chunks.
         chunks = list(_chunks(values, encoded, SEND_MANY_CHUNK if sequence is None else max(1, len(values))))
         try:
             if any(cost > MESSAGE_BYTES_MAX for _, _, cost in chunks):
@@ -406,9 +443,10 @@ class Producer(OnlyAsync):
         raise failure
 
     async def flush(self) -> None:
-        """Wait until everything that was sent before this call is confirmed.
+        """Waits until all messages sent before this call are confirmed.
 
-        Raises the failure of a message whose receipt was not awaited.
+        Raises:
+            MagnetarError: A message whose receipt was not awaited has failed.
         """
         self._lifetime.check()
         await self._drain()
@@ -416,16 +454,16 @@ class Producer(OnlyAsync):
             raise error
 
     async def _drain(self) -> None:
-        """Wait until everything that was sent before this call is confirmed, or has failed."""
-        self._scheduled.end_linger()  # It waits for no other shard.
+        """Waits until all messages sent before this call are confirmed or have failed."""
+        self._scheduled.end_linger()  # Scheduled messages must not wait for the other shards.
         await self._router.drain()
         await self._scheduled.drain()
 
     def _unseen(self) -> MagnetarError | None:
-        """The failure of a message whose receipt was not awaited, once."""
+        """Returns the failure of a message whose receipt was not awaited. Each failure is returned once."""
         return self._router.unseen() or self._scheduled.unseen()
 
-    # --- into batches ---
+    # --- batching ---
 
     def _send_checked(
         self,
@@ -450,8 +488,11 @@ class Producer(OnlyAsync):
         event_time: datetime | None,
         sequence: int | None,
     ) -> Receipt:
-        """For a blocking producer, when `send_nowait` raises QueueFull: it has accepted the message, and then another
-        thread was faster."""
+        """Enqueues a message even though the budget is exhausted.
+
+        The blocking producer calls this when it has already accepted a message, but `send_nowait` raises QueueFull
+        because another thread took the capacity first.
+        """
         message, cost = self._checked(payload, key, properties, event_time, sequence)
         self._router.pending += cost
         return self._enqueue(message, cost)
@@ -464,7 +505,7 @@ class Producer(OnlyAsync):
         event_time: datetime | None,
         sequence: int | None,
     ) -> tuple[OutgoingMessage, int]:
-        """The message as it is sent, and what it costs. Raises InvalidArgument, MessageTooLarge."""
+        """Returns the outgoing message and its cost. Raises InvalidArgument or MessageTooLarge."""
         data = payload if type(payload) is bytes and self._schema is None else self._payload_of(payload)
         pairs = None if properties is None else checked_properties(properties)
         time_us = None if event_time is None else to_microseconds(event_time)
@@ -478,12 +519,15 @@ class Producer(OnlyAsync):
         return (data, key_bytes, slot, pairs, time_us, sequence), cost_of(len(data), key_bytes, extra, time_us)
 
     def _payload_of(self, value: Value) -> bytes:
-        """What is sent for it. Raises InvalidArgument, SchemaMismatch."""
+        """Serializes a value to its payload. Raises InvalidArgument or SchemaMismatch."""
         return payload_bytes(value) if self._schema is None else self._schema.payload(value)
 
     def _enqueue(self, message: OutgoingMessage, cost: int) -> Receipt:
-        """Put a message into the batch of its shard. Its room is taken already. Raises InvalidArgument for a sequence
-        that cannot follow the others."""
+        """Adds a message to its shard's batch. The caller has already reserved capacity for it.
+
+        Raises:
+            InvalidArgument: The message's sequence cannot follow the earlier sequences.
+        """
         payload, key, slot, properties, event_time_us, sequence = message
         if sequence is not None or self._numbering is not None:
             try:
@@ -504,7 +548,7 @@ class Producer(OnlyAsync):
         return Receipt(batch, batch.append(cost, payload, key, slot, properties, event_time_us))
 
     async def _take_capacity(self, cost: int, sequence: int | None = None) -> None:
-        """Wait for room, and take it. Raises why the producer ended meanwhile."""
+        """Waits for capacity and reserves it. If the producer stops in the meantime, raises the cause."""
         if self._router.has_capacity(cost):
             self._router.pending += cost
             return
@@ -516,7 +560,7 @@ class Producer(OnlyAsync):
             raise
 
     def _number(self, sequence: int | None, count: int = 1) -> None:
-        """Messages are sent now, with sequences from this one on. Raises InvalidArgument."""
+        """Records that `count` messages are sent, numbered from `sequence`. May raise InvalidArgument."""
         if self._numbering is None:
             if not self.name:
                 raise InvalidArgument("sequence= needs a producer with a name: producer(topic, name=...)")
@@ -532,10 +576,11 @@ class Producer(OnlyAsync):
     async def _enqueue_many(
         self, chunks: Iterable[_Chunk], spans: list[Span], order: array[int], sequence: int | None
     ) -> None:
-        """Add messages to batches, a chunk at a time when there is room. Records in `spans` where they are.
+        """Adds messages to batches, one chunk at a time as capacity allows, and records their locations in `spans`.
 
-        order      for each message its number in the spans; empty as long as both have the same order
-        sequence   the user's, of the first message: then there is one chunk
+        Args:
+            order: Receives each message's index in the spans. It stays empty while the spans are in message order.
+            sequence: The application's sequence number of the first message. If set, there is only one chunk.
         """
         base = 0
         for payloads, keys, cost in chunks:
@@ -562,14 +607,14 @@ class Producer(OnlyAsync):
         else:
             slot, outbox = batch.slot, self._router.outbox_of(batch.shard)
         spans = outbox.put_many(payloads, None, (), slot, cost)
-        # A keyless batch has one slot. The next message begins another batch unless this one still has room.
+        # A keyless batch has one slot. The next message starts a new batch unless this batch still has capacity.
         self._keyless = outbox.open if spans[0][0] is outbox.open else sealed_batch()
         return spans
 
     def _put_numbered(
         self, payloads: Sequence[bytes], keys: Sequence[bytes | None] | None, cost: int, sequence: int
     ) -> list[Span]:
-        """Add messages with consecutive sequences. Neighbours for the same shard share batches."""
+        """Adds messages with consecutive sequences. Adjacent messages for the same shard share batches."""
         try:
             self._number(sequence, len(payloads))
         except InvalidArgument:
@@ -594,7 +639,7 @@ class Producer(OnlyAsync):
     def _put_keyed(
         self, payloads: Sequence[bytes], keys: Sequence[bytes | None], spans: list[Span], base: int
     ) -> array[int]:
-        """Add each message to the outbox of its shard. Returns its number in the spans, where `base` came before."""
+        """Adds each message to its shard's pending batches. Returns their indices in the spans, counted from `base`."""
         slots = self._slots_of(keys)
         outboxes = self._router.outboxes
         indices: list[list[int]] = [[] for _ in outboxes]
@@ -621,7 +666,7 @@ class Producer(OnlyAsync):
         keyless = self._router.slot_for_keyless()
         return array("H", [keyless if key is None else slot_of(key) for key in keys])
 
-    # --- where messages go ---
+    # --- routing ---
 
     def _route(self, key: str | bytes) -> Route:
         try:
@@ -641,7 +686,7 @@ class Producer(OnlyAsync):
         return route
 
     def _keyless_batch(self, cost: int) -> Batch:
-        """A batch for the next keyless message, if the present one is sent, or has room for one more at most."""
+        """Returns a batch for the next keyless message when the current batch is sent or fits at most one more."""
         batch, shard_producers = self._keyless, self._router
         if batch.size + cost <= batch.limit and len(batch.payloads) < shard_producers.batching.max_messages:
             return shard_producers.outbox_of(batch.shard).batch_for(cost, batch.slot)
@@ -650,7 +695,7 @@ class Producer(OnlyAsync):
         return self._keyless
 
     def _forget_routes(self) -> None:
-        """The topic has other shards now."""
+        """Clears the route cache after the topic's shards have changed."""
         self._routes.clear()
         self._keyless = sealed_batch()
 

@@ -1,6 +1,6 @@
-"""Schemas of messages, and the models of applications from which they come.
+"""Message schemas, and the application models from which they are derived.
 
-A payload with a schema begins with a zero byte and the schema's id in 4 bytes, as Kafka's serialisers write it.
+A payload with a schema starts with a zero byte and the 4-byte schema id, which is the format of Kafka's serialisers.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ PREFIX_BYTES = 5
 
 
 class Model(Protocol):
-    """A Pydantic model: known by its methods, so that the client needs no Pydantic."""
+    """A Pydantic model. It is recognised by its methods, so that the client does not depend on Pydantic."""
 
     @classmethod
     def model_json_schema(cls) -> dict[str, Any]: ...
@@ -34,9 +34,11 @@ ModelClass: TypeAlias = type[Model]
 
 @dataclass(frozen=True, slots=True)
 class Schema:
-    """A schema as text. Create it with `Schema.avro`, `Schema.json`, `Schema.protobuf` or `Schema.any`.
+    """A schema in text form. Create it with `Schema.avro`, `Schema.json`, `Schema.protobuf` or `Schema.any`.
 
-    type   "AVRO", "JSON" or "PROTOBUF"; "ANY" for consumers
+    Attributes:
+        type: "AVRO", "JSON" or "PROTOBUF". Consumers can also use "ANY".
+        text: The schema definition.
     """
 
     type: str
@@ -44,35 +46,39 @@ class Schema:
 
     @classmethod
     def avro(cls, text: str) -> Schema:
-        """Producers and consumers that have it send and receive dicts. They need the extra `schemas`."""
+        """Returns an Avro schema, with which clients send and receive dicts. Using it requires the `schemas` extra."""
         return cls("AVRO", _checked(text))
 
     @classmethod
     def json(cls, text: str) -> Schema:
-        """Producers and consumers that have it send and receive dicts. They need the extra `schemas`."""
+        """Returns a JSON schema, with which clients send and receive dicts. Using it requires the `schemas` extra."""
         return cls("JSON", _checked(text))
 
     @classmethod
     def protobuf(cls, text: str) -> Schema:
-        """The text of a `.proto` file. It can be registered; producers and consumers do not take it."""
+        """Returns a schema for the text of a `.proto` file. It can be registered, but not used to produce or
+        consume."""
         return cls("PROTOBUF", _checked(text))
 
     @classmethod
     def any(cls) -> Schema:
-        """For consumers: dicts, whatever schema each message was written with. Avro needs the extra `schemas`."""
+        """Returns a consumer schema that decodes each message to a dict, whichever schema it was written with.
+
+        Decoding Avro requires the `schemas` extra.
+        """
         return cls(ANY, "")
 
     @classmethod
     def of(cls, model: ModelClass) -> Schema:
-        """That of a Pydantic model."""
+        """Returns the JSON schema of a Pydantic model."""
         return cls("JSON", json.dumps(model.model_json_schema(), ensure_ascii=False))
 
 
 SchemaLike: TypeAlias = Schema | ModelClass
-"""What `schema=` takes."""
+"""The types that the `schema=` argument accepts."""
 
 Value: TypeAlias = bytes | Model | Mapping[str, Any]
-"""What is sent: bytes, or with a schema an object of the model or a dict."""
+"""A value to send: bytes or, with a schema, a model instance or a dict."""
 
 
 def _checked(text: str) -> str:
@@ -86,7 +92,7 @@ def is_model(schema: object) -> bool:
 
 
 def schema_of(schema: SchemaLike) -> Schema:
-    """Raises InvalidArgument."""
+    """Converts a `schema=` argument to a Schema. Raises InvalidArgument for unsupported types."""
     if isinstance(schema, Schema):
         return schema
     if not is_model(schema):
@@ -99,5 +105,5 @@ def prefix_of(schema_id: int) -> bytes:
 
 
 def schema_id_of(payload: bytes) -> int:
-    """0: the payload has none."""
+    """Returns the schema id in the payload's prefix, or 0 if there is none."""
     return int.from_bytes(payload[1:PREFIX_BYTES]) if len(payload) >= PREFIX_BYTES and payload[0] == MAGIC else 0

@@ -1,4 +1,4 @@
-"""The client library, blocking: the same names and arguments as `magnetar.client`, with `with` and `for`.
+"""The blocking client library. It has the same names and arguments as `magnetar.client`, and uses `with` and `for`.
 
     with connect("localhost:7650") as client:
         with client.producer("clicks") as producer:
@@ -8,8 +8,8 @@
             for message in consumer:
                 consumer.ack(message)
 
-Coroutines of `magnetar.client` are blocking calls here, and its receipts and acknowledgements are
-`concurrent.futures.Future`s. Each client has one background thread. Objects can be used from several threads.
+The coroutines of `magnetar.client` are blocking calls here, and receipts and acknowledgements are
+`concurrent.futures.Future` objects. Each client has one background thread. Objects can be used from several threads.
 """
 
 from __future__ import annotations
@@ -96,33 +96,33 @@ R = TypeVar("R")
 
 
 class _OnlyBlocking:
-    """An object of this module in an `async with` or `async for`."""
+    """Raises a helpful error if a blocking object is used with `async with` or `async for`."""
 
     async def __aenter__(self) -> NoReturn:
         raise InvalidArgument("write `with` instead of `async with`, or connect with magnetar.client for asyncio")
 
     async def __aexit__(self, *_: object) -> None:
-        """Without it, Python does not call `__aenter__`."""
+        """Exists only because Python does not call `__aenter__` unless this method is defined."""
 
     def __aiter__(self) -> NoReturn:
         raise InvalidArgument("write `for` instead of `async for`, or connect with magnetar.client for asyncio")
 
 
 class _Facade(Generic[InnerT]):
-    """A blocking facade of an object in the portal's loop."""
+    """A blocking wrapper around an object that lives in the portal's event loop."""
 
     def __init__(self, portal: Callable[[], Portal], inner: InnerT) -> None:
         self._portal = portal
         self._inner = inner
 
     def _raise_unseen(self) -> None:
-        """Raises what an earlier call has to report."""
+        """Raises the unreported failure of an earlier call, if any."""
 
 
 def _blocking(
     method: Callable[Concatenate[InnerT, P], Coroutine[Any, Any, R]],
 ) -> Callable[Concatenate[_Facade[InnerT], P], R]:
-    """The blocking method with the same name and arguments."""
+    """Wraps an async method in a blocking method with the same name and arguments."""
 
     @wraps(method)
     def call(self: _Facade[InnerT], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -273,12 +273,12 @@ ScopedT = TypeVar("ScopedT", bound=aio_producer.Producer | aio_consumer.Receiver
 
 
 class _Scoped(_Facade[ScopedT], _OnlyBlocking):
-    """A facade that is used with `with`, and that raises failures of futures that were not used."""
+    """A facade that is a context manager, and that raises the failures of futures that the application ignored."""
 
     def __init__(self, portal: Callable[[], Portal], inner: ScopedT) -> None:
         super().__init__(portal, inner)
         self._failed = deque[Watched[Any]]()
-        """Futures that were not used when they failed."""
+        """Futures that the application had not checked when they failed."""
 
     def __enter__(self) -> Self:
         self._run(self._inner.__aenter__())
@@ -289,14 +289,14 @@ class _Scoped(_Facade[ScopedT], _OnlyBlocking):
     ) -> None:
         portal = self._portal()
         if not portal.inherited:
-            if not portal.stopped:  # Else its client has closed it.
+            if not portal.stopped:  # Otherwise the client has already closed this object.
                 self._closing()
                 self._run(self._inner.__aexit__(kind, error, traceback))
             if kind is None:
                 self._raise_unseen()
 
     def close(self) -> None:
-        """As leaving the `with` block."""
+        """Closes this object, in the same way as leaving the `with` block."""
         if not self._portal().stopped:
             self._closing()
             self._run(self._inner.close())
@@ -306,15 +306,15 @@ class _Scoped(_Facade[ScopedT], _OnlyBlocking):
         return self._portal().run(work)
 
     def _closing(self) -> None:
-        """It will be closed next."""
+        """A hook that runs just before the object is closed."""
 
     @property
     def topic(self) -> str:
-        """`tenant/namespace/topic`."""
+        """The full topic name, `tenant/namespace/topic`."""
         return self._inner.topic
 
     def _raise_unseen(self) -> None:
-        """Raises the failure of a future that was not used, once."""
+        """Raises the failure of a future that the application ignored. The failure is raised only once."""
         if not self._failed:
             return
         unseen: Watched[Any] | None = None
@@ -326,9 +326,11 @@ class _Scoped(_Facade[ScopedT], _OnlyBlocking):
             unseen.result()
 
     def _post(self, start: Callable[[], Receipt | Acknowledgement], *, waits: bool = False) -> Watched[Any]:
-        """Start a request in the loop. The future ends with it.
+        """Starts a request in the event loop, and returns a future for its result.
 
-        waits   until it has begun, and raise at once why it cannot. Else the next call raises that
+        Args:
+            waits: If true, waits until the request has started and raises immediately if it cannot start. Otherwise the
+                next call raises that error.
         """
         future: Watched[Any] = Watched()
 
@@ -360,7 +362,7 @@ class _Scoped(_Facade[ScopedT], _OnlyBlocking):
         elif waits:
             portal.run(begin_now())
         elif not portal.post(begin):
-            portal.check()  # Raises that it was closed meanwhile.
+            portal.check()  # Raises because the client was closed in the meantime.
         return future
 
     def _fail(self, future: Watched[Any], error: MagnetarError) -> None:
@@ -371,8 +373,9 @@ class _Scoped(_Facade[ScopedT], _OnlyBlocking):
 
 
 class Producer(_Scoped[aio_producer.Producer]):
-    """Sends messages to one topic. Create it with `Client.producer`, and use it with `with`. Leaving the block waits
-    until everything is confirmed, at most the client's timeout. See `magnetar.client.Producer`.
+    """Sends messages to one topic. Create it with `Client.producer`, and use it with `with`.
+
+    Leaving the block waits up to the client's timeout for all messages to be confirmed. See `magnetar.client.Producer`.
     """
 
     send = _blocking(aio_producer.Producer.send)
@@ -384,16 +387,17 @@ class Producer(_Scoped[aio_producer.Producer]):
         self._posting = threading.Lock()
 
     def flush(self) -> None:
-        """Wait until everything that was sent before this call is confirmed.
+        """Waits until all messages sent before this call are confirmed.
 
-        Raises the failure of a message whose future was not used.
+        Raises:
+            MagnetarError: A message whose future was ignored has failed.
         """
         self._portal().run(self._inner.flush())
         self._raise_unseen()
 
     @property
     def name(self) -> str:
-        """Empty for a producer without a name."""
+        """The producer name, or an empty string if it has none."""
         return self._inner.name
 
     @property
@@ -415,8 +419,11 @@ class Producer(_Scoped[aio_producer.Producer]):
         event_time: datetime | None = None,
         sequence: int | None = None,
     ) -> Future[MessageId]:
-        """Send one message without waiting. The future ends with its id when it is durable. Raises as the asyncio
-        one."""
+        """Sends one message without waiting. See `magnetar.client.Producer.send_nowait` for arguments and errors.
+
+        Returns:
+            A future that resolves to the message id once the message is durable.
+        """
         data = self._inner._payload_of(payload)
         key_bytes = None if key is None else key_to_bytes(key)
         pairs = None if properties is None else checked_properties(properties)
@@ -458,8 +465,7 @@ ReceivedT = TypeVar("ReceivedT", bound=Message | Iterable[Message] | int | None)
 
 
 class _Receiver(_Scoped[ReceiverT]):
-    """What consumers and readers share. They fetch several messages at a time, as each change of threads is
-    expensive."""
+    """Base class of blocking consumers and readers. Fetches several messages at once, as thread switches are slow."""
 
     def __init__(self, portal: Callable[[], Portal], inner: ReceiverT) -> None:
         super().__init__(portal, inner)
@@ -467,22 +473,33 @@ class _Receiver(_Scoped[ReceiverT]):
         inner._topic_consumer.take_fetched = self._take_fetched
         inner._topic_consumer.fetched = self._fetched = deque[Message]()
         self._receiving = 0
-        """Threads that wait in the client's loop."""
+        """The number of threads that are waiting for messages from the client's event loop."""
 
     def receive(self, timeout: float | None = None) -> Message:
-        """The next message. Waits at most `timeout` seconds; None: without limit. Raises TimeoutError."""
+        """Returns the next message.
+
+        Args:
+            timeout: The maximum wait in seconds. None waits indefinitely.
+
+        Raises:
+            TimeoutError: No message arrived within `timeout`.
+        """
         self._raise_unseen()
         message = self._next_fetched()
         return self._receive(lambda: self._inner.receive(timeout)) if message is None else message
 
     def _run(self, work: Coroutine[Any, Any, R]) -> R:
-        """`on_shards` is called in this thread."""
+        """Runs a coroutine in the client's event loop. Any `on_shards` callback runs in the calling thread."""
         portal = self._portal()
         return portal.run(work) if self._inner._topic_consumer.shares is None else portal.run_with_calls(work)
 
     def receive_batch(self, max_messages: int = 1000, timeout: float | None = None) -> list[Message]:
-        """The messages that are buffered. Waits at most `timeout` seconds until there is one, then returns an empty
-        list."""
+        """Returns the buffered messages, waiting until there is at least one.
+
+        Args:
+            max_messages: The maximum number of messages to return.
+            timeout: The maximum wait in seconds, after which an empty list is returned. None waits indefinitely.
+        """
         self._raise_unseen()
         count = min(max_messages, len(self._fetched))
         if fetched := [message for _ in range(count) if (message := self._next_fetched()) is not None]:
@@ -496,7 +513,7 @@ class _Receiver(_Scoped[ReceiverT]):
         self._raise_unseen()
         message = self._next_fetched()
         while message is None:
-            # With key order, a message that was fetched could pass one that fails.
+            # With key ordering, a prefetched message could overtake an earlier message that fails.
             size = 1 if self._inner._topic_consumer.key_ordered else self._inner._receive_queue.chunk_messages
             if not self._receive(partial(self._inner._through_outages, partial(self._fetch, size))):
                 raise StopIteration
@@ -507,10 +524,10 @@ class _Receiver(_Scoped[ReceiverT]):
         return message
 
     async def _fetch(self, size: int) -> int:
-        """Runs in the client's loop, which takes messages back when their shard goes to another consumer."""
+        """Fetches messages. Runs in the client's event loop, which takes them back if their shard is reassigned."""
         fetched = await self._inner.receive_batch(size)
         if self._receiving > 1 and len(fetched) > 1:
-            # Else the others would wait while this thread works on the first one.
+            # Otherwise the other threads would sit idle while this thread processes the first message.
             self._inner._receive_queue.take_back(fetched[1:])
             self._inner._topic_consumer.changed.set()
             del fetched[1:]
@@ -518,7 +535,7 @@ class _Receiver(_Scoped[ReceiverT]):
         return len(fetched)
 
     def batches(self) -> Iterator[MessageBatch]:
-        """Iterate over deliveries as columns, each from one shard: faster than single messages."""
+        """Iterates over columnar batches, each from one shard. This is faster than receiving single messages."""
         batches = self._inner.batches()
         while True:
             self._raise_unseen()
@@ -530,7 +547,7 @@ class _Receiver(_Scoped[ReceiverT]):
             yield batch
 
     def _receive(self, receive: Callable[[], Coroutine[Any, Any, ReceivedT]]) -> ReceivedT:
-        """What it returns. If Ctrl-C ends the wait when that has just arrived, the next call gets it."""
+        """Returns the result of `receive`. If Ctrl-C interrupts just as messages arrive, the next call returns them."""
         arrived: list[Message | Iterable[Message] | int | None] = []
         waiting: list[asyncio.Task[Any] | None] = []
 
@@ -546,14 +563,14 @@ class _Receiver(_Scoped[ReceiverT]):
 
         async def keep() -> None:
             for task in filter(None, waiting):
-                task.cancel()  # Ctrl-C may have come before `run` could do it.
+                task.cancel()  # Ctrl-C may have arrived before `run` could cancel the task.
             for received in arrived:
                 if isinstance(received, Message):
                     self._fetched.append(received)
-                elif isinstance(received, Iterable):  # Else `_fetch` has kept them.
+                elif isinstance(received, Iterable):  # Otherwise `_fetch` has already stored the messages.
                     self._fetched.extend(received)
             if self._inner._topic_consumer.key_ordered:
-                # In the inbox they go back to the broker if an earlier message of their key fails.
+                # The receive queue releases these messages if an earlier message with the same key fails.
                 self._inner._receive_queue.take_back(self._take_fetched())
 
         try:
@@ -564,7 +581,7 @@ class _Receiver(_Scoped[ReceiverT]):
             raise
 
     def _next_fetched(self) -> Message | None:
-        """Without those from before a seek. It may have moved only one shard, so those of others stay."""
+        """Returns the next fetched message, skipping any that a seek made stale. A seek may affect only one shard."""
         try:
             while not is_fresh((message := self._fetched.popleft()).batch):
                 pass
@@ -573,7 +590,7 @@ class _Receiver(_Scoped[ReceiverT]):
             return None
 
     def _take_fetched(self) -> list[Message]:
-        """All of them, the last one first: meanwhile the user's thread may get those at the front."""
+        """Removes and returns all fetched messages. Pops from the back, as the application may be popping the front."""
         taken: deque[Message] = deque()
         with suppress(IndexError):
             while True:
@@ -581,18 +598,18 @@ class _Receiver(_Scoped[ReceiverT]):
         return [message for message in taken if is_fresh(message.batch)]
 
     def _fetched_batch(self) -> MessageBatch | None:
-        """Fetched messages of one delivery, as columns."""
+        """Returns consecutive fetched messages of one delivery as a columnar batch."""
         first = last = self._next_fetched()
         while first is not None and last is not None and (following := self._next_fetched()) is not None:
             if following.batch is not first.batch or following.index != last.index + 1:
-                self._fetched.appendleft(following)  # Another thread may have got those between.
+                self._fetched.appendleft(following)  # Another thread may have taken the messages in between.
                 break
             last = following
         return None if first is None or last is None else first.batch.part(first.index, last.index + 1)
 
 
 class _Consumer(_Receiver[ConsumerT]):
-    """What stream and queue consumers share."""
+    """Base class of the blocking stream and queue consumers."""
 
     @property
     def subscription(self) -> str:
@@ -600,12 +617,15 @@ class _Consumer(_Receiver[ConsumerT]):
         return self._inner.subscription
 
     def ack(self, messages: Message | MessageBatch | MessageId) -> Future[None]:
-        """Acknowledge messages, so that they are not delivered again; see `magnetar.client.StreamConsumer.ack`. The
-        future ends when that is durable."""
+        """Acknowledges messages, so that they are not redelivered. See `magnetar.client.StreamConsumer.ack`.
+
+        Returns:
+            A future that completes when the acknowledgement is durable.
+        """
         return self._post(lambda: self._inner.ack(messages))
 
     def stop(self) -> None:
-        """Deliver nothing more; see `magnetar.client.StreamConsumer.stop`. It can be called in a signal handler."""
+        """Stops delivery. Safe to call from a signal handler. See `magnetar.client.StreamConsumer.stop`."""
         fetched = self._take_fetched()
 
         def stop() -> None:
@@ -616,12 +636,12 @@ class _Consumer(_Receiver[ConsumerT]):
         self._portal().post(stop)
 
     def _closing(self) -> None:
-        # The user has not got them: they do not count as delivered.
+        # The application has not received these messages, so they do not count as delivered.
         fetched = self._take_fetched()
         self._portal().post(lambda: self._inner._topic_consumer.release(fetched))
 
     def seek(self, position: Position) -> None:
-        """Move the subscription; see `magnetar.client.StreamConsumer.seek`."""
+        """Moves the subscription to a position. See `magnetar.client.StreamConsumer.seek`."""
         self._raise_unseen()
         self._portal().run(self._inner.seek(position))
 
@@ -630,7 +650,7 @@ class StreamConsumer(_Consumer[aio_consumer.StreamConsumer]):
     """A consumer of a stream subscription. See `magnetar.client.StreamConsumer`."""
 
     def ack_up_to(self, message: Message | MessageBatch | MessageId) -> Future[None]:
-        """Acknowledge this message and everything before it in its shard: as `ack`, whose name does not say so."""
+        """Acknowledges this message and all earlier messages in its shard. This is a more explicit name for `ack`."""
         return self.ack(message)
 
 
@@ -651,8 +671,10 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer]):
         grace: float = 30.0,
         stop_on: Sequence[signal.Signals] = STOP_SIGNALS,
     ) -> None:
-        """Call `handle(message)` in threads, until `stop` is called or the process gets one of these signals. See
-        `magnetar.client.QueueConsumer.run`."""
+        """Calls `handle(message)` in threads, until `stop` is called or the process receives a `stop_on` signal.
+
+        See `magnetar.client.QueueConsumer.run`.
+        """
         self._raise_unseen()
         portal, inner = self._portal(), self._inner
         worker = WorkerTask(inner, inner._topic_consumer, handle, concurrency, grace)
@@ -662,14 +684,20 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer]):
             portal.run(worker.run())
 
     def nack(self, messages: Message | MessageBatch, delay: float | timedelta | None = None) -> Future[None]:
-        """Give messages back, to be delivered again after the delay; see `magnetar.client.QueueConsumer.nack`. The
-        future ends when that is stored."""
-        # A handler that returned would acknowledge what could not be given back.
+        """Nacks messages, so that they are redelivered after the delay. See `magnetar.client.QueueConsumer.nack`.
+
+        Returns:
+            A future that completes when the nack is stored.
+        """
+        # Raise at once if the nack cannot start. Otherwise the handler would return and acknowledge the message.
         return self._post(lambda: self._inner.nack(messages, delay), waits=True)
 
     def dead_letter(self, message: Message, reason: str | BaseException = "") -> Future[None]:
-        """Give a message up; see `magnetar.client.QueueConsumer.dead_letter`. The future ends when its copy is
-        stored."""
+        """Moves a message to the dead letter topic. See `magnetar.client.QueueConsumer.dead_letter`.
+
+        Returns:
+            A future that completes when the dead letter is stored.
+        """
         return self._post(lambda: self._inner.dead_letter(message, reason), waits=True)
 
 
@@ -677,7 +705,7 @@ class Reader(_Receiver[aio_consumer.Reader]):
     """Reads a topic without a subscription. See `magnetar.client.Reader`."""
 
     def shards(self) -> dict[int, ShardPosition]:
-        """How far its user is in each shard; see `magnetar.client.Reader.shards`."""
+        """Returns the application's position in each shard. See `magnetar.client.Reader.shards`."""
 
         async def in_loop() -> dict[int, ShardPosition]:
             return self._inner.shards()
@@ -695,7 +723,7 @@ class Client(_OnlyBlocking):
         self.admin = Admin(self._portal, inner.admin)
 
     def __enter__(self) -> Self:
-        """Does not connect: the first call does."""
+        """Opens the client. No connection is made until the first request."""
         if self._open_portal is not None:
             raise ClientClosed("a client can be entered only once: create another one")
         forks.check()
@@ -717,10 +745,10 @@ class Client(_OnlyBlocking):
                 self.close()
             except MagnetarError:
                 if kind is None:
-                    raise  # Else the error of the block is raised.
+                    raise  # Otherwise the block's own exception propagates.
 
     def close(self) -> None:
-        """Close producers, consumers and connections. Waits at most `timeout` until what was sent is confirmed."""
+        """Closes all producers, consumers and connections. Waits up to `timeout` for sends to be confirmed."""
         portal = self._portal()
         if portal.stopped:
             return
@@ -742,7 +770,7 @@ class Client(_OnlyBlocking):
         schema: SchemaLike | None = None,
         timeout: float | None = None,
     ) -> Producer:
-        """As `magnetar.client.Client.producer`; use it with `with`."""
+        """Creates a producer to use in a `with` block. See `magnetar.client.Client.producer`."""
         inner = self._inner.producer(
             topic,
             name=name,
@@ -768,8 +796,10 @@ class Client(_OnlyBlocking):
         schema: SchemaLike | None = None,
         timeout: float | None = None,
     ) -> StreamConsumer:
-        """As `magnetar.client.Client.stream_consumer`; use it with `with`. `on_shards` is a `def`, called in the thread
-        that asks for messages."""
+        """Creates a stream consumer to use in a `with` block. See `magnetar.client.Client.stream_consumer`.
+
+        `on_shards` is a plain `def` here, and is called in the thread that asks for messages.
+        """
         inner = self._inner.stream_consumer(
             topic,
             subscription=subscription,
@@ -798,7 +828,7 @@ class Client(_OnlyBlocking):
         schema: SchemaLike | None = None,
         timeout: float | None = None,
     ) -> QueueConsumer:
-        """As `magnetar.client.Client.queue_consumer`; use it with `with`."""
+        """Creates a queue consumer to use in a `with` block. See `magnetar.client.Client.queue_consumer`."""
         inner = self._inner.queue_consumer(
             topic,
             subscription=subscription,
@@ -827,7 +857,7 @@ class Client(_OnlyBlocking):
         schema: SchemaLike | None = None,
         timeout: float | None = None,
     ) -> Reader:
-        """As `magnetar.client.Client.reader`; use it with `with`."""
+        """Creates a reader to use in a `with` block. See `magnetar.client.Client.reader`."""
         inner = self._inner.reader(
             topic,
             start=start,
@@ -856,7 +886,7 @@ def connect(
     certificate: PathLike | None = None,
     context: PathLike | None = None,
 ) -> Client:
-    """A client for a cluster. Use it with `with`. Arguments as for `magnetar.client.connect`."""
+    """Creates a client to use in a `with` block. See `magnetar.client.connect` for the arguments."""
     return Client(
         aio.connect(servers, timeout=timeout, tls=tls, ca=ca, token=token, certificate=certificate, context=context)
     )

@@ -1,4 +1,4 @@
-"""A real cluster for the tests of applications, in its own process, which ends with the test.
+"""Runs a real cluster for application tests, in a separate process that exits with the test.
 
     import pytest
     from magnetar.client.sync import connect
@@ -12,8 +12,8 @@
     def test_orders_arrive(server):
         with connect(server) as client: ...
 
-It starts in about a second. Use one for a whole test session, with a topic for each test. A `StandaloneServer` can also
-be stopped and started again. Needs the extra `server`.
+The cluster starts in about a second. Use one cluster for the whole test session, with a separate topic for each test. A
+`StandaloneServer` can also be stopped and restarted. Requires the `server` extra.
 """
 
 from __future__ import annotations
@@ -37,29 +37,35 @@ __all__ = ["ServerFailed", "StandaloneServer", "standalone"]
 
 STOP_TIMEOUT_S = 30.0
 PARENT = "MAGNETAR_PARENT"
-"""A variable with a process id: the server ends with that process."""
+"""The environment variable with the parent's process id. The server exits when that process exits."""
 
 
 class ServerFailed(MagnetarError):
-    """The server did not start. The message has its output."""
+    """The server did not start. The error message includes the server's output."""
 
 
 @contextmanager
 def standalone(*, bookies: int = 1, data_dir: str | os.PathLike[str] | None = None) -> Iterator[str]:
-    """Run `magnetar standalone` on free ports of 127.0.0.1. Yields its address, for `connect`.
+    """Runs `magnetar standalone` on free ports of 127.0.0.1.
 
-    bookies    storage nodes, 1 to 9
-    data_dir   a directory to keep; without it a temporary one is deleted at the end
+    Messages are fsynced, as in any cluster. The server also exits if the process that entered the block exits.
 
-    Messages are fsynced as in any cluster. The server also ends with the process that entered the block. Raises
-    ServerFailed if it does not start.
+    Args:
+        bookies: The number of storage nodes, from 1 to 9.
+        data_dir: A data directory, which is kept. By default a temporary directory is used and then deleted.
+
+    Yields:
+        The server's address, to pass to `connect`.
+
+    Raises:
+        ServerFailed: The server did not start.
     """
     with StandaloneServer(bookies=bookies, data_dir=data_dir) as server:
         yield server.address
 
 
 class StandaloneServer:
-    """As `standalone()`, for tests of what an application does while there is no server. Use it with `with`.
+    """Like `standalone()`, but can be restarted, to test how an application handles an outage. Use it with `with`.
 
     with StandaloneServer() as server:
         ...  # connect(server.address)
@@ -69,7 +75,7 @@ class StandaloneServer:
 
     def __init__(self, *, bookies: int = 1, data_dir: str | os.PathLike[str] | None = None) -> None:
         self.address = ""
-        """For `connect`. Empty before the first start."""
+        """The address to pass to `connect`. Empty before the first start."""
         self._bookies = bookies
         self._data_dir = data_dir
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
@@ -94,13 +100,13 @@ class StandaloneServer:
             self._clean_up()
 
     def start(self) -> None:
-        """Returns when it answers. Does nothing if it runs. Raises ServerFailed if it does not start."""
+        """Starts the server, unless it is running, and waits until it is ready. Raises ServerFailed on failure."""
         if self._process is not None:
             return
         assert self._temporary is not None, "use `with StandaloneServer() as server`"
         log = Path(self._temporary.name, "log")
         started: Future[subprocess.Popen[str]] = Future()
-        # The kernel ends the server together with the thread that started it. So that is one of its own.
+        # The kernel terminates the server when the thread that started it exits, so a dedicated thread starts it.
         self._keeper = threading.Thread(target=self._run, args=(log, started), name="magnetar-standalone", daemon=True)
         self._keeper.start()
         self._process = started.result()
@@ -115,7 +121,7 @@ class StandaloneServer:
         self.address = str(json.loads(ready)["server"])
 
     def stop(self) -> None:
-        """As by SIGTERM. Returns when it has ended. Does nothing if it does not run."""
+        """Stops the server with SIGTERM and waits for it to exit. Does nothing if the server is not running."""
         process, self._process = self._process, None
         if process is None or self._keeper is None:
             return
