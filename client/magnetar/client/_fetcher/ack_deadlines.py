@@ -1,7 +1,9 @@
-"""Until when the user has to finish each message of one shard. Pure.
+"""Tracks the acknowledgement deadline of each message of one shard.
 
-The time begins when the user gets a message. All have the same time, so those whose time was not changed end in the
-order in which they began, and a message costs one entry of a dict.
+A message's timeout starts when the application receives it. All messages have the same timeout, so deadlines that were
+not changed expire in the order in which they started, and each message costs only one dict entry.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ ItemT = TypeVar("ItemT")
 
 
 class AckDeadlines(Generic[ItemT]):
-    """Deadlines by offset. An item is what the caller needs to give the message back."""
+    """Holds deadlines by offset. Each has an item, which is whatever the caller needs to nack the message."""
 
     __slots__ = ("_changed", "_timeout_s", "_usual")
 
@@ -24,18 +26,18 @@ class AckDeadlines(Generic[ItemT]):
         self._changed: dict[int, tuple[float, ItemT]] = {}
 
     def begin(self, offset: int, item: ItemT, now_s: float) -> None:
-        """The user got the message, again or for the first time."""
+        """Starts the timeout of a message that the application received, for the first time or again."""
         self.end(offset)
         self._usual[offset] = now_s + self._timeout_s, item
 
     def change(self, offset: int, until_s: float) -> None:
-        """Another end; `inf`: none until the next change. Does nothing if its time was over, or it is finished."""
+        """Sets a new deadline, or suspends it with `inf`. Does nothing if the message timed out or is finished."""
         known = self._usual.pop(offset, None) or self._changed.get(offset)
         if known is not None:
             self._changed[offset] = until_s, known[1]
 
     def end(self, offset: int) -> None:
-        """The message is finished."""
+        """Removes the deadline of a finished message."""
         if self._usual.pop(offset, None) is None and self._changed:
             self._changed.pop(offset, None)
 
@@ -45,12 +47,12 @@ class AckDeadlines(Generic[ItemT]):
 
     @property
     def next_s(self) -> float:
-        """When the first one ends; `inf`: there is none."""
+        """The earliest deadline, or `inf` if there is none."""
         first = next(iter(self._usual.values()), None)
         return min(inf if first is None else first[0], *(until_s for until_s, _ in self._changed.values()), inf)
 
     def take_due(self, now_s: float) -> list[ItemT]:
-        """Remove those whose time is over."""
+        """Removes and returns the items whose deadline has passed."""
         usual = takewhile(lambda offset: self._usual[offset][0] <= now_s, self._usual)
         found = [self._usual.pop(offset)[1] for offset in list(usual)]
         changed = [offset for offset, (until_s, _) in self._changed.items() if until_s <= now_s]

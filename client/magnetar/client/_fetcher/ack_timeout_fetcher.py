@@ -1,7 +1,7 @@
-"""A queue subscription at a shard whose messages come again unless the user finishes them in time.
+"""The fetcher for a queue subscription whose messages are redelivered unless the application finishes them in time.
 
-Only the client keeps these times. So they go on through hand-offs and reconnects, and cost the broker nothing. If the
-consumer is lost, its messages come again in any case.
+Only the client tracks these timeouts, so they survive shard handoffs and reconnects and cost the broker nothing. If the
+consumer disconnects, its messages are redelivered in any case.
 """
 
 from __future__ import annotations
@@ -20,31 +20,33 @@ from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher, n
 from magnetar.client.message import MessageBatch
 
 LATE_MAX = 10_000
-"""Messages whose time was over and that can still be acknowledged here."""
+"""Maximum number of timed-out messages that this fetcher remembers, so that they can still be acknowledged."""
 
 log = logging.getLogger("magnetar.client")
 
 
 class AckTimeoutFetcher(SubscriptionFetcher):
-    """See the module's docstring."""
+    """A queue fetcher that nacks each message that is not acknowledged within the ack timeout."""
 
     def __init__(self, *arguments: Any, ack_timeout_s: float, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
         self._timeout_s = ack_timeout_s
         self._deadlines: AckDeadlines[tuple[MessageBatch, int]] = AckDeadlines(ack_timeout_s)
         self._late: dict[int, int] = {}
-        """Messages that were given back when their time was over, by offset: the count of the last such attempt. They
-        may be here again, while the user still works on that attempt."""
+        """For each message that was nacked on timeout, by offset, the redelivery count of its last timed-out attempt.
+
+        The message may have been redelivered here while the application still works on that attempt.
+        """
         self._check_timer: asyncio.TimerHandle | None = None
 
-    # --- what the user does ---
+    # --- calls from the application ---
 
     def took(self, batch: MessageBatch, start: int, stop: int) -> None:
         super().took(batch, start, stop)
         now_s = self._loop.time()
         for index in range(start, stop):
             if self._is_late(batch, index):
-                # An owner that does not store counts has started over.
+                # A shard owner that does not store redelivery counts has restarted the count.
                 del self._late[batch.offsets[index]]
             self._deadlines.begin(batch.offsets[index], (batch, index), now_s)
         self._check_later()
@@ -57,7 +59,7 @@ class AckTimeoutFetcher(SubscriptionFetcher):
     def ack(self, batch: MessageBatch, index: int) -> Completion:
         offset = batch.offsets[index]
         if self._is_late(batch, index):
-            # It was given back, and is acknowledged all the same: that ends it wherever it is.
+            # The message was nacked on timeout. Acknowledging it anyway finishes it, whichever consumer holds it.
             del self._late[offset]
             self._deadlines.end(offset)
             self._queue.release_any(batch, index)
@@ -75,23 +77,24 @@ class AckTimeoutFetcher(SubscriptionFetcher):
         return late[-1] if late and rest.ended else rest
 
     def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
-        # The next attempt goes on, also if it is here.
+        # Nacking a timed-out attempt does not affect the next attempt, even if this consumer holds it.
         return nothing_to_do() if self._is_late(batch, index) else super().nack(batch, index, delay_s, reason)
 
     def set_aside_one(self, batch: MessageBatch, index: int, delay_s: float) -> tuple[Completion, bool]:
         if self._is_late(batch, index):
-            # It was given back, and its user gives it up: its copy is stored and ends it all the same.
+            # The message was nacked on timeout, and the application now gives up on it. Its dead-letter copy is stored
+            # anyway, which finishes the message.
             del self._late[batch.offsets[index]]
             return nothing_to_do(), True
         return super().set_aside_one(batch, index, delay_s)
 
     def _is_late(self, batch: MessageBatch, index: int) -> bool:
-        """The time of this attempt was over, so the message was given back."""
+        """Returns whether this delivery attempt timed out, so that the message was nacked."""
         count = self._late.get(batch.offsets[index], -1) if self._late else -1
         return count >= 0 and batch.redelivery_count(index) <= count and batch.generation == self.generation
 
     def extend(self, batch: MessageBatch, index: int, seconds: float) -> None:
-        """Also from another thread."""
+        """Moves the message's deadline to `seconds` from now. May be called from another thread."""
         with suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(self._change, batch.offsets[index], seconds)
 
@@ -106,12 +109,12 @@ class AckTimeoutFetcher(SubscriptionFetcher):
         self._check_later()
 
     def _end_time(self, batch: MessageBatch, index: int) -> None:
-        """Ends the time of this attempt only: if it was given back, the next one may be here."""
+        """Removes the deadline only if this attempt is still held. After a nack it may belong to the next attempt."""
         if self._is_held(batch, index):
             self._deadlines.end(batch.offsets[index])
 
     def _is_held(self, batch: MessageBatch, index: int) -> bool:
-        """This attempt is here, and neither acknowledged nor given back."""
+        """Returns whether this delivery attempt is held here, and was neither acknowledged nor nacked."""
         if batch.hold is None or batch.generation != self.generation:
             return False
         return batch.hold.has(batch.indices[index], batch.redelivery_count(index))
@@ -129,7 +132,7 @@ class AckTimeoutFetcher(SubscriptionFetcher):
             self._deadlines.clear()
             self._late.clear()
 
-    # --- time ---
+    # --- timers ---
 
     def _check_later(self) -> None:
         next_s = self._deadlines.next_s

@@ -1,17 +1,21 @@
-"""The order in which a consumer takes shards that continue others. Pure.
+"""Decides the order in which a consumer takes parent and child shards.
 
-A split or merge seals shards, and their children continue them. So the older messages of a key are in the ancestors of
-a shard: its parents, and their ancestors. The user gets those first.
+A split or merge seals shards, and their children continue them. The older messages of a key are therefore in a shard's
+ancestors: its parents, and their ancestors. The application receives those messages first. A sealed shard is fully
+consumed (`drained` in the code) when all its messages are durably acknowledged.
 
-- A reader reads a child once its user has taken all ancestors to their ends.
-- To a stream consumer the broker delivers a child once all ancestors are drained: everything in them is durably
-  acknowledged. A user who acknowledges late would wait without end. So when the user has taken all ancestors to their
-  ends, the client opens the child again and says so: the consumer has followed. The ends must be of the same number of
-  `seeks`, as a seek of the whole subscription reaches the shards one after the other.
-- The client withdraws this when an ancestor that is not drained was moved, has another active consumer, or is out of
-  reach. Else that consumer would get old messages of a key while newer ones are handled here.
-- An acknowledgement waits until the ancestors are acknowledged to the ends that the user took. Else a restart could
-  deliver old messages of a key again after newer ones were acknowledged.
+- A reader reads a child once the application has taken all ancestors to their ends.
+- The broker delivers a child to a stream consumer once all ancestors are fully consumed. An application that
+  acknowledges late would wait forever. So when the application has taken all ancestors to their ends, the client
+  reopens the child and tells the broker that the consumer has followed its ancestors. All the ends must have the same
+  `seeks` count, because a seek of the whole subscription reaches the shards one after another.
+- The client withdraws that claim when an ancestor that is not fully consumed is repositioned by a seek, gets another
+  active consumer, or becomes unreachable. Otherwise another consumer could receive old messages of a key while this
+  consumer handles newer ones.
+- An acknowledgement waits until the ancestors are acknowledged up to the ends that the application took. Otherwise a
+  restart could redeliver old messages of a key after newer ones were acknowledged.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,12 +25,14 @@ from typing import NamedTuple
 
 
 class TakenEnd(NamedTuple):
-    """The user has received everything of a sealed shard that came here.
+    """Records that the application has received everything that a sealed shard delivered to this consumer.
 
-    offset        where the shard ends
-    seeks         of the whole subscription, which the shard had applied
-    drained       everything in it is durably acknowledged, so no other consumer gets it. Always so for a reader
-    acknowledged  the same, but perhaps not durably yet
+    Attributes:
+        offset: The end offset of the shard.
+        seeks: The number of seeks of the whole subscription that the shard had applied.
+        drained: Whether all messages in the shard are durably acknowledged, so that no other consumer receives them.
+            Always true for a reader.
+        acknowledged: Whether all messages in the shard are acknowledged, though perhaps not yet durably.
     """
 
     offset: int
@@ -36,16 +42,20 @@ class TakenEnd(NamedTuple):
 
 
 class Ancestors:
-    """
-    _parents    of each shard, those that are in the layout
-    _ends       of sealed shards that the user has taken to their ends
-    _left       of these, the ones with unacknowledged messages
-    _withdrawn  of these, the ones that do not count for following
-    _reached    shards whose ancestors have all been taken, and not withdrawn
-    _waiting    shards that are open, and of which nothing is delivered here
-    _followed   children that were opened as followed, with the number of seeks
-    _clear      shards that were delivered here without that: their brokers knew that all ancestors are drained
-    _checked    shards whose ancestors need no acknowledgement. Without it each acknowledgement would visit them all
+    """Tracks one consumer's progress through a topic's parent and child shards.
+
+    Attributes:
+        _parents: For each shard, its parents that are in the layout.
+        _ends: The ends of the sealed shards that the application has taken completely.
+        _left: The shards in `_ends` that have unacknowledged messages.
+        _withdrawn: The shards in `_ends` that do not count as taken for the purpose of following.
+        _reached: The shards whose ancestors have all been taken and not withdrawn.
+        _waiting: The shards that are open but deliver nothing to this consumer.
+        _followed: The children that were opened as followed, each with the seek count.
+        _clear: The shards that delivered to this consumer without being followed, which means that their brokers knew
+            that all ancestors are fully consumed.
+        _checked: The shards whose ancestors need no acknowledgement. Without this cache, every acknowledgement would
+            visit all ancestors.
     """
 
     def __init__(self) -> None:
@@ -63,7 +73,7 @@ class Ancestors:
     # --- the layout ---
 
     def adopt(self, parents: Mapping[int, Sequence[int]]) -> None:
-        """The topic has these shards; of each its parents, which may be retired."""
+        """Applies a new layout. `parents` maps each shard to its parents, some of which may be retired."""
         self._parents = {shard: tuple(p for p in above if p in parents) for shard, above in parents.items()}
         self._children = {}
         for shard_id, above in self._parents.items():
@@ -79,7 +89,7 @@ class Ancestors:
         self._reach(shard_id for shard_id, above in self._parents.items() if not above)
 
     def _reach(self, shards: Iterable[int]) -> list[int]:
-        """Returns those of these shards, and of the shards below them, whose ancestors have all been taken now."""
+        """Marks and returns those of these shards and their descendants whose ancestors have now all been taken."""
         found = []
         waiting = list(shards)
         while waiting:
@@ -92,13 +102,13 @@ class Ancestors:
         return found
 
     def _is_passed(self, shard_id: int) -> bool:
-        """The user has taken the shard and its ancestors to their ends."""
+        """Returns whether the application has taken the shard and its ancestors to their ends."""
         return shard_id in self._reached and shard_id in self._ends and shard_id not in self._withdrawn
 
-    # --- the user ---
+    # --- the application ---
 
     def took_end(self, shard_id: int, end: TakenEnd) -> list[int]:
-        """Returns the shards whose ancestors have all been taken now."""
+        """Records that a shard was taken to its end. Returns the shards whose ancestors have now all been taken."""
         self._ends[shard_id] = end
         self._withdrawn.discard(shard_id)
         if not end.drained:
@@ -110,33 +120,38 @@ class Ancestors:
         return self._reach(self._children.get(shard_id, ()))
 
     def all_taken(self, shard_id: int) -> bool:
-        """The user has taken all ancestors of this shard to their ends."""
+        """Returns whether the application has taken all ancestors of this shard to their ends."""
         return shard_id in self._reached
 
     def has_end(self, shard_id: int) -> bool:
-        """The user has taken it to its end: others continue it."""
+        """Returns whether the application has taken this sealed shard to its end."""
         return shard_id in self._ends
 
     def is_followed(self, shard_id: int) -> bool:
-        """The user has taken it to its end, and gets all shards that continue it. They may not be known yet, or
-        continue other shards, too, which were not taken."""
+        """Returns whether the application has taken the shard to its end and can receive all its children.
+
+        This is false if the children are not known yet, or have other parents that have not been taken.
+        """
         children = self._children.get(shard_id, ())
         return self._is_passed(shard_id) and bool(children) and self._reached.issuperset(children)
 
     def acknowledged(self, shard_id: int, floor: int) -> None:
-        """Everything below this offset is durably acknowledged."""
+        """Records that everything below `floor` in the shard is durably acknowledged."""
         end = self._ends.get(shard_id)
         if end is not None and floor >= end.offset:
             self._ends[shard_id] = end._replace(drained=True)
             self._left.discard(shard_id)
 
     def is_drained(self, shard_id: int) -> bool:
-        """As far as known here: a child that is delivered shows it, too."""
+        """Returns whether the shard is known to be fully consumed, which a broker's delivery of a child also shows."""
         end = self._ends.get(shard_id)
         return (end is not None and end.drained) or not self._clear.isdisjoint(self._children.get(shard_id, ()))
 
     def acknowledged_first(self, shard_id: int, seeks: int) -> list[tuple[int, int]]:
-        """Before a message of this shard, which the user took under this number of seeks: ancestors and their ends."""
+        """Returns the ancestors, with their end offsets, to acknowledge before a message of this shard.
+
+        `seeks` is the seek count under which the application took the message.
+        """
         if shard_id in self._clear or shard_id in self._checked or not self._parents.get(shard_id):
             return []
         ends = ((ancestor, self._ends.get(ancestor)) for ancestor in ancestors_of(shard_id, self._parents))
@@ -148,7 +163,7 @@ class Ancestors:
     # --- the brokers ---
 
     def opened(self, shard_id: int, *, delivers: bool) -> None:
-        """The shard is open here. delivers: this is its active consumer."""
+        """Records that the shard is open. `delivers` is true if this consumer is its active consumer."""
         if not delivers:
             self._waiting.add(shard_id)
             return
@@ -157,13 +172,14 @@ class Ancestors:
             self._clear.add(shard_id)
 
     def lost(self, shard_id: int) -> None:
-        """The shard is not open now."""
+        """Records that the shard is no longer open."""
         self._waiting.discard(shard_id)
 
     def follow(self, shard_id: int, *, is_new: bool = False) -> int | None:
-        """The consumer has followed: with this number of seeks the shard has to be opened, for the first time or again.
+        """Returns the seek count with which to open or reopen the shard, if the consumer has followed its ancestors.
 
-        None: it has not, or all ancestors are drained, and the shard's broker hears of that without the client.
+        Returns None if the consumer has not followed them, or if all ancestors are fully consumed, which the shard's
+        broker learns without the client.
         """
         if not self._left or shard_id not in self._reached or not (is_new or shard_id in self._waiting):
             return None
@@ -175,33 +191,33 @@ class Ancestors:
         return self._followed[shard_id]
 
     def comes_later(self, shard_id: int) -> bool:
-        """Nothing of the shard is delivered here now, but an ancestor is, and then this shard."""
+        """Returns whether the shard is not delivered here yet, but will be after an ancestor that is delivered here."""
         if shard_id not in self._waiting:
             return False
         above = ancestors_of(shard_id, self._parents)
         return any(a not in self._waiting for a in above if a in self._left or a not in self._ends)
 
     def may_lose(self, shard_id: int) -> bool:
-        """Another consumer could get its messages, after this one has followed somewhere."""
+        """Returns whether another consumer could get the shard's messages after this consumer has followed a shard."""
         end = self._ends.get(shard_id)
         return end is not None and not end.drained and bool(self._followed)
 
     def withdraw(self, shard_id: int) -> list[int]:
-        """Another consumer may get its messages. Returns the shards that must be opened again, as not followed."""
+        """Records that another consumer may get the shard's messages. Returns the shards to reopen as not followed."""
         if shard_id not in self._ends or self._ends[shard_id].drained:
             return []
         self._withdrawn.add(shard_id)
         return self._unfollow(shard_id)
 
     def moved(self, shard_id: int) -> list[int]:
-        """The subscription was moved there. Returns as `withdraw`."""
+        """Records a seek in the shard. Returns the shards to reopen as not followed."""
         self._clear.clear()
         self._withdrawn.discard(shard_id)
         self._left.discard(shard_id)
         return [] if self._ends.pop(shard_id, None) is None else self._unfollow(shard_id)
 
     def _unfollow(self, shard_id: int) -> list[int]:
-        """Below a shard that has ceased to count as taken."""
+        """Resets the descendants of a shard that no longer counts as taken. Returns the ones that were followed."""
         found = []
         waiting = list(self._children.get(shard_id, ()))
         while waiting:
@@ -215,7 +231,7 @@ class Ancestors:
 
 
 def ancestors_of(shard_id: int, parents: Mapping[int, Sequence[int]]) -> list[int]:
-    """The ancestors that are in the layout, the oldest first: a child has a higher id than its parents."""
+    """Returns the shard's ancestors in the layout, oldest first. A child has a higher ID than its parents."""
     found: set[int] = set()
     waiting = [shard_id]
     while waiting:
@@ -226,8 +242,10 @@ def ancestors_of(shard_id: int, parents: Mapping[int, Sequence[int]]) -> list[in
 
 
 def begin_at(shard_id: int, parents: Mapping[int, Sequence[int]]) -> Sequence[int] | None:
-    """The shards that a reader skips if it starts at a message of this one: its ancestors. None: it cannot start there,
-    because others have no order to it."""
+    """Returns the shards that a reader skips if it starts at a message of this shard, namely its ancestors.
+
+    Returns None if a reader cannot start there, because some shard is neither an ancestor nor a descendant.
+    """
     skipped = ancestors_of(shard_id, parents)
     newer = {shard_id}
     for other in sorted(parents):

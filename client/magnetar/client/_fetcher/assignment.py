@@ -1,13 +1,18 @@
-"""Which shards a stream consumer has, and what of that its user does not know yet. Pure."""
+"""Tracks a stream consumer's shard assignment, and the changes not yet reported to the application.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
 
 class ShardAssignment:
-    """
-    _known  those that `on_shards` has reported as gained
-    _left   of these, the ones that another consumer got, or may have got, since
-    _new    those that came since, maybe back
+    """Collects the shards that were gained and lost between calls of `on_shards`.
+
+    Attributes:
+        _known: The shards that were reported to `on_shards` as gained.
+        _left: The shards in `_known` that have since moved, or may have moved, to another consumer.
+        _new: The shards that were gained or regained since the last report.
     """
 
     def __init__(self) -> None:
@@ -17,32 +22,35 @@ class ShardAssignment:
         self._is_over = False
 
     def gain(self, shard_id: int) -> None:
-        """This consumer is the active one there. It may be known."""
+        """Records that this consumer is the shard's active consumer. The application may already know."""
         if not self._is_over and (shard_id not in self._known or shard_id in self._left):
             self._new.add(shard_id)
 
     def lose(self, shard_id: int) -> None:
-        """Another consumer gets the shard, or may have got it. This one may never have had it."""
+        """Records that another consumer gets or may have got the shard. This consumer need not have had it."""
         self._new.discard(shard_id)
         if shard_id in self._known:
             self._left.add(shard_id)
 
     def lose_all(self) -> None:
-        """The consumer is being closed: it loses its shards, and gains no others."""
+        """Records that the consumer is closing: it loses all its shards and gains no more."""
         self._is_over = True
         self._left, self._new = set(self._known), set()
 
     def is_leaving(self, shard_id: int) -> bool:
-        """The user does not know yet that another consumer gets it."""
+        """Returns whether the shard was lost but the application has not been told yet."""
         return shard_id in self._left
 
     @property
     def has_changed(self) -> bool:
-        """The user does not know the present state."""
+        """Whether there are changes that the application has not been told about."""
         return bool(self._new or self._left)
 
     def take_changes(self) -> tuple[list[int], list[int]]:
-        """The shards gained and released since the last call. Those in both were with another consumer meanwhile."""
+        """Returns the shards that were gained and released since the last call.
+
+        A shard that is in both lists was with another consumer in the meantime.
+        """
         gained, released = sorted(self._new), sorted(self._left)
         self._known -= self._left
         self._known |= self._new

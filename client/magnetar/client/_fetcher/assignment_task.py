@@ -1,8 +1,10 @@
-"""Calls `on_shards` of a stream consumer: before the first message of a shard that it has gained, and before a shard
-moves that it releases, also when the consumer is closed.
+"""Calls a stream consumer's `on_shards` callback when its assignment changes.
 
-The calls are made while the user asks for messages. So the user is done with earlier ones, or knows which tasks work on
-them. Nothing is received until a call has returned.
+The callback runs before the first message of a gained shard, and before a released shard moves to another consumer,
+including when the consumer is closed.
+
+The calls are made while the application asks for messages, so the application has either finished the earlier messages
+or knows which tasks are working on them. No message is received until the callback has returned.
 """
 
 from __future__ import annotations
@@ -19,11 +21,11 @@ from magnetar.client._fetcher.assignment import ShardAssignment
 from magnetar.client.errors import InvalidArgument
 
 OnShards = Callable[[list[int], list[int]], object]
-"""Gets the ids of gained and of released shards; `async def` or `def`."""
+"""A callback, `async def` or `def`, that receives the IDs of the gained shards and of the released shards."""
 
 
 def in_waiting_thread(on_shards: OnShards) -> OnShards:
-    """For a blocking consumer: the function is called by the thread that asks for messages. Raises InvalidArgument."""
+    """Wraps a blocking consumer's callback to run in the thread that asks for messages. Raises InvalidArgument."""
     if not callable(on_shards) or iscoroutinefunction(on_shards):
         raise InvalidArgument("on_shards of a blocking consumer must be a plain function: define it with `def`")
     return lambda gained, released: call_back(partial(on_shards, gained, released))
@@ -39,17 +41,17 @@ class _OnShardsCall:
 
 
 _within: ContextVar[_OnShardsCall | None] = ContextVar("magnetar_on_shards", default=None)
-"""Tasks that `on_shards` has started inherit it."""
+"""The current `on_shards` call. Tasks that the callback starts inherit it."""
 
 
 def is_awaited() -> bool:
-    """An `on_shards` makes the present call: it must not wait for those that wait for it."""
+    """Returns whether the caller is inside `on_shards`, and so must not wait for anything that waits for it."""
     call = _within.get()
     return call is not None and not call.has_ended
 
 
 class AssignmentTask:
-    """`on_released` is called with each released shard when `on_shards` has returned for it."""
+    """Reports assignment changes to `on_shards`, and then calls `on_released` with each released shard."""
 
     def __init__(self, on_shards: OnShards, on_released: Callable[[int], None]) -> None:
         """Raises InvalidArgument."""
@@ -59,7 +61,7 @@ class AssignmentTask:
                 f"type=`{type(on_shards).__name__}`"
             )
         self.raised: BaseException | None = None
-        """The last error of `on_shards`."""
+        """The last exception that `on_shards` raised."""
         self._shares = ShardAssignment()
         self.gain = self._shares.gain
         self.lose = self._shares.lose
@@ -72,22 +74,22 @@ class AssignmentTask:
 
     @property
     def is_calling_this(self) -> bool:
-        """`on_shards` makes the present call. It would wait for itself if that waited for `announce`."""
+        """Whether the caller is inside this consumer's `on_shards`, where waiting for `announce` would deadlock."""
         return is_awaited() and _within.get() is self._running
 
     @property
     def is_due(self) -> bool:
-        """`announce` has something to do."""
+        """Whether `announce` has anything to do."""
         return self._call is not None or self._shares.has_changed
 
     def knows_to_have(self, shard_id: int) -> bool:
-        """The shard's release is not announced yet, or `on_shards` has not returned for it."""
+        """Returns whether the shard's release is still unannounced, or `on_shards` has not yet returned for it."""
         return shard_id in self._releasing or self._shares.is_leaving(shard_id)
 
     async def announce(self) -> None:
-        """Returns when the user knows which shards it has. Raises what `on_shards` raises, once.
+        """Waits until the application knows its current assignment. Raises an exception from `on_shards` once.
 
-        A caller that is cancelled cancels only its wait.
+        Cancelling the caller cancels only the wait, not the callback.
         """
         if self.is_calling_this and (not isinstance(self._call, asyncio.Task) or self._call is asyncio.current_task()):
             raise InvalidArgument("on_shards cannot receive messages of its consumer, which wait until it has returned")

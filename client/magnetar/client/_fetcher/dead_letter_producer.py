@@ -1,11 +1,11 @@
-"""Copies messages that a queue consumer gives up to their dead letter topic.
+"""Copies the messages that a queue consumer gives up on to their dead-letter topic.
 
-1. The message is given back with a long delay. So it is neither lost nor delivered meanwhile, and with key order those
-   behind it wait.
-2. Its copy is published, under an id that a repetition has, too.
-3. When the copy is stored, the message is acknowledged.
+1. The consumer nacks the message with a long delay. The message is then neither lost nor redelivered in the meantime,
+   and in key-ordered mode the messages behind it wait.
+2. The consumer publishes a copy, under an ID that a retry would use too.
+3. When the copy is stored, the consumer acknowledges the message.
 
-If a step fails, or this process ends, the message comes again after the delay, and its next consumer starts over.
+If a step fails or this process exits, the message is redelivered after the delay, and its next consumer starts over.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from magnetar.wire.names import REDRIVE
 from magnetar.wire.slots import slot_of
 
 COPIES_AT_ONCE = 32
-"""Copies that one consumer makes at once. Each has a producer of its own."""
+"""Maximum number of concurrent copies per consumer. Each copy has its own producer."""
 
 LOST = "its consumers were lost with it, or its copy failed"
 
@@ -47,24 +47,25 @@ log = logging.getLogger("magnetar.client")
 
 
 class LetterSource(Protocol):
-    """The shard of a queue consumer from which messages come."""
+    """The fetcher of a queue consumer that the messages came from."""
 
     def attempt(self, offset: int) -> Attempt: ...
     def set_aside(self, batch: MessageBatch, delay_s: float, *, counted: bool) -> tuple[Completion, list[int]]:
-        """Give back what is held of the batch. Returns what ends when that is stored, and the offsets."""
+        """Nacks the batch's held messages. Returns a completion that ends when the nack is stored, and the offsets."""
 
     def set_aside_one(self, batch: MessageBatch, index: int, delay_s: float) -> tuple[Completion, bool]:
-        """As `set_aside`, for one message; counted. Returns whether it was held."""
+        """Like `set_aside` for one message, counting the attempt. Also returns whether the message was held."""
 
     def acknowledge_aside(self, batch: MessageBatch, index: int) -> Completion:
-        """Acknowledge a message that was given back."""
+        """Acknowledges a message that was set aside."""
 
 
 class DeadLetters:
-    """See the module's docstring.
+    """Moves one queue consumer's failed messages to the dead-letter topic.
 
-    topic   the full name of the dead letter topic
-    after   deliveries after which a message is given up
+    Attributes:
+        topic: The full name of the dead-letter topic.
+        after: The number of deliveries after which the consumer gives up on a message.
     """
 
     def __init__(
@@ -89,9 +90,10 @@ class DeadLetters:
         self._at_once = asyncio.Semaphore(COPIES_AT_ONCE)
 
     async def open(self) -> None:
-        """The topic exists on return, with a subscription that keeps everything in it. Raises MagnetarError.
+        """Ensures that the topic exists, with a subscription that retains all its messages. Raises MagnetarError.
 
-        A broker of an older version would create an ordinary topic, and deliver the messages again at once.
+        Broker support is checked first, because an older broker would create an ordinary topic and redeliver the
+        messages immediately.
         """
         await check_delivery(self._cluster.brokers, "brokers keep no dead letters")
         self._layout = await self._cluster.layouts.get(
@@ -108,18 +110,19 @@ class DeadLetters:
         try:
             await self._cluster.brokers.call(ADMIN_SERVICE + "CreateSubscription", request.SerializeToString())
         except (AlreadyExists, NotAuthorized):
-            return  # For those who may only publish there, the broker created it with the topic.
+            # For clients that may only publish to the topic, the broker created the subscription with the topic.
+            return
 
     def _adopt(self, layout: Layout) -> None:
         self._layout = layout
 
     async def ended(self, timeout_s: float) -> None:
-        """Returns when no copy is under way, at most after this time."""
+        """Waits until no copy is in flight, for at most `timeout_s`."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=timeout_s)
 
     async def stop(self) -> None:
-        """Messages whose copies are under way come again."""
+        """Cancels the copies in flight. Their messages will be redelivered."""
         if self._unlisten is not None:
             self._unlisten()
         if self._tasks:
@@ -131,15 +134,15 @@ class DeadLetters:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        for done in self._copies.values():  # Their tasks had not begun.
+        for done in self._copies.values():  # The tasks for these copies never started.
             done.end(_closed())
 
     # --- messages ---
 
     def without_exhausted(self, source: LetterSource, batch: MessageBatch) -> MessageBatch | None:
-        """Give up messages that arrive though they had all their attempts: each ended its consumer, or its copy failed.
+        """Dead-letters arriving messages that have already used all their attempts, and returns the other messages.
 
-        Returns the others.
+        Such a message either crashed its consumer, or its dead-letter copy failed.
         """
         given_up, rest = batch.delivered_before(max(self.after, UNSEEN_AFTER_MIN))
         if given_up is not None:
@@ -149,7 +152,12 @@ class DeadLetters:
     def give_up(
         self, source: LetterSource, batch: MessageBatch, reason: str, *, counted: bool = True
     ) -> tuple[Completion, list[Completion]]:
-        """Returns what ends when all are given back, and for each message what ends when its copy is stored."""
+        """Dead-letters the held messages of a batch.
+
+        Returns:
+            A completion that ends when all the messages are nacked, and for each message a completion that ends when
+            its copy is stored.
+        """
         given_back, offsets = source.set_aside(batch, self._delay_s, counted=counted)
         held = frozenset(offsets)
         places = [index for index, offset in enumerate(batch.offsets) if offset in held] if held else ()
@@ -158,7 +166,7 @@ class DeadLetters:
     def give_up_one(
         self, source: LetterSource, batch: MessageBatch, index: int, reason: str
     ) -> tuple[Completion, Completion]:
-        """As `give_up`, for one message of a batch, which is decoded once for all of them."""
+        """Like `give_up` for one message of a batch. The batch is decoded only once for all its messages."""
         given_back, held = source.set_aside_one(batch, index, self._delay_s)
         if held:
             return given_back, self._copy(source, batch, index, reason, counted=True)
@@ -213,12 +221,12 @@ class DeadLetters:
         try:
             await self._publish(message, attempt, reason, deliveries)
         except TopicNotFound:
-            # It was deleted since this consumer was opened.
+            # The dead-letter topic was deleted after this consumer was opened.
             await self.open()
             await self._publish(message, attempt, reason, deliveries)
 
     async def _publish(self, message: Message, attempt: Attempt, reason: str, deliveries: int) -> None:
-        """Returns when the copy is stored."""
+        """Publishes the copy and waits until it is stored."""
         batch, index = message.batch, message.index
         properties = copied_properties(
             message.properties,

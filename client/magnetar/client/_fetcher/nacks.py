@@ -1,12 +1,15 @@
-"""Messages of one shard that a queue consumer gives back. Pure.
+"""Tracks the messages of one shard that a queue consumer nacks or releases.
 
-1. Messages with the same delay are queued in one group, which is sent as one request and has one answer: count and
-   delay are stored.
-2. A connection may break before the answer. The next opening names these groups, so that the owner counts and delays
-   their messages before it delivers any. After that, one answer is for all of them.
-3. With key order, a later message of the same slot may arrive that was sent before the broker knew what was given back.
-   The client gives it back, too, uncounted: so it comes after the earlier one. The broker knows when it has answered,
-   or has sent one of the group again.
+1. Messages with the same delay are queued in one group. A group is sent as one request and gets one response, which
+   confirms that the redelivery count and the delay are stored.
+2. The connection may break before the response. The next open request then lists these groups, so that the shard's
+   owner counts and delays their messages before it delivers anything. After that, one response confirms all of them.
+3. In key-ordered mode, a later message of the same slot may arrive that the broker sent before it learned of the nack.
+   The client releases that message too, without counting an attempt, so that it is redelivered after the earlier
+   message. The client can tell that the broker knows of a nack once the broker has responded, or has redelivered a
+   message of the group.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -22,15 +25,15 @@ from magnetar.client._core.completion import Completion
 from magnetar.client.errors import InvalidArgument
 
 DELAY_S_MAX = 86_400.0
-"""A delayed message keeps its segment and all later ones on disk."""
+"""The longest redelivery delay. A delayed message keeps its segment and all later segments on disk."""
 
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """How long a message that failed waits for its next delivery: `first` seconds, then twice as long each time, at
-    most `last` seconds.
+    """The delay before a failed message is redelivered.
 
-    0 for both delivers it again at once.
+    The delay starts at `first` seconds and doubles with each failure, up to `last` seconds. If both are 0, the message
+    is redelivered immediately.
     """
 
     first: float = 0.1
@@ -46,13 +49,13 @@ class Backoff:
             )
 
     def delay_s(self, redelivery_count: int) -> float:
-        """After this number of earlier deliveries."""
+        """Returns the delay in seconds for a message with this number of earlier deliveries."""
         doublings = min(redelivery_count, 64)
         return min(self.last, self.first * 2.0**doublings)
 
 
 def delay_in_s(delay: float | timedelta) -> float:
-    """Raises InvalidArgument."""
+    """Converts a delay to seconds. Raises InvalidArgument if it is out of range."""
     seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
     if not isinstance(seconds, int | float) or not 0.0 <= seconds <= DELAY_S_MAX:
         raise InvalidArgument(f"a delay must be 0 to {DELAY_S_MAX:.0f} seconds, or a timedelta: delay=`{delay}`")
@@ -60,12 +63,14 @@ def delay_in_s(delay: float | timedelta) -> float:
 
 
 class NackGroup(Completion):
-    """Messages that are given back together.
+    """A group of messages that are nacked in one request.
 
-    delay_s    as the user asked for it
-    due_s      time of the event loop at which their delay ends
-    counted    the user got them
-    slots      the first of these messages in each slot: later ones must not reach the user before the broker knows
+    Attributes:
+        delay_s: The delay that the application asked for.
+        due_s: The event loop time at which the delay expires.
+        counted: Whether the application received the messages, so that this counts as a delivery attempt.
+        slots: The offset of the group's first message in each slot. Later messages of the slot must not reach the
+            application until the broker knows of the nack.
     """
 
     __slots__ = ("counted", "delay_s", "due_s", "ranges", "slots")
@@ -79,22 +84,22 @@ class NackGroup(Completion):
         self.slots: dict[int, int] = {}
 
     def has_any(self, offsets: Sequence[int]) -> bool:
-        """Whether any of these offsets is here. They must ascend."""
+        """Returns whether the group contains any of these offsets, which must be in ascending order."""
         return any(bisect_left(offsets, start) < bisect_left(offsets, end) for start, end in self.ranges)
 
     def delay_ms(self, now_s: float) -> int:
-        """What is left of the delay."""
+        """Returns the remaining delay in milliseconds."""
         return max(0, round((self.due_s - now_s) * 1000))
 
 
 class ShardNacks:
-    """What one consumer has given back in one shard, until it is answered."""
+    """Holds one consumer's nacks in one shard until the broker confirms them."""
 
     __slots__ = ("_in_flight", "_named", "_open", "_queued")
 
     def __init__(self) -> None:
         self._open: dict[tuple[float, bool], NackGroup] = {}
-        """The last queued group of each delay."""
+        """The most recently queued group for each delay."""
         self._queued: list[NackGroup] = []
         self._in_flight: dict[int, NackGroup] = {}
         self._named: list[NackGroup] = []
@@ -107,10 +112,10 @@ class ShardNacks:
         return bool(self._queued)
 
     def overtaking(self, offsets: Sequence[int], slots: Sequence[int]) -> set[int]:
-        """The slots of those arriving messages that were sent before the broker knew of an earlier one here.
+        """Returns the slots of arriving messages that the broker sent before it knew of an earlier nack in the slot.
 
-        If one of them was given back, the broker knew of its group, and of those that were sent before it. It also
-        knows of groups that an opening has named.
+        If an arriving message belongs to a nack group, the broker knew of that group and of all groups sent before it.
+        The broker also knows of the groups that an open request listed.
         """
         sent = list(self._in_flight.values())
         known = next((at for at in reversed(range(len(sent))) if sent[at].has_any(offsets)), -1)
@@ -133,7 +138,7 @@ class ShardNacks:
         counted: bool,
         slots: Mapping[int, int] = MappingProxyType({}),
     ) -> NackGroup:
-        """Queue messages. Returns the group whose answer covers all of them."""
+        """Queues messages to be nacked. Returns the group whose response covers all of them."""
         group = self._open.get((delay_s, counted))
         for start in range(0, len(ranges), RANGES_PER_GROUP_MAX):
             part = ranges[start : start + RANGES_PER_GROUP_MAX]
@@ -146,7 +151,7 @@ class ShardNacks:
         return group
 
     def next_group(self) -> NackGroup:
-        """The group to send now, if something is queued. Failed messages go before those that have to follow them."""
+        """Removes and returns the next queued group to send. Failed messages precede the ones released behind them."""
         group = next((group for group in self._queued if group.counted), self._queued[0])
         self._queued.remove(group)
         if self._open.get((group.delay_s, group.counted)) is group:
@@ -158,11 +163,11 @@ class ShardNacks:
         self._in_flight[request_id] = group
 
     def answered(self, request_id: int) -> NackGroup | None:
-        """The group of this answer, which the caller ends."""
+        """Removes and returns the group that a response confirms. The caller completes it."""
         return self._in_flight.pop(request_id, None)
 
     def name_all(self) -> list[NackGroup]:
-        """The shard is being opened: every group without an answer is named there."""
+        """Returns all unconfirmed groups, and marks them as listed in the request that is opening the shard."""
         self._named = self.groups()
         self._in_flight.clear()
         self._queued.clear()
@@ -171,22 +176,22 @@ class ShardNacks:
 
     @property
     def named(self) -> list[NackGroup]:
-        """Groups that an opening has named, and whose answer is still missing."""
+        """The groups that an open request listed and that are still unconfirmed."""
         return list(self._named)
 
     def end_named(self, groups: Iterable[NackGroup]) -> None:
-        """These are stored."""
+        """Removes these listed groups, which the broker has stored."""
         ended = set(map(id, groups))
         self._named = [group for group in self._named if id(group) not in ended]
 
     def take_all(self) -> list[NackGroup]:
-        """Every group without an answer, which the caller ends; nothing remains."""
+        """Removes and returns all unconfirmed groups. The caller completes them."""
         groups = self.name_all()
         self._named.clear()
         return groups
 
 
 def _unite(first: dict[int, int], other: Mapping[int, int]) -> None:
-    """Keeps the lower offset of each slot."""
+    """Merges `other` into `first`, keeping the lower offset for each slot."""
     for slot, offset in other.items():
         first[slot] = min(offset, first.get(slot, offset))

@@ -1,34 +1,40 @@
-"""How far a consumer is in one shard: which deliveries are new to the user, and what a move makes void. Pure.
+"""Tracks a consumer's progress in one shard: which deliveries are new, and which ones a seek invalidates.
 
-`StreamPosition` counts: everything below an offset came before. `QueueHoldings` has each message that came and is
-neither acknowledged nor given back. `ReaderPosition` is for a reader, which acknowledges nothing. Their events:
+`StreamPosition` tracks an offset below which everything has already arrived. `QueueHoldings` tracks each message that
+has arrived and is neither acknowledged nor nacked. `ReaderPosition` is for a reader, which acknowledges nothing. They
+handle these events:
 
-    opened      a broker serves this consumer from now on: for the first time, again, or as the shard's new owner
-    delivered   a batch came
-    stood_by    another consumer is the active one from now on
-    seek        the user moves the subscription; the broker's answer is `seeked` or `seek_failed`
-    seek_above  the same for a sealed shard, whose broker hears of it from the others
-    sought      another client moved it
-    acked       acknowledgements are durable
+- `opened`: A broker starts serving this consumer: for the first time, after a reconnect, or as the shard's new owner.
+- `delivered`: A batch arrived.
+- `stood_by`: Another consumer became the active consumer.
+- `seek`: The application repositions the subscription. The broker's response is `seeked` or `seek_failed`.
+- `seek_above`: The same for a sealed shard, whose broker learns of the seek from the other shards.
+- `sought`: Another client repositioned the subscription.
+- `acked`: Acknowledgements became durable.
 
-An event returns what it makes void of earlier deliveries.
+An event returns which earlier deliveries it makes void.
 
-What must hold, and what puts it at risk:
+The invariants, and what threatens each of them:
 
-1. The user receives a message once, unless it was given back or the subscription was moved back. But a broker that
-   opens the shard, again or as its new owner, delivers from the subscription's floor on, while later messages wait in
-   the inbox or are in the user's hands. They are dropped when they come again.
-2. No message is skipped. But while another consumer of a stream is the active one, it gets what waits in this inbox.
-   So that is void, and this consumer begins at the floor should it become active again.
-3. An acknowledgement never undoes a seek. From the call of `seek` on, earlier messages are of an older `generation`:
-   the user does not receive them, and acknowledging them does nothing. Until the broker answers, every delivery is
-   dropped, or the user could acknowledge it behind the seek. Messages from the new position follow the answer.
-4. A seek survives a redirect. The new owner may not know of it, so a seek without an answer is sent again, and rule 3
-   holds for all that this owner delivers before. A late answer of the old owner does not come here: request ids belong
-   to one opening.
-5. An acknowledgement never undoes a seek of another client either. It carries the numbers of seeks that the client
-   knows, and does nothing in a shard that was sought since. Those without an answer are void when the client hears of
-   the seek.
+1. The application receives a message once, unless the message was nacked or the subscription was rewound. However, a
+   broker that opens the shard, after a reconnect or as its new owner, delivers from the subscription's ack floor, while
+   later messages are still in the receive queue or with the application. The client drops these messages when they
+   arrive again.
+2. No message is skipped. However, while another consumer of a stream is active, that consumer gets the messages that
+   wait in this receive queue. They are therefore void, and this consumer starts at the ack floor if it becomes active
+   again.
+3. An acknowledgement never undoes a seek. From the call of `seek` on, earlier messages belong to an older `generation`:
+   the application does not receive them, and acknowledging them does nothing. Until the broker responds, every delivery
+   is dropped, because otherwise the application could acknowledge it after the seek. Messages from the new position
+   follow the response.
+4. A seek survives a redirect. The new owner may not know of the seek, so an unconfirmed seek is sent again, and rule 3
+   applies to everything that the new owner delivers before its response. A late response from the old owner never
+   reaches this module, because request IDs belong to one opening of the shard.
+5. An acknowledgement never undoes another client's seek either. It carries the seek counts that the client knows, and
+   has no effect in a shard that has had a seek since then. Unconfirmed acknowledgements become void when the client
+   learns of the seek.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -46,7 +52,7 @@ from magnetar.wire import selection
 
 
 class Void(Enum):
-    """Earlier deliveries that are void."""
+    """Which earlier deliveries an event invalidates."""
 
     NONE = "none"
     BUFFERED = "those that the user has not received"
@@ -54,20 +60,23 @@ class Void(Enum):
 
 
 NewMessages: TypeAlias = tuple[bytes | None, Hold | None, Void]
-"""The selection of a delivery's messages for the user, or None; their hold; and which earlier deliveries are void."""
+"""The selection of a delivery's new messages (or None), their hold, and which earlier deliveries are void."""
 
 _NOTHING: NewMessages = None, None, Void.NONE
 _NONE: Mapping[int, int] = MappingProxyType({})
 
 
 class Seek(Completion):
-    """Ends when the broker has moved the subscription in the shard.
+    """A seek request, which completes when the broker has repositioned the subscription in the shard.
 
-    position      where to, as brokers read it
-    mark          random, the same in all shards of a seek of the whole subscription; empty: only this shard is moved
-    request_id    under which it was sent last: an answer to another one is late; 0: it has to be sent
-    layout_epoch  from the answer: an older layout lacks shards that have to be moved, too
-    times_sought  from the answer: how often the whole subscription was sought, with this time
+    Attributes:
+        position: The target position, in the form that brokers accept.
+        mark: A random value that is the same in all shards for a seek of the whole subscription. It is empty if only
+            this shard is repositioned.
+        request_id: The ID under which the seek was last sent, or 0 if it has to be sent. A response with another ID is
+            stale.
+        layout_epoch: From the response. An older layout lacks shards that must be repositioned too.
+        times_sought: From the response. The number of seeks of the whole subscription, including this one.
     """
 
     __slots__ = ("layout_epoch", "mark", "position", "request_id", "times_sought")
@@ -82,16 +91,17 @@ class Seek(Completion):
 
 
 class SubscriptionProgress:
-    """What streams and queues have in common.
+    """The state that stream and queue subscriptions have in common.
 
-    generation   grows when all earlier deliveries become void
-    acks         acknowledgements without an answer
-    seeks        without an answer, oldest first
-    times_sought how often the whole subscription was sought, as far as the shard had applied it
-    _awaited     with a lower `times_sought`, what comes is from before a seek
-    _epoch       the broker's cursor epoch: a delivery with a higher one is from another position. Each owner of the
-                 shard has its own count
-    _dropped     the highest cursor epoch of a delivery that was dropped because of a seek without an answer
+    Attributes:
+        generation: A counter that increases whenever all earlier deliveries become void.
+        acks: The unconfirmed acknowledgements.
+        seeks: The unconfirmed seeks, oldest first.
+        times_sought: The number of seeks of the whole subscription that the shard has applied.
+        _awaited: The expected seek count. While `times_sought` is lower, deliveries predate a seek.
+        _epoch: The broker's cursor epoch. A delivery with a higher epoch comes from a different position. Each owner of
+            the shard keeps its own count.
+        _dropped: The highest cursor epoch of a delivery that was dropped because of an unconfirmed seek.
     """
 
     __slots__ = ("_awaited", "_dropped", "_epoch", "acks", "generation", "seeks", "times_sought")
@@ -105,26 +115,29 @@ class SubscriptionProgress:
 
     @property
     def is_moving(self) -> bool:
-        """What comes is from before a seek, or may be."""
+        """Whether arriving deliveries predate a seek, or may do so."""
         return bool(self.seeks) or self._is_late
 
     @property
     def _is_late(self) -> bool:
-        """The shard has not applied a seek that was made through others."""
+        """Whether the shard has yet to apply a seek that was made through other shards."""
         return self.times_sought < self._awaited
 
     def seek_above(self, times_sought: int) -> Void:
-        """The whole subscription was sought at least so often: what comes is void until the shard has applied it."""
+        """Records that the subscription has had at least this many seeks. Deliveries are void until the shard has
+        too."""
         self._awaited = times_sought
         return self._void_all() if self.is_moving else Void.NONE
 
     def was_sought(self) -> None:
-        """Another client moved the subscription in this shard while it was not open here: `opened` follows, as if the
-        whole subscription was sought."""
+        """Records that another client made a seek in this shard while it was not open here.
+
+        The next `opened` event treats it like a seek of the whole subscription.
+        """
         self.times_sought = -1
 
     def stay(self) -> None:
-        """No other shard was sought after all. This one has to be opened again: deliveries were dropped."""
+        """Records that the seek reached no other shard after all. Reopen this shard, as deliveries were dropped."""
         self._awaited = 0
 
     def _void_all(self) -> Void:
@@ -133,7 +146,7 @@ class SubscriptionProgress:
         return Void.ALL
 
     def _applied(self, times_sought: int) -> bool:
-        """The shard has applied this many seeks. Returns whether another client sought the subscription meanwhile."""
+        """Records how many seeks the shard has applied. Returns whether another client made a seek in the meantime."""
         if times_sought <= self.times_sought:
             return False
         self.times_sought = times_sought
@@ -141,7 +154,7 @@ class SubscriptionProgress:
         return True
 
     def _answered(self, seek: Seek, cursor_epoch: int, times_sought: int) -> bool:
-        """Returns whether messages from the new position came before the answer, and were dropped."""
+        """Applies a seek's response. Returns whether messages from the new position preceded it and were dropped."""
         self._epoch = cursor_epoch
         self.times_sought = max(self.times_sought, times_sought)
         self.seeks.remove(seek)
@@ -149,12 +162,12 @@ class SubscriptionProgress:
         return self._dropped >= cursor_epoch
 
     def _void_acks(self) -> None:
-        """Acknowledgements without an answer are of messages from before a seek: sent again, they would undo it."""
+        """Discards unconfirmed acknowledgements. They predate a seek, and resending them would undo it."""
         for group in self.acks.take_all():
             group.end()
 
     def _is_void(self, cursor_epoch: int) -> bool:
-        """A delivery with this epoch is from before a seek, or may be."""
+        """Returns whether a delivery with this epoch predates a seek, or may do so."""
         if self.is_moving:
             self._dropped = max(self._dropped, cursor_epoch)
             return True
@@ -162,14 +175,15 @@ class SubscriptionProgress:
 
 
 class StreamPosition(SubscriptionProgress):
-    """A stream subscription: floor <= received <= next.
+    """The position of a stream subscription, where floor <= received <= next.
 
-    next      everything below it came here before, or is not for this consumer
-    received  everything below it was received by the user
-    floor     everything below it is durably acknowledged
-    given     the highest `received` since the subscription was moved: ids up to there are of messages that count
-    given_max the same, also before
-    standby   another consumer was the active one when the shard was opened, and nothing was delivered since
+    Attributes:
+        next: Everything below this offset has already arrived or is not for this consumer.
+        received: The application has received everything below this offset.
+        floor: The ack floor. Everything below this offset is durably acknowledged.
+        given: The highest value of `received` since the last seek. IDs below it refer to messages that are not void.
+        given_max: The highest value that `received` has ever had, including before seeks.
+        standby: Whether another consumer was active when the shard was opened, and nothing has been delivered since.
     """
 
     __slots__ = ("floor", "given", "given_max", "next", "received", "standby")
@@ -201,20 +215,21 @@ class StreamPosition(SubscriptionProgress):
         return Void.BUFFERED
 
     def withdraw(self) -> None:
-        """What the user has not received is dropped: the shard goes to another consumer."""
+        """Drops what the application has not received, because the shard moves to another consumer."""
         self.next = self.received
 
     @property
     def is_acknowledged(self) -> bool:
-        """Everything that the user has received, durably."""
+        """Whether everything that the application has received is durably acknowledged."""
         return self.floor >= self.received
 
     def give_up(self) -> None:
-        """Another consumer gets what is not acknowledged. If the shard comes back, this one begins at the floor."""
+        """Leaves unacknowledged messages to another consumer. If the shard returns, delivery starts at the ack
+        floor."""
         self.next = self.received = self.floor
 
     def sought(self, cursor_epoch: int, times_sought: int) -> Void:
-        """What follows is delivered under this epoch; the next delivery shows from where on."""
+        """Records another client's seek. Later deliveries have this epoch, and the first shows the new position."""
         self._applied(times_sought)
         if self.seeks or cursor_epoch <= self._epoch:
             return Void.NONE
@@ -224,7 +239,7 @@ class StreamPosition(SubscriptionProgress):
     def delivered(
         self, cursor_epoch: int, first_offset: int, count: int, chosen: bytes, *, redelivered: Mapping[int, int] = _NONE
     ) -> NewMessages:
-        """Messages first_offset + i of a batch of this count, for each i in the selection `chosen`."""
+        """Handles a delivery of the messages `first_offset + i` for each `i` in `chosen`, from a batch of `count`."""
         if self._is_void(cursor_epoch):
             return _NOTHING
         void = Void.NONE
@@ -238,22 +253,22 @@ class StreamPosition(SubscriptionProgress):
         return _between(start, count, count, chosen) if start > 0 else chosen, None, void
 
     def _moved(self, next_offset: int) -> Void:
-        """Deliveries continue here: this consumer became the active one, or another client moved the subscription."""
+        """Continues at this offset, because this consumer became active or another client made a seek."""
         if self.standby:
             self.standby = False
             return self._continue(next_offset)
         return self._restart(next_offset)
 
     def _continue(self, floor: int) -> Void:
-        """The broker delivers from the subscription's floor on."""
+        """Handles a broker that starts delivering from the subscription's ack floor."""
         if floor < self.floor:
-            # The subscription was moved back meanwhile, or the former owner began at acknowledgements that it had not
-            # stored. So those without an answer are sent again.
+            # Either the subscription was rewound in the meantime, or the former owner started from acknowledgements
+            # that it had not stored. Unconfirmed acknowledgements are therefore sent again.
             return self._begin_at(floor)
         self.floor = floor
         if floor <= self.received:
             return Void.NONE
-        # More is acknowledged than was received here: by another consumer, or the subscription was moved.
+        # More is acknowledged than was received here, either by another consumer or because of a seek.
         self.next = self.received = floor
         return Void.BUFFERED
 
@@ -270,13 +285,13 @@ class StreamPosition(SubscriptionProgress):
         return super()._void_all()
 
     def seeked(self, seek: Seek, next_offset: int, cursor_epoch: int, times_sought: int = 0) -> bool:
-        """Returns whether the shard has to be opened again: deliveries were dropped."""
+        """Applies a seek's response. Returns whether the shard must be reopened because deliveries were dropped."""
         self.standby = False
         self.next = self.received = self.floor = next_offset
         return self._answered(seek, cursor_epoch, times_sought)
 
     def seek_failed(self, seek: Seek) -> None:
-        """It is not known where the subscription is. The shard has to be opened again: deliveries were dropped."""
+        """Records a failed seek. The position is unknown, and the shard must be reopened as deliveries were dropped."""
         self.seeks.remove(seek)
         self.next = self.received = self.floor
 
@@ -285,37 +300,38 @@ class StreamPosition(SubscriptionProgress):
         self.next = self.received = self.floor
 
     def acked(self, group: AckGroup) -> None:
-        # The answer to a group from before a move may come after it. Then this offset was not received since.
+        # The response for a group that predates a seek may arrive after the seek. In that case the offset has not been
+        # received since the seek.
         if self.floor < group.floor <= self.received:
             self.floor = group.floor
 
-    # --- the user ---
+    # --- the application ---
 
     def seek(self, seek: Seek) -> Void:
         self.seeks.append(seek)
         return self._void_all()
 
     def took(self, batch: MessageBatch, stop: int) -> None:
-        """The user received the batch's messages up to this index."""
+        """Records that the application received the batch's messages before index `stop`."""
         if batch.generation == self.generation:
             self.received = batch.offsets[stop - 1] + 1
             self.given = max(self.given, self.received)
             self.given_max = max(self.given_max, self.received)
 
     def untook(self, batch: MessageBatch) -> None:
-        """The user has not received these after all."""
+        """Records that the application has not received these messages after all."""
         if batch.generation == self.generation:
             self.received = min(self.received, batch.offsets[0])
 
     def ack(self, batch: MessageBatch, index: int) -> bool:
-        """Add everything up to this message to the open group. False: it is void."""
+        """Adds everything up to this message to the open ack group. Returns False if the message is void."""
         if batch.generation != self.generation:
             return False
         self._raise_floor(batch.offsets[index] + 1)
         return True
 
     def ack_up_to(self, offset: int) -> bool:
-        """As `ack`, for a message that was received and is not held here."""
+        """Like `ack`, for a received message that is identified only by its offset."""
         if offset >= self.given:
             return False
         self._raise_floor(offset + 1)
@@ -329,12 +345,12 @@ class StreamPosition(SubscriptionProgress):
         return self.ack(batch, len(batch) - 1)
 
     def held(self) -> list[OffsetRange]:
-        """The broker of a stream needs none."""
+        """Returns no ranges, because the broker does not need them for a stream."""
         return []
 
 
 class QueueHoldings(SubscriptionProgress):
-    """A queue subscription: a message is held from its delivery until it is acknowledged or given back."""
+    """The state of a queue subscription. A message is held from its delivery until it is acknowledged or nacked."""
 
     __slots__ = ("_holds",)
 
@@ -349,15 +365,15 @@ class QueueHoldings(SubscriptionProgress):
     def opened(
         self, next_offset: int, end_offset: int, cursor_epoch: int, *, active: bool, times_sought: int = 0
     ) -> Void:
-        """The request named what is held: the broker delivers the rest.
+        """Handles the response to an open request. The request listed the held messages, and the broker sends the rest.
 
-        If another client sought the subscription meanwhile, that was void, and the shard has to be opened again.
+        If another client made a seek in the meantime, that list was void, and the shard must be reopened.
         """
         is_first, self._epoch, self._dropped = not self._epoch, cursor_epoch, 0
         return self._void_all() if self._applied(times_sought) and not is_first and not self.seeks else Void.NONE
 
     def stood_by(self) -> Void:
-        """A queue has no active consumer."""
+        """Does nothing, because a queue has no active consumer."""
         return Void.NONE
 
     def sought(self, cursor_epoch: int, times_sought: int) -> Void:
@@ -371,7 +387,7 @@ class QueueHoldings(SubscriptionProgress):
     def delivered(
         self, cursor_epoch: int, first_offset: int, count: int, chosen: bytes, *, redelivered: Mapping[int, int] = _NONE
     ) -> NewMessages:
-        """Messages first_offset + i of a batch of this count, for each i in the selection `chosen`."""
+        """Handles a delivery of the messages `first_offset + i` for each `i` in `chosen`, from a batch of `count`."""
         if self._is_void(cursor_epoch):
             return _NOTHING
         void = Void.NONE
@@ -397,45 +413,47 @@ class QueueHoldings(SubscriptionProgress):
         return super()._void_all()
 
     def seeked(self, seek: Seek, next_offset: int, cursor_epoch: int, times_sought: int = 0) -> bool:
-        """Returns whether the shard has to be opened again: deliveries were dropped."""
+        """Applies a seek's response. Returns whether the shard must be reopened because deliveries were dropped."""
         return self._answered(seek, cursor_epoch, times_sought)
 
     def seek_failed(self, seek: Seek) -> None:
-        """The shard has to be opened again: deliveries were dropped."""
+        """Records a failed seek. The shard must be reopened, because deliveries were dropped."""
         self.seeks.remove(seek)
 
     def acked(self, group: AckGroup) -> None:
-        """They were dropped when the user acknowledged them."""
+        """Does nothing. The messages were removed when the application acknowledged them."""
 
     def held(self) -> list[OffsetRange]:
-        """What the broker must not deliver when the shard is opened again: also what it may not know to be
-        acknowledged."""
+        """Returns the ranges that the broker must not deliver when the shard is reopened.
+
+        They include the acknowledged messages that the broker may not know about.
+        """
         return [] if self._is_late else self._holds.ranges(self.acks.unanswered())
 
-    # --- the user ---
+    # --- the application ---
 
     def seek(self, seek: Seek) -> Void:
         self.seeks.append(seek)
         return self._void_all()
 
     def took(self, batch: MessageBatch, stop: int) -> None:
-        """It is held already."""
+        """Does nothing, because the messages are already held."""
 
     def ack(self, batch: MessageBatch, index: int) -> bool:
-        """Add the message to the open group. False: it is void, or not held."""
+        """Adds the message to the open ack group. Returns False if it is void or not held."""
         if not self.release(batch, index):
             return False
         self.acks.open.offsets.append(batch.offsets[index])
         return True
 
     def ack_batch(self, batch: MessageBatch) -> bool:
-        """As `ack`, for what is held of the batch."""
+        """Like `ack`, for all held messages of the batch."""
         offsets = self.release_batch(batch)
         self.acks.open.ranges += ranges_of(offsets)
         return bool(offsets)
 
     def release(self, batch: MessageBatch, index: int) -> bool:
-        """The user is done with the message. False: it is void, or not held."""
+        """Stops holding a message that the application has finished. Returns False if it is void or not held."""
         hold = batch.hold
         if hold is None or batch.generation != self.generation:
             return False
@@ -446,13 +464,13 @@ class QueueHoldings(SubscriptionProgress):
         return True
 
     def release_any(self, batch: MessageBatch, index: int) -> None:
-        """As `release`, also if a later attempt is here."""
+        """Like `release`, but also applies if a later delivery attempt of the message is held."""
         hold, place = batch.hold, batch.indices[index]
         if hold is not None and hold.drop(place, hold.counts.get(place, 0)):
             self._holds.forget(hold)
 
     def release_batch(self, batch: MessageBatch) -> list[int]:
-        """As `release`, for all of the batch. Returns the offsets of what was held."""
+        """Like `release`, for the whole batch. Returns the offsets of the messages that were held."""
         hold = batch.hold
         if hold is None or batch.generation != self.generation:
             return []
@@ -461,14 +479,14 @@ class QueueHoldings(SubscriptionProgress):
         return [batch.first_offset + index for index in indices]
 
     def keep_back(self, batch: MessageBatch) -> list[int]:
-        """As `release_batch`, but the broker hears of it later: at `release_kept`, with what this returns."""
+        """Like `release_batch`, but the broker is told only later, when the result is passed to `release_kept`."""
         hold = batch.hold
         if hold is None or batch.generation != self.generation:
             return []
         return [index for index, count in _attempts(batch, hold) if hold.keep_back(index, count)]
 
     def release_kept(self, batch: MessageBatch, kept: Iterable[int]) -> list[int]:
-        """Returns the offsets of what was not sought meanwhile."""
+        """Releases messages that `keep_back` retained. Returns the offsets that no seek has made void since then."""
         hold = batch.hold
         if hold is None or batch.generation != self.generation:
             return []
@@ -478,11 +496,12 @@ class QueueHoldings(SubscriptionProgress):
 
 
 class ReaderPosition:
-    """A reader, which keeps its position itself.
+    """The position of a reader, which only the client tracks.
 
-    next      the next offset to come; None before the first opening
-    received  everything below it was received by the user
-    stop      the offset before which reading ends; None: there is none
+    Attributes:
+        next: The next offset to arrive, or None before the shard is first opened.
+        received: The application has received everything below this offset.
+        stop: The offset before which reading ends, or None if there is no end.
     """
 
     __slots__ = ("_stop_at_end", "next", "received", "stop")
@@ -511,7 +530,7 @@ class ReaderPosition:
     def delivered(
         self, cursor_epoch: int, first_offset: int, count: int, chosen: bytes, *, redelivered: Mapping[int, int] = _NONE
     ) -> NewMessages:
-        """Other clients cannot move a reader, so the epoch has no meaning."""
+        """Handles a delivery. The epoch is ignored, because other clients cannot reposition a reader."""
         self.passed(first_offset)
         start = max(0, (self.next or 0) - first_offset)
         stop = count if self.stop is None else min(count, self.stop - first_offset)
@@ -521,27 +540,27 @@ class ReaderPosition:
         return _between(start, stop, count, chosen), None, Void.NONE
 
     def passed(self, offset: int) -> None:
-        """Everything below this offset came here, or was lost."""
+        """Records that everything below this offset has arrived or was lost."""
         if self.next is not None:
             self.next = max(self.next, offset if self.stop is None else min(offset, self.stop))
 
     def took(self, batch: MessageBatch, stop: int) -> None:
-        """The user received the batch's messages up to this index."""
+        """Records that the application received the batch's messages before index `stop`."""
         self.received = batch.offsets[stop - 1] + 1
 
     def untook(self, batch: MessageBatch) -> None:
-        """The user has not received these after all."""
+        """Records that the application has not received these messages after all."""
         self.received = min(self.received, batch.offsets[0])
 
 
 def _attempts(batch: MessageBatch, hold: Hold) -> Iterable[tuple[int, int]]:
-    """For each message, its index in the stored batch, and how often it was delivered before."""
+    """Returns each message's index in the stored batch, with its redelivery count."""
     counts = map(batch.redelivery_count, range(len(batch))) if hold.counts else repeat(0)
     return zip(batch.indices, counts, strict=False)
 
 
 def _between(start: int, stop: int, count: int, chosen: bytes) -> bytes | None:
-    """The messages start <= index < stop of a selection; None if there are none."""
+    """Returns the part of a selection with start <= index < stop, or None if that part is empty."""
     found = selection.intersect(chosen, selection.from_ranges(count, [(start, stop)]), count)
     return found if selection.count_of(found, count) else None
 

@@ -1,7 +1,7 @@
-"""One consumer at one shard: the handle that is kept open at the shard's owner, deliveries, and credit.
+"""Fetches one shard for one consumer: keeps a handle open at the shard's owner, receives batches, and grants credit.
 
-`progress.py` decides what of a delivery is new to the user. A `ReaderFetcher` only reads; a `SubscriptionFetcher` also
-acknowledges, gives back and seeks.
+`progress.py` decides which messages of a delivery are new to the application. A `ReaderFetcher` only reads. A
+`SubscriptionFetcher` also acknowledges, nacks and seeks.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from magnetar.wire.batch import MalformedBatch, parse_header
 
 
 class FetcherOwner(Protocol):
-    """The consumer, as its feeds see it."""
+    """The interface that a consumer provides to its fetchers."""
 
     subscription: str
     consumer_name: str
@@ -40,100 +40,102 @@ class FetcherOwner(Protocol):
     letters: DeadLetters | None
     stop_at_end: bool
     taken_at_once: int
-    """Messages that the user takes in one call, at most."""
+    """The maximum number of messages that the application takes in one call."""
 
     @property
     def whole(self) -> FetcherOwner | None:
-        """The consumer of several topics to which this one belongs."""
+        """The multi-topic consumer that this consumer belongs to, if any."""
 
     stopped: asyncio.Event
-    """The user gets nothing more."""
+    """Set when delivery to the application has stopped."""
     shares: AssignmentTask | None
-    """If the user wants to know which shards of a stream it has."""
+    """Present if the application wants to know which shards of a stream are assigned to it."""
     run_in_loop: Callable[[Callable[[], object]], object] | None
 
     @property
     def wants_nothing(self) -> bool:
-        """It was stopped, or does not ask before its user waits for a message."""
+        """Whether the consumer is stopped, or requests nothing until the application waits for a message."""
 
     def check_loop(self) -> None:
-        """Raises ClientClosed in another event loop."""
+        """Raises ClientClosed if called from a different event loop."""
 
     def start_of(self, fetcher: ShardFetcher) -> metadata_pb2.StartPosition: ...
     def arrived(self, batch: MessageBatch) -> None: ...
     def expect(self, messages: int) -> None:
-        """A feed buffers about this number of messages from now on."""
+        """Reports that a fetcher buffers about this many messages from now on."""
 
     def fetcher_opened(self, fetcher: ShardFetcher) -> None:
-        """It is open, again or for the first time."""
+        """Reports that the fetcher was opened or reopened."""
 
     def fetcher_lost(self, fetcher: ShardFetcher) -> None:
-        """It is not open, and will be opened again."""
+        """Reports that the fetcher is no longer open and will be reopened."""
 
     def activity_changed(self, fetcher: ShardFetcher) -> None:
-        """This consumer became the active one of the shard, or is no longer."""
+        """Reports that this consumer became, or stopped being, the shard's active consumer."""
 
     def caught_up(self, fetcher: ShardFetcher) -> None:
-        """Everything stored in its shard is delivered."""
+        """Reports that everything stored in the fetcher's shard has been delivered."""
 
     def fetcher_moved(self, fetcher: ShardFetcher) -> None:
-        """The subscription was moved in its shard."""
+        """Reports that the subscription was repositioned in the fetcher's shard."""
 
     def fetcher_finished(self, fetcher: ShardFetcher) -> None:
-        """A reader's feed delivered everything up to its stop."""
+        """Reports that a reader's fetcher has delivered everything up to its stop offset."""
 
     def overdue(self, shard_id: int, offset: int) -> None:
-        """The user did not finish this message in time. It was given back."""
+        """Reports that the application did not finish this message in time, and that it was nacked."""
 
     def drop_buffered(self, fetcher: ShardFetcher) -> None:
-        """Forget what this feed delivered and the user has not got."""
+        """Drops the fetcher's messages that the application has not received."""
 
     def withdraw(self, fetcher: ShardFetcher) -> None:
-        """Another consumer of the stream gets its shard: the user gets nothing more of it."""
+        """Stops handing out messages of the fetcher's shard, which moves to another consumer of the stream."""
 
     def may_release(self, shard_id: int) -> bool:
-        """The user knows, if it wants to, that another consumer gets the shard."""
+        """Returns whether the application has been told that the shard moves away, or does not need to be told."""
 
     def drop_slots(self, fetcher: ShardFetcher, slots: Set[int]) -> list[MessageBatch]:
-        """Forget what this feed delivered of these slots and the user has not got. Returns it."""
+        """Removes and returns the fetcher's messages in these slots that the application has not received."""
 
     def acknowledged_late(self, fetcher: ShardFetcher) -> None:
-        """A message of a stream was acknowledged after a later one."""
+        """Reports that a message of a stream was acknowledged after a later message."""
 
     def drop_void(self) -> None:
-        """Forget deliveries of an older generation."""
+        """Drops the deliveries of an older generation."""
 
     def fetcher_failed(self, error: MagnetarError) -> None:
-        """The consumer has failed."""
+        """Reports a permanent failure, which ends the consumer."""
 
     def request_failed(self, error: MagnetarError) -> None:
-        """An acknowledgement or seek failed and was not awaited: the next call raises the error."""
+        """Reports a failed acknowledgement or seek that was not awaited. The next call raises the error."""
 
     def fetcher_unreachable(self, fetcher: ShardFetcher, error: MagnetarError) -> None:
-        """Its shard was not reached for the whole timeout: the next call raises the error, unless the feed is open
-        then."""
+        """Reports that the fetcher's shard was unreachable for the whole timeout.
+
+        The application's next call raises the error, unless the fetcher is open again by then.
+        """
 
     def shard_ended(self, fetcher: ShardFetcher) -> None:
-        """Its shard is sealed: others continue it."""
+        """Reports that the fetcher's shard is sealed and continues in its children."""
 
     def took_end(self, fetcher: ShardFetcher, end: TakenEnd) -> None:
-        """The user has taken its shard to the end."""
+        """Reports that the application has taken the fetcher's shard to its end."""
 
     def acknowledged(self, fetcher: ShardFetcher, floor: int) -> None:
-        """Everything below this offset of its shard is durably acknowledged."""
+        """Reports that everything below `floor` in the fetcher's shard is durably acknowledged."""
 
     def acknowledge_ancestors(self, fetcher: ShardFetcher, seeks: int) -> list[Completion]:
-        """Acknowledge the ancestors of its shard to the ends that the user took under this number of seeks.
+        """Acknowledges the shard's ancestors up to the ends that the application took under this seek count.
 
-        Returns what has to end before an acknowledgement in its shard is sent.
+        Returns the completions that must end before an acknowledgement is sent for the fetcher's own shard.
         """
 
     def is_next(self, shard_id: int) -> bool:
-        """The user has taken all ancestors of this shard to their ends."""
+        """Returns whether the application has taken all ancestors of this shard to their ends."""
 
 
 class ShardFetcher(ShardLink[ConsumeStream]):
-    """See the module's docstring. Is the `BatchSource` of its batches."""
+    """The base class of fetchers. It keeps one shard open, and is the `BatchSource` of the batches that it receives."""
 
     def __init__(
         self,
@@ -149,24 +151,24 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         super().__init__(cluster, topic, location.shard_id, location.owner)
         self.opened_once = False
         self.created_subscription = False
-        """Its first opening has."""
+        """Whether the fetcher's first open request created the subscription."""
         self.passed_messages = 0
-        """Stored ones before the place where it began."""
+        """The number of stored messages before the position where the fetcher started."""
         self._consumer = owner
         self._progress = progress
         self._is_open = False
         self._is_active = False
         self._is_stopped = False
-        """The broker knows that it must deliver nothing more."""
+        """Whether the broker has been told to stop delivering."""
         self._delivered_all = False
-        """The broker reported that everything stored is delivered, and nothing came since."""
+        """Whether the broker reported that everything stored is delivered, and nothing has arrived since."""
         self._credits: CreditBudget = CreditBudget(messages, bytes_)
         self._is_without_credit = False
-        """The feed has sent its opening, and no credit yet."""
+        """Whether the fetcher has sent its open request but no credit yet."""
         self._shard_end: TakenEnd | None = None
-        """The end of a sealed shard that was delivered, until the user has taken everything before it."""
+        """The end of a fully delivered sealed shard, kept until the application has taken everything before it."""
         self.layout_epoch = 0
-        """The layout epoch of the subscription, as the broker reported it: an older layout lacks shards."""
+        """The subscription's layout epoch, as reported by the broker. An older layout lacks some shards."""
 
     @property
     def generation(self) -> int:
@@ -186,7 +188,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
 
     @property
     def is_active(self) -> bool:
-        """The broker delivers to this consumer: always, but for streams."""
+        """Whether the broker delivers to this consumer. Only a stream consumer can be open but inactive."""
         return self._is_active
 
     def belongs_to(self, owner: FetcherOwner) -> bool:
@@ -194,13 +196,15 @@ class ShardFetcher(ShardLink[ConsumeStream]):
 
     @property
     def is_caught_up(self) -> bool:
-        """The broker has nothing more for this consumer now: everything stored is delivered, here or to others, or
-        another consumer is the active one."""
+        """Whether the broker has nothing more for this consumer now.
+
+        Either everything stored has been delivered, to this or another consumer, or another consumer is active.
+        """
         return self._is_open and (self._delivered_all or not self._is_active)
 
     @property
     def has_given_all(self) -> bool:
-        """The user has everything that is stored, apart from message objects that were created and not received."""
+        """Whether the application has taken everything stored, counting created message objects as taken."""
         return self._is_active and self.is_caught_up and self._credits.all_taken
 
     def start(self) -> None:
@@ -208,7 +212,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         super().start()
 
     def wake(self) -> None:
-        """There is something to send to the broker."""
+        """Notifies the stream that the fetcher has something to send to the broker."""
         if self._is_open and isinstance(self._stream, ConsumeStream):
             self._stream.wake(self._number)
 
@@ -287,7 +291,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
                 self._ends_at(self._end_of_shard(notice.end_of_shard, notice.seeks))
 
     def _end_of_shard(self, offset: int, seeks: int) -> TakenEnd:
-        """The broker has delivered a sealed shard to its end."""
+        """Describes the end of a sealed shard that the broker has delivered completely."""
         return TakenEnd(offset, seeks, drained=True)
 
     def _ends_at(self, end: TakenEnd) -> None:
@@ -295,13 +299,13 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         self._check_end()
 
     def _check_end(self) -> None:
-        # What was dropped at a stop was not taken.
+        # Messages that were dropped because delivery stopped do not count as taken.
         if self._shard_end is not None and self._credits.all_taken and not self._consumer.wants_nothing:
             end, self._shard_end = self._shard_end, None
             self._consumer.took_end(self, end)
 
     def _forget(self, void: Void) -> None:
-        """Drop earlier deliveries that are void."""
+        """Drops the earlier deliveries that are void."""
         if void is not Void.NONE:
             self._shard_end = None
         match void:
@@ -311,7 +315,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
                 self._delivered_all = False
                 self._consumer.drop_void()
 
-    # --- what the user does ---
+    # --- calls from the application ---
 
     def check_loop(self) -> None:
         self._consumer.check_loop()
@@ -338,7 +342,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         if self._shard_end is not None:
             self._check_end()
 
-    # --- the link ---
+    # --- the connection ---
 
     def fill(self, request: broker_pb2.ConsumeRequest) -> int:
         if self._stream is not None and not self._is_open:
@@ -368,7 +372,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
 
     @property
     def _opens_with_credit(self) -> bool:
-        """Whether the opening carries credit. If not, the feed sends it after the answer, with its other requests."""
+        """Whether the open request carries credit. If not, credit follows the response, with the other requests."""
         return False
 
     @property
@@ -376,15 +380,15 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         return False
 
     def _may_read(self) -> bool:
-        """The user may get messages of this shard."""
+        """Returns whether the application may receive messages of this shard."""
         return True
 
     @abstractmethod
     def _request_open(self, request: broker_pb2.ConsumeRequest, number: int) -> int:
-        """Put in the opening. Returns how many ranges it names."""
+        """Adds the open request to `request`. Returns the number of offset ranges that it lists."""
 
     def _fill_more(self, request: broker_pb2.ConsumeRequest) -> int:
-        """Put in what else is queued. Returns how many ranges that is."""
+        """Adds any other queued requests to `request`. Returns the number of offset ranges added."""
         return 0
 
     def _open(self, stream: ConsumeStream) -> int:
@@ -402,10 +406,11 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         self._consumer.fetcher_lost(self)
 
     def retire(self, *, may_come_back: bool = False) -> None:
-        """Its shard was deleted, as nothing in it is needed.
+        """Stops the fetcher because its shard was deleted, as none of its messages are needed any more.
 
-        `may_come_back`: a broker reports an earlier topic of this name. It is behind, or the clock of the one that has
-        created the present topic is.
+        Args:
+            may_come_back: Whether a broker reports an earlier topic with the same name. Either that broker has stale
+                metadata, or the clock of the broker that created the current topic is behind.
         """
         self.abandon()
 
@@ -425,7 +430,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
             f"topic=`{self.topic}` shard=`{self.shard_id}` last_error=`{refused.message}`"
         )
 
-    # --- as the source of messages: subscriptions do more ---
+    # --- BatchSource methods, which subscription fetchers override ---
 
     def ack(self, batch: MessageBatch, index: int) -> Completion:
         raise InvalidArgument("a reader has no subscription: use a consumer to acknowledge messages")
@@ -437,17 +442,17 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         raise InvalidArgument("a reader has no subscription: use a queue consumer to give messages back")
 
     def release(self, batch: MessageBatch) -> None:
-        """Only queues take messages back."""
+        """Does nothing. Only queue consumers can release messages."""
 
     def interrupted(self, batch: MessageBatch, index: int) -> None:
-        """As `release`."""
+        """Does nothing, like `release`."""
 
     def extend(self, batch: MessageBatch, index: int, seconds: float) -> None:
         raise InvalidArgument("only messages of a queue_consumer(..., ack_timeout=) have a time that can be extended")
 
 
 class ReaderFetcher(ShardFetcher):
-    """A reader at a shard: the broker keeps nothing about it."""
+    """Fetches one shard for a reader. The broker stores no state for a reader."""
 
     _progress: ReaderPosition
 
@@ -470,7 +475,7 @@ class ReaderFetcher(ShardFetcher):
 
     @property
     def position(self) -> ShardPosition:
-        """Where the user is, apart from message objects that were created and not received."""
+        """The application's position, counting created message objects as received."""
         progress = self._progress
         if progress.next is None:
             return ShardPosition(self._consumer.start_of(self).offset, at_end=False)
@@ -501,13 +506,13 @@ class ReaderFetcher(ShardFetcher):
 
     def ended(self, refused: BrokerError, sequence: int = -1) -> None:
         if self._progress.next is not None and refused.reason == INVALID_ARGUMENT:
-            # The position was valid before: an owner whose log ends below it was replaced and does not know it.
+            # The position was valid before, so an owner whose log ends below it was replaced without knowing it.
             refused = unavailable(f"the broker is no longer the shard's owner: {refused.message}")
         super().ended(refused, sequence)
 
     @property
     def start_position(self) -> metadata_pb2.StartPosition:
-        """Where the next opening starts."""
+        """The position at which the next open request starts."""
         if self._progress.next is None:
             return self._consumer.start_of(self)
         return metadata_pb2.StartPosition(offset=self._progress.next)

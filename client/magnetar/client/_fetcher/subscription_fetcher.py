@@ -1,7 +1,6 @@
-"""A stream or queue subscription at a shard: sends acknowledgements, messages given back, seeks, and the closing.
+"""The fetcher for a stream or queue subscription. It sends acknowledgements, nacks, seeks and the close request.
 
-Requests without an answer are sent again after a reconnect, in order. What they mean for deliveries is decided in
-`progress.py`.
+Unconfirmed requests are sent again, in order, after a reconnect. `progress.py` decides how they affect deliveries.
 """
 
 from __future__ import annotations
@@ -29,14 +28,17 @@ from magnetar.client.message import MessageBatch
 from magnetar.v1 import broker_pb2, metadata_pb2
 
 KEPT_BACK_MAX = 10_000
-"""Calls of `nack` whose messages the client keeps for a time, as the broker cannot delay them."""
+"""Maximum number of `nack` calls whose messages the client delays itself because the broker cannot."""
 
 HELD_MESSAGES_MAX = 50_000
-"""That are named when a queue is opened again, as brokers refuse more. Others may be delivered twice."""
+"""Maximum number of held messages that are listed when a queue is reopened.
+
+Brokers reject longer lists. Messages that are not listed may be delivered twice.
+"""
 
 
 class SubscriptionFetcher(ShardFetcher):
-    """See the module's docstring. `progress` decides whether it is a stream or a queue."""
+    """Fetches one shard for a subscription. The `progress` argument selects stream or queue behavior."""
 
     _progress: StreamPosition | QueueHoldings
 
@@ -59,27 +61,27 @@ class SubscriptionFetcher(ShardFetcher):
         self._acks = self._progress.acks
         self._nacks = ShardNacks()
         self._stores_delays = False
-        """The broker stores counts and delays of what is given back, and answers."""
+        """Whether the broker stores the redelivery counts and delays of nacked messages, and confirms nacks."""
         self._named_asked = False
         self._kept_back = 0
         self._finish: Completion | None = None
         self._finish_id = 0
         self._dead = False
         self._end_error: MagnetarError | None = None
-        """The error for acknowledgements after the end; None: no user needs the messages."""
+        """The error for acknowledgements made after the fetcher has ended, or None if the messages are not needed."""
         self._subscription_id = 0
         self._positions = 0
-        """How often the shard's cursor was sought."""
+        """The number of seeks that the shard's cursor has had."""
         self._followed: int | None = None
-        """The user has taken all ancestors to their ends, under this number of seeks."""
+        """The seek count under which the application took all ancestors to their ends, or None if it has not."""
         self._sent_first = 0
-        """Acknowledgements in ancestors that have to end before those here are sent."""
+        """The number of acknowledgements in ancestors that must complete before this shard's are sent."""
         self._is_ancestor_late = False
-        """One of these has timed out, and may not be durable."""
+        """Whether one of the ancestors' acknowledgements timed out and may not be durable."""
         self._release_ends: asyncio.TimerHandle | None = None
-        """While another consumer waits for the shard."""
+        """The deadline timer for releasing the shard, set while another consumer waits for it."""
 
-    # --- what the user does ---
+    # --- calls from the application ---
 
     def ack(self, batch: MessageBatch, index: int) -> Completion:
         return self._queued() if self._progress.ack(batch, index) else nothing_to_do()
@@ -88,7 +90,7 @@ class SubscriptionFetcher(ShardFetcher):
         return self._queued() if self._progress.ack_batch(batch) else nothing_to_do()
 
     def ack_up_to(self, offset: int) -> Completion:
-        """Acknowledge the message of a stream with this offset. Raises InvalidArgument."""
+        """Acknowledges a stream up to and including the message at this offset. Raises InvalidArgument."""
         position = self._progress
         if not isinstance(position, StreamPosition):
             raise InvalidArgument(
@@ -102,7 +104,7 @@ class SubscriptionFetcher(ShardFetcher):
         return self._queued() if position.ack_up_to(offset) else nothing_to_do()
 
     def _queued(self) -> Completion:
-        """The group of acknowledgements that is open. The first one in it wakes the stream."""
+        """Returns the open ack group. The first acknowledgement in a group wakes the stream."""
         group = self._acks.open
         if not group.announced:
             if self._dead:
@@ -118,7 +120,7 @@ class SubscriptionFetcher(ShardFetcher):
     def _acknowledge_ancestors(self) -> None:
         for first in self._consumer.acknowledge_ancestors(self, self._progress.times_sought):
             self._sent_first += 1
-            # It has ended already if the ancestor's feed has: asking again would get the same answer.
+            # If the ancestor's fetcher has ended, so has this completion, and a retry would get the same result.
             first.listen(partial(self._ancestor_answered, first, is_final=first.ended))
 
     def _ancestor_answered(self, first: Completion, *, is_final: bool) -> None:
@@ -126,10 +128,10 @@ class SubscriptionFetcher(ShardFetcher):
         if isinstance(first.error, ClusterUnavailable) and not is_final:
             self._is_ancestor_late = True
         elif first.error is not None:
-            # Sent all the same, they could outlive those of older messages.
+            # If they were sent anyway, these acknowledgements could be durable while those of older messages are not.
             for group in self._acks.take_all():
                 self._end(group, first.error)
-        # All ancestors are asked again together. Doing so for each late one would multiply the waits in an outage.
+        # All ancestors are retried together. Retrying after each timeout would multiply the waits in an outage.
         if self._is_ancestor_late and not self._sent_first:
             self._is_ancestor_late = False
             if self._acks:
@@ -137,7 +139,7 @@ class SubscriptionFetcher(ShardFetcher):
         self.wake()
 
     def acknowledge_end(self, offset: int) -> Completion:
-        """Acknowledge everything in the shard, which ends there."""
+        """Acknowledges everything in the shard, which ends at `offset`."""
         self._acks.open.floor = offset
         return self._queued()
 
@@ -152,7 +154,7 @@ class SubscriptionFetcher(ShardFetcher):
         return self.set_aside_one(batch, index, delay_s)[0]
 
     def nack_batch(self, batch: MessageBatch, delay_s: float | None = None, reason: str = "") -> Completion:
-        """Give back all of a batch that is held. Without a delay the consumer's backoff counts.
+        """Nacks all held messages of a batch. If no delay is given, the consumer's backoff applies.
 
         Messages whose last attempt failed become dead letters. Raises OrderRefused if the broker cannot delay messages
         yet.
@@ -175,9 +177,10 @@ class SubscriptionFetcher(ShardFetcher):
         return self._return(queue, batch, delay_s, counted=True)
 
     def _nack_later(self, queue: QueueHoldings, batch: MessageBatch, delay_s: float) -> Completion:
-        """The broker cannot delay them, so the client keeps them for this time.
+        """Keeps the messages in the client for the delay and then nacks them, because the broker cannot delay them.
 
-        With key order they go back at once: else later messages of their keys would pass them."""
+        In key-ordered mode they are nacked immediately, because later messages of their keys would overtake them.
+        """
         if self._consumer.key_ordered or self._kept_back >= KEPT_BACK_MAX:
             return self._return(queue, batch, 0.0, counted=True)
 
@@ -225,7 +228,7 @@ class SubscriptionFetcher(ShardFetcher):
         return self._return_released(offsets, self._first_of_slots(batch), delay_s, counted=counted)
 
     def _first_of_slots(self, batch: MessageBatch) -> dict[int, int]:
-        """With key order: of each slot the first message. A copy without a key has no slot."""
+        """In key-ordered mode, returns the first offset of each slot. A copy without a key has no slot."""
         if not self._consumer.key_ordered or not batch.slots:
             return {}
         return dict(zip(reversed(batch.slots), reversed(batch.offsets), strict=True))
@@ -245,7 +248,7 @@ class SubscriptionFetcher(ShardFetcher):
         return group
 
     def withhold(self, slots: Set[int]) -> None:
-        """What the user has not got of these slots comes again behind the failed messages."""
+        """Releases the unreceived messages of these slots, so that they are redelivered after the failed ones."""
         for batch in self._consumer.drop_slots(self, slots) if slots else ():
             self.release(batch)
 
@@ -267,7 +270,7 @@ class SubscriptionFetcher(ShardFetcher):
             self.withhold(self._nacks.overtaking(batch.offsets, batch.slots))
 
     def acks_ended(self) -> list[Completion]:
-        """What ends when everything acknowledged has its answer."""
+        """Returns the completions that end when all acknowledgements so far are confirmed."""
         return list(self._acks.groups())
 
     @property
@@ -277,7 +280,8 @@ class SubscriptionFetcher(ShardFetcher):
         return self._progress
 
     def seek(self, position: metadata_pb2.StartPosition, mark: bytes = b"") -> Seek:
-        """Earlier deliveries are void from now on, also in the user's hands. mark: as in `Seek`."""
+        """Starts a seek, which voids all earlier deliveries, even those the application holds. For `mark`, see
+        `Seek`."""
         seek = Seek(position, mark)
         self._forget(self._progress.seek(seek))
         if self._dead:
@@ -287,18 +291,25 @@ class SubscriptionFetcher(ShardFetcher):
         return seek
 
     def seek_above(self, times_sought: int | None = None) -> None:
-        """The whole subscription was sought through other shards, so often; None: once more than known here."""
+        """Records a seek of the whole subscription that was made through other shards.
+
+        Args:
+            times_sought: The new seek count, or None for one more than this fetcher knows.
+        """
         if times_sought is None:
             times_sought = self._progress.times_sought + 1
         self._forget(self._progress.seek_above(times_sought))
 
     def seek_failed(self) -> None:
-        """It was not sought after all: what was dropped comes again with the next opening."""
+        """Records that the seek did not happen, and reopens the shard so that dropped messages are redelivered."""
         self._progress.stay()
         self._open_again("a seek failed in other shards")
 
     def finish(self) -> Completion:
-        """Send what is queued, and close. Ends when everything acknowledged is durable and the rest was given back."""
+        """Sends the queued requests and closes the handle.
+
+        The result completes when all acknowledgements are durable and the remaining messages are released.
+        """
         if self._finish is None:
             self._finish = Completion()
             self._expect_progress()
@@ -318,7 +329,7 @@ class SubscriptionFetcher(ShardFetcher):
 
     @property
     def names_attempts(self) -> bool:
-        """The broker has sent what tells one attempt to process a message from another."""
+        """Whether the broker has sent the IDs that distinguish one attempt to process a message from another."""
         return self._subscription_id != 0
 
     @property
@@ -327,7 +338,7 @@ class SubscriptionFetcher(ShardFetcher):
 
     @property
     def _opens_with_credit(self) -> bool:
-        """A user who has followed waits for this shard: credit in the frame of the opening saves a round trip."""
+        """After following its ancestors, the consumer waits for this shard, so early credit saves a round trip."""
         return self._followed is not None and not (self._is_active or self._acks or self._progress.seeks)
 
     def _request_open(self, request: broker_pb2.ConsumeRequest, number: int) -> int:
@@ -357,7 +368,7 @@ class SubscriptionFetcher(ShardFetcher):
     def _fill_more(self, request: broker_pb2.ConsumeRequest) -> int:
         if self._adapts:
             self._consumer.expect(self._credits.messages)
-        # At the closing the broker takes back what is not acknowledged, also what is still under way.
+        # On close, the broker takes back all unacknowledged messages, including those still in flight.
         ranges = self._fill_nacks(request) if self._nacks and not self._finish_id else 0
         if self._sent_first:
             return ranges
@@ -368,7 +379,7 @@ class SubscriptionFetcher(ShardFetcher):
             if self._acks.queued:
                 self.wake()
             return ranges + acks
-        # Behind the acknowledgements of earlier messages, which would undo it.
+        # Seeks are sent after the acknowledgements of earlier messages, which would otherwise undo them.
         for seek in self._progress.seeks:
             if not seek.request_id:
                 seek.request_id = self._request(partial(self._sought, seek))
@@ -379,13 +390,14 @@ class SubscriptionFetcher(ShardFetcher):
             self._finish_id = self._request(self._finished)
             close = request.close.add(handle=self._number, request_id=self._finish_id)
             if self._stores_delays:
-                # The user got them: they count as delivered.
+                # The application received these messages, so they count as delivered.
                 _name(close.taken, self._progress.held()[:RANGES_PER_GROUP_MAX], HELD_MESSAGES_MAX)
         return ranges + acks
 
     def _fill_nacks(self, request: broker_pb2.ConsumeRequest) -> int:
         if self._nacks.named and not self._named_asked:
-            # The opening has no answer for them. An empty acknowledgement has one when all before it is stored.
+            # The response to the open request does not confirm these nacks. The broker responds to an empty
+            # acknowledgement once everything before it is stored.
             self._named_asked = True
             stored = partial(self._named_stored, self._nacks.named)
             request.acks.add(handle=self._number, request_id=self._request(stored), seeks=self._progress.times_sought)
@@ -405,7 +417,7 @@ class SubscriptionFetcher(ShardFetcher):
             nack.delay_ms = group.delay_ms(self._loop.time())
             self._nacks.sent(nack.request_id, group)
         else:
-            # No answer is needed: the broker takes back everything from a consumer that is gone.
+            # No response is needed, because the broker takes back all messages from a consumer that disconnects.
             group.end()
         return len(group.ranges)
 
@@ -429,12 +441,12 @@ class SubscriptionFetcher(ShardFetcher):
         assert self._stream is not None
         return self._stream.request(self._number, answered)
 
-    # --- answers ---
+    # --- responses ---
 
     def _nack_answered(self, result: broker_pb2.AckResult) -> None:
         refused = BrokerError.of(result.error) if result.HasField("error") else None
         if refused is not None and not refused.final:
-            # It stays without an answer, and the next opening names it.
+            # The nack group stays unconfirmed, and the next open request lists it.
             self._reopen(refused)
         elif (group := self._nacks.answered(result.request_id)) is not None:
             self._progressed()
@@ -454,7 +466,7 @@ class SubscriptionFetcher(ShardFetcher):
         if group is None:
             return
         if result.HasField("error") and not (refused := BrokerError.of(result.error)).final:
-            # It stays in flight, and is sent again after the next opening.
+            # The ack group stays in flight, and is sent again after the shard is reopened.
             self._reopen(refused)
             return
         self._acks.answered(result.request_id)
@@ -486,17 +498,18 @@ class SubscriptionFetcher(ShardFetcher):
         if refused.final:
             self._progress.seek_failed(seek)
             seek.end(refused.public())
-        # What was dropped for the seek comes again with the next opening.
+        # Messages that were dropped for the seek are redelivered when the shard is reopened.
         self._reopen(unavailable(f"a seek was refused: {refused.message}"))
 
     def _finished(self, result: broker_pb2.AckResult) -> None:
         if self._finish is not None and self._finish_id == result.request_id:
             refused = BrokerError.of(result.error) if result.HasField("error") else None
             if refused is None and self._acks:
-                # The shard was released before they arrived: the broker dropped them, and had nothing to close.
+                # The shard was released before the acknowledgements arrived, so the broker dropped them and had nothing
+                # to close.
                 refused = unavailable("acknowledgements were not answered before their handle was closed")
             if refused is not None and not refused.final:
-                # Acknowledgements without an answer are sent to the next owner, and then the closing again.
+                # Unconfirmed acknowledgements are sent to the next owner, followed by a new close request.
                 self._reopen(refused)
             else:
                 if refused is None:
@@ -505,7 +518,7 @@ class SubscriptionFetcher(ShardFetcher):
 
     def _end(self, completion: Completion, error: MagnetarError | None) -> None:
         completion.end(error)
-        # What was given back comes again in any case.
+        # A failed nack is not reported, because its messages are redelivered in any case.
         if error is not None and not completion.listened and not isinstance(completion, NackGroup):
             self._consumer.request_failed(error)
 
@@ -525,7 +538,7 @@ class SubscriptionFetcher(ShardFetcher):
         super().noticed(notice)
 
     def _end_of_shard(self, offset: int, seeks: int) -> TakenEnd:
-        """Only the active consumer of a stream hears of it before everything is durably acknowledged."""
+        """Only a stream's active consumer learns of the shard's end before everything is durably acknowledged."""
         position = self._progress
         if offset and isinstance(position, StreamPosition) and self.is_active:
             return TakenEnd(offset, seeks, drained=False, acknowledged=position.floor >= offset)
@@ -537,21 +550,22 @@ class SubscriptionFetcher(ShardFetcher):
             self._leave_to_others()
         if void is not Void.ALL:
             return
-        # Sent now they would give back messages that are delivered after the move.
+        # If the nacks were sent now, they would apply to messages that are delivered after the seek.
         self._end_nacks()
         self._consumer.fetcher_moved(self)
 
-    # --- a shard that goes to another consumer ---
+    # --- handing a shard over to another consumer ---
 
     def _asked_to_release(self, within_s: float) -> None:
-        """Close the handle when the user is done with the shard, or after this time, and open it again to stand by."""
+        """Closes the handle once the application is done with the shard, or after `within_s`, and reopens as
+        standby."""
         if self._release_ends is None and isinstance(self._progress, StreamPosition):
             self._withdraw()
             self._release_ends = self._loop.call_later(within_s, self._released)
             self.release_if_done()
 
     def _withdraw(self) -> None:
-        """The user gets nothing more of what came here."""
+        """Stops giving the application the messages that have arrived from this shard."""
         if isinstance(self._progress, StreamPosition):
             self._shard_end = None
             self._consumer.withdraw(self)
@@ -570,13 +584,13 @@ class SubscriptionFetcher(ShardFetcher):
             self._open_again("another consumer gets the shard")
 
     def _end_release(self) -> None:
-        """The handle will be closed, or another consumer is active."""
+        """Ends a requested release, because the handle is about to be closed or another consumer is active."""
         if self._forget_release():
             self._is_active = False
             self._leave_to_others()
 
     def _forget_release(self) -> bool:
-        """Returns whether the consumer was asked to release the shard."""
+        """Cancels the release timer. Returns whether the consumer had been asked to release the shard."""
         if self._release_ends is None:
             return False
         self._release_ends.cancel()
@@ -584,16 +598,16 @@ class SubscriptionFetcher(ShardFetcher):
         return True
 
     def _leave_to_others(self) -> None:
-        """What is not acknowledged comes again, to whichever consumer has the shard next."""
+        """Leaves unacknowledged messages to be redelivered to whichever consumer gets the shard next."""
         if isinstance(self._progress, StreamPosition):
             self._progress.give_up()
 
     # --- ancestors ---
 
     def follow(self, seeks: int | None) -> None:
-        """Open the shard again: the user has taken all ancestors to their ends, under this number of seeks.
+        """Reopens the shard because the application has taken all ancestors to their ends under this seek count.
 
-        None: an ancestor is left again. Then the shard waits, also with what is buffered here.
+        If `seeks` is None, an ancestor is unfinished again. The shard then waits, and so do its buffered messages.
         """
         self._followed = seeks
         if seeks is None:
@@ -601,16 +615,16 @@ class SubscriptionFetcher(ShardFetcher):
         self._open_again("the consumer has followed" if seeks is not None else "the consumer has to wait for ancestors")
 
     def _open_again(self, why: str) -> None:
-        """Open the shard again at its owner."""
+        """Reopens the shard at its current owner."""
         if self._stream is not None:
             self._reopen(BrokerError(NOT_OWNER, why, owner=self._stream.address))
 
-    # --- the link ---
+    # --- the connection ---
 
     def _open(self, stream: ConsumeStream) -> int:
         self._stores_delays = DELIVERY in stream.features
         if not self._stores_delays and self._consumer.start_of(self).HasField("shards"):
-            # Older brokers would begin the subscription at the end.
+            # Older brokers would start the subscription at the end of the shard.
             raise BrokerError(
                 REFUSED,
                 "a subscription can start at messages when the cluster does not go back to an older version: run "
@@ -627,9 +641,10 @@ class SubscriptionFetcher(ShardFetcher):
             group.end()
 
     def _lost(self) -> None:
-        # Another consumer may get what this user has not taken.
+        # Another consumer may get the messages that this application has not taken.
         self._shard_end = None
-        # The user goes on with what it has. The shard's next owner asks again.
+        # The application continues with the messages that it has. The shard's next owner will request the release
+        # again.
         self._forget_release()
         super()._lost()
         self._finish_id = 0
@@ -642,7 +657,7 @@ class SubscriptionFetcher(ShardFetcher):
         return super()._waiting() or bool(self._acks) or bool(self._nacks) or bool(self._progress.seeks)
 
     def _timed_out(self, refused: BrokerError) -> None:
-        """Callers that wait get an error. Acknowledgements and what was given back are sent again all the same."""
+        """Fails the requests that callers are waiting for. Acknowledgements and nacks are still sent again."""
         error = self._not_reached(refused)
         self._acks.close()
         seeks = list(self._progress.seeks)
@@ -662,7 +677,7 @@ class SubscriptionFetcher(ShardFetcher):
         self._finish_if_idle()
 
     def _give_up(self) -> list[Completion]:
-        """Requests without an answer, which the caller ends. None remain."""
+        """Removes and returns all unconfirmed requests. The caller completes them."""
         seeks = list(self._progress.seeks)
         for seek in seeks:
             self._progress.seek_failed(seek)
@@ -674,7 +689,7 @@ class SubscriptionFetcher(ShardFetcher):
         else:
             super()._close(stream, opens_again=opens_again)
 
-    # --- the end ---
+    # --- shutdown ---
 
     def _failed(self, refused: BrokerError) -> None:
         self._end_all(refused.public())
@@ -693,12 +708,12 @@ class SubscriptionFetcher(ShardFetcher):
                 f"a broker reports another topic of this name, so this may or may not be durable: topic=`{self.topic}`"
             )
         for completion in self._give_up():
-            completion.end(error)  # Only for those who wait: what is not stored comes again.
+            completion.end(error)  # Only waiting callers see the error. Unconfirmed messages are redelivered.
         self._end_all(error)
         super().retire()
 
     def _end_all(self, error: MagnetarError | None) -> None:
-        """No further answer will come."""
+        """Completes all unconfirmed requests, because no more responses will arrive."""
         for completion in self._give_up():
             self._end(completion, error)
         if not self._dead:
@@ -706,14 +721,14 @@ class SubscriptionFetcher(ShardFetcher):
         self._finish_if_idle()
 
     def _finish_if_idle(self) -> None:
-        # What was only buffered comes again in any case.
+        # Messages that were only buffered are redelivered in any case, so their release need not be confirmed.
         is_idle = not self._acks and not any(group.counted for group in self._nacks.groups())
         if self._finish is not None and is_idle and (self._dead or not self._is_open):
             self._finish.end()
 
 
 def _name(where: Any, ranges: Iterable[OffsetRange], capacity: int) -> int:
-    """Add ranges to a repeated field, up to this number of messages. Returns how many more have room."""
+    """Adds ranges to a repeated field, up to `capacity` messages. Returns the remaining capacity."""
     for start, end in ranges:
         if capacity <= 0:
             break
@@ -723,7 +738,7 @@ def _name(where: Any, ranges: Iterable[OffsetRange], capacity: int) -> int:
 
 
 def nothing_to_do() -> Completion:
-    """It was done before, or a seek made it void."""
+    """Returns an ended completion, for an operation that was already done or that a seek made void."""
     done = Completion()
     done.end()
     return done
