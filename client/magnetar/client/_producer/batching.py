@@ -1,11 +1,14 @@
-"""How messages become batches. Pure.
+"""Groups a producer's messages into batches.
 
-`PendingBatches` has what a producer has not sent to one shard: sealed batches, then one open batch, which accepts
-messages. The stream pulls a batch when it can send more, so batches are small when idle and large under load, without a
-timer. Sequences are assigned when a batch is pulled, so they are consecutive in each batch.
+`PendingBatches` holds what a producer has not yet sent to one shard: the sealed batches, followed by one open batch
+that accepts messages. The stream pulls a batch whenever it can send more, so batches are small when the producer is
+idle and large under load, without a timer. Sequence numbers are assigned when a batch is pulled, so they are
+consecutive within each batch.
 
-A batch can be divided until it is stored: between shards when the layout has changed, or if an earlier producer of the
-name has stored some of its messages. Its receipts follow through `moved`.
+A batch can be divided until it is stored: between shards when the layout has changed, or when an earlier producer with
+the same name has stored some of its messages. Receipts find their new batch through `moved`.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -29,24 +32,26 @@ BATCH_BYTES_MAX = 1 << 20
 LINGER_S_MAX = 60.0
 
 MESSAGE_OVERHEAD = 12
-"""Bytes that a message counts for besides its values: their lengths and its slot."""
+"""Bytes that a message is charged in addition to its values, for their lengths and its slot."""
 EVENT_TIME_SIZE = 8
 PROPERTIES_OVERHEAD = 8
 PROPERTY_OVERHEAD = 6
 HEADER_ALLOWANCE = 256
-"""Reserved in each batch for its header and directory."""
+"""Bytes reserved in each batch for its header and directory."""
 
 NO_SEQUENCE = -1
 
 
 @dataclass(frozen=True, slots=True)
 class Batching:
-    """When a batch is full, and how long an open one waits for more messages.
+    """Batching settings: when a batch is full, and how long an open batch waits for more messages.
 
-    linger        seconds; 0: it is sent as soon as the connection is free. While several batches of a shard are not
-                  confirmed, one that is not full accepts more messages
-    max_messages  at most 100 000
-    max_bytes     of payloads, keys and properties, at most 1 MiB; a larger message is sent alone
+    Attributes:
+        linger: How long a batch waits, in seconds. With 0, it is sent as soon as the connection is free. While several
+            batches of a shard are unconfirmed, a batch that is not full keeps accepting messages.
+        max_messages: The maximum number of messages in a batch, at most 100,000.
+        max_bytes: The maximum total size of a batch's payloads, keys and properties, at most 1 MiB. A larger message is
+            sent in a batch of its own.
     """
 
     linger: float = 0.0
@@ -63,7 +68,7 @@ class Batching:
 
 
 def properties_size(properties: Mapping[str, str]) -> int:
-    """Bytes the properties count for. Raises UnicodeEncodeError for what is not text."""
+    """Returns the bytes that the properties are charged. Raises UnicodeEncodeError for invalid text."""
     size = PROPERTIES_OVERHEAD
     for name, value in properties.items():
         size += PROPERTY_OVERHEAD + len(property_bytes(name)) + len(property_bytes(value))
@@ -71,23 +76,25 @@ def properties_size(properties: Mapping[str, str]) -> int:
 
 
 class Batch(Completion):
-    """Messages of one producer for one shard, from the first message until they are stored.
+    """A batch of one producer's messages for one shard, from its first message until it is stored.
 
-    size         bytes that count against its limit and the producer's budget
-    limit        maximum of `size`; -1 once sealed
-    slot         of its keyless messages
-    due          an open batch that does not wait for more messages
-    first, last  sequences; -1 until assigned
-    numbered     the sequences are the user's and must be kept
-    data         its encoded form; its columns are empty from then on
-    previous     last sequence before it in its chain, as encoded
-    parent_last  last sequence under which it may be stored in a parent shard; -1: it is not stored there. The next
-                 opening decides it
-    sent_to      shard to which it was sent under `parent_last`
-    shard        where it is stored, or will be
-    offset       of its first message, once stored; None if not known
-    offsets      of each message, if they are not consecutive
-    moved        after a division: for each message its batch and index there
+    Attributes:
+        size: The bytes that count against the batch's limit and the producer's budget.
+        limit: The maximum `size`, or -1 once the batch is sealed.
+        slot: The slot of the batch's keyless messages.
+        due: Whether the open batch can be sent without waiting for more messages.
+        first: The first sequence number, or -1 until it is assigned.
+        last: The last sequence number, or -1 until it is assigned.
+        numbered: Whether the application supplied the sequence numbers, in which case they must be kept.
+        data: The encoded batch. The columns are empty once it is set.
+        previous: The last sequence number before this batch in its chain, as encoded.
+        parent_last: The last sequence number under which the batch may be stored in a parent shard, or -1 if it is not
+            stored there. The next open response settles the question.
+        sent_to: The shard to which the batch was sent under `parent_last`.
+        shard: The shard in which the batch is or will be stored.
+        offset: The offset of the first message once it is stored, or None if unknown.
+        offsets: The offset of each message, if the offsets are not consecutive.
+        moved: After the batch was divided, each message's new batch and its index in that batch.
     """
 
     __slots__ = (
@@ -135,7 +142,7 @@ class Batch(Completion):
         self.offsets: Sequence[int | None] | None = None
         self.moved: list[tuple[Batch, int]] | None = None
 
-    # --- growing ---
+    # --- adding messages ---
 
     def append(
         self,
@@ -146,7 +153,7 @@ class Batch(Completion):
         properties: Mapping[str, str] | None,
         event_time_us: int | None,
     ) -> int:
-        """Add one message, and return its index. A column that the messages before did not need is padded first."""
+        """Adds a message and returns its index. A column that earlier messages did not use is padded first."""
         index = len(self.payloads)
         self.payloads.append(payload)
         self.size += cost
@@ -163,14 +170,14 @@ class Batch(Completion):
         return index
 
     def pad_keys(self, index: int) -> None:
-        """Add empty keys, with the slot of the batch, up to this index."""
+        """Pads the keys with None, and the slots with the batch's slot, up to this index."""
         missing = index - len(self.keys)
         if missing:
             self.keys.extend([None] * missing)
             self.slots.extend([self.slot] * missing)
 
     def seal(self) -> None:
-        """It accepts no more messages."""
+        """Closes the batch to further messages."""
         if self.limit >= 0:
             self.limit = -1
             self.count = len(self.payloads)
@@ -188,7 +195,7 @@ class Batch(Completion):
         codec: int,
         extensions: Sequence[tuple[int, bytes]] = (),
     ) -> None:
-        """Set `data` from the columns, which are dropped. Its first sequence is set before."""
+        """Encodes the columns into `data` and drops them. The caller must have set `first`."""
         self.last = self.first + self.count - 1
         columns, slots = self._columns()
         self.data = encode_batch(
@@ -207,19 +214,19 @@ class Batch(Completion):
         self.slots = array("H")
 
     def put_behind(self, previous: int) -> None:
-        """Chain it to another batch than the one that it was encoded behind."""
+        """Changes the `previous` sequence number of the encoded batch, so that it follows a different batch."""
         if self.previous != previous:
             self.data = restamp(self.data, previous=previous)
             self.previous = previous
 
     def renumber(self, first: int) -> None:
-        """Give an encoded batch other sequences. `put_behind` then sets its place in the chain."""
+        """Assigns new sequence numbers to an encoded batch. `put_behind` then sets its place in the chain."""
         self.first, self.last = first, first + self.count - 1
         self.previous = first - 1
         self.data = restamp(self.data, previous=self.previous, last=self.last)
 
     def _columns(self) -> tuple[Columns, array[int] | None]:
-        """All columns, padded to the count; slots are None for a keyless batch."""
+        """Returns all columns, padded to the message count, and the slots, which are None for a keyless batch."""
         count = self.count
         if self.keys:
             self.pad_keys(count)
@@ -229,23 +236,23 @@ class Batch(Completion):
         columns = Columns(self.payloads, self.keys or None, self.properties or None, self.event_times or None)
         return columns, self.slots if self.keys else None
 
-    # --- the end ---
+    # --- completion ---
 
     def stored(self, offset: int | None) -> None:
-        """It is durable, its first message at this offset; None: the offset is not known."""
+        """Marks the batch as durable. `offset` is the offset of its first message, or None if unknown."""
         self.offset = offset
         self.data = b""
         self.end()
 
     def failed(self, error: MagnetarError) -> None:
-        """It failed. It may still be stored if the error says so."""
+        """Marks the batch as failed. It may still have been stored if the error says so."""
         self.seal()
         self.data = b""
         self.payloads = []
         self.end(error)
 
     def offset_of(self, index: int) -> int | None:
-        """The offset of a message of a stored batch, if known."""
+        """Returns the offset of a message in a stored batch, or None if unknown."""
         if self.offsets is not None:
             return self.offsets[index]
         return None if self.offset is None else self.offset + index
@@ -253,17 +260,18 @@ class Batch(Completion):
     # --- dividing ---
 
     def message_slots(self) -> Sequence[int]:
-        """The slot of each message of a sealed batch."""
+        """Returns the slot of each message in a sealed batch."""
         if self.data:
             return slots_of_batch(self.data, parse_header(self.data, check=False))
         self.pad_keys(self.count)
         return self.slots
 
     def divide(self, groups: Sequence[tuple[int, Sequence[int]]]) -> list[Batch]:
-        """Replace this batch by new sealed ones: one for each shard and its ascending indices.
+        """Replaces this batch with new sealed batches, one for each group of a shard and ascending message indices.
 
-        Every message is in exactly one group. If the sequences are the user's, the indices of a group are consecutive;
-        otherwise the new batches get new sequences when they are encoded. Receipts follow to the new batches.
+        Every message is in exactly one group. If the application supplied the sequence numbers, the indices of a group
+        are consecutive. Otherwise the new batches get new sequence numbers when they are encoded. Receipts follow their
+        messages to the new batches.
         """
         slots = self.message_slots()
         columns = decode_batch(self.data) if self.data else self._columns()[0]
@@ -281,7 +289,7 @@ class Batch(Completion):
                 moved[index] = (part, place)
             own_slots = array("H", [slots[index] for index in indices])
             if part.keys or any(slot != part.slot for slot in own_slots):
-                # Messages without a key may have another slot than the batch: `put_many` names the slot of each.
+                # A keyless message's slot may differ from the batch's, because `put_many` gives each its own slot.
                 part.pad_keys(len(indices))
                 part.slots = own_slots
             part.seal()
@@ -295,7 +303,7 @@ class Batch(Completion):
 def _message(
     columns: Columns, index: int, slot: int
 ) -> tuple[int, bytes, bytes | None, int, Mapping[str, str] | None, int | None]:
-    """One message of the columns, as arguments of `Batch.append`."""
+    """Returns one message of the columns as arguments for `Batch.append`."""
     payload = columns.payloads[index]
     key = columns.keys[index] if columns.keys else None
     properties = columns.properties[index] if columns.properties else None
@@ -305,7 +313,7 @@ def _message(
 
 
 def cost_of(payload_size: int, key: bytes | None, properties_bytes: int, event_time_us: int | None) -> int:
-    """Bytes that a message counts for in the budget."""
+    """Returns the bytes that a message is charged against the budget."""
     cost = payload_size + MESSAGE_OVERHEAD + properties_bytes
     if key is not None:
         cost += len(key)
@@ -313,17 +321,21 @@ def cost_of(payload_size: int, key: bytes | None, properties_bytes: int, event_t
 
 
 def total_cost(payloads: Iterable[bytes], keys: Iterable[bytes | None] | None) -> int:
-    """As `cost_of`, for many messages without properties and event times."""
+    """Returns the total `cost_of` many messages that have no properties or event times."""
     sizes = list(map(len, payloads))
     cost = sum(sizes) + MESSAGE_OVERHEAD * len(sizes)
     return cost if keys is None else cost + sum(map(len, filter(None, keys)))
 
 
 class PendingBatches:
-    """The batches of one producer for one shard that were not sent, oldest first.
+    """One producer's unsent batches for one shard, oldest first.
 
-    open    the batch that accepts the next message; sealed (limit -1) if there is none
-    begun   called with each new batch: it is sent now, or when it is due. Called again if it is full before that
+    Args:
+        begun: Called with each new batch, so that the batch is sent now or when it is due. It is called again if the
+            batch fills up before it is due.
+
+    Attributes:
+        open: The batch that accepts the next message, or a sealed batch (limit -1) if there is none.
     """
 
     __slots__ = ("_batching", "_begun", "_limit", "_sealed", "open", "shard")
@@ -340,7 +352,7 @@ class PendingBatches:
         return bool(self._sealed) or self.open.limit >= 0
 
     def begin(self, slot: int = 0, sequence: int = NO_SEQUENCE) -> Batch:
-        """Open a new batch behind the others. sequence: the user's, of its first message."""
+        """Opens a new batch after the others. `sequence` is the application's number for its first message."""
         self.seal()
         self.open = Batch(self.shard, self._limit, slot=slot, due=self._batching.linger == 0.0)
         if sequence != NO_SEQUENCE:
@@ -349,7 +361,8 @@ class PendingBatches:
         return self.open
 
     def batch_for(self, cost: int, slot: int = 0, sequence: int = NO_SEQUENCE) -> Batch:
-        """The open batch if a message of this cost fits, else a new one. A message larger than a batch gets its own."""
+        """Returns the open batch if a message of this cost fits, or else a new one. An oversized message gets its
+        own."""
         batch = self.open
         if batch.size + cost > batch.limit or len(batch.payloads) >= self._batching.max_messages:
             batch = self.begin(slot, sequence)
@@ -358,18 +371,18 @@ class PendingBatches:
         return batch
 
     def _check_full(self, batch: Batch, count: int, size: int) -> None:
-        """With this number and size of messages, a batch that lingers may have nothing to wait for."""
+        """Marks a lingering batch as due if this message count or size fills it."""
         if count >= self._batching.max_messages or size >= batch.limit:
             batch.due = True
             self._begun(batch)
 
     def numbered_batch_for(self, cost: int, sequence: int, slot: int) -> Batch:
-        """The batch for a message with the user's sequence."""
+        """Returns the batch for a message whose sequence number the application supplied."""
         self._seal_before(sequence)
         return self.batch_for(cost, slot, sequence)
 
     def _seal_before(self, sequence: int) -> None:
-        """The user's sequences in a batch are consecutive."""
+        """Seals the open batch unless `sequence` continues it. A batch's sequence numbers must be consecutive."""
         batch = self.open
         if batch.limit >= 0 and not (batch.numbered and batch.first + len(batch.payloads) == sequence):
             self.seal()
@@ -383,13 +396,15 @@ class PendingBatches:
         cost: int,
         sequence: int = NO_SEQUENCE,
     ) -> list[tuple[Batch, int, int]]:
-        """Add many messages, with keys and the slot of each, or without.
+        """Adds many messages, either with keys and a slot for each, or without keys.
 
-        slot       of new batches, for keyless messages
-        cost       of all messages together
-        sequence   the user's, of the first message; the others follow without a gap
+        Args:
+            slot: The slot that new batches use for keyless messages.
+            cost: The total cost of all the messages.
+            sequence: The application's sequence number for the first message. The others follow consecutively.
 
-        Returns where they are, in order: batch, first index, count.
+        Returns:
+            Where the messages were placed, in order, as tuples of batch, first index and count.
         """
         count, numbered = len(payloads), sequence != NO_SEQUENCE
         if numbered:
@@ -418,7 +433,7 @@ class PendingBatches:
     def _extend(
         self, payloads: Sequence[bytes], keys: Sequence[bytes | None] | None, slots: Sequence[int]
     ) -> tuple[Batch, int, int]:
-        """Add all of them to the open batch."""
+        """Adds all the messages to the open batch."""
         batch = self.open
         index = len(batch.payloads)
         batch.payloads.extend(payloads)
@@ -431,13 +446,13 @@ class PendingBatches:
         return batch, index, len(payloads)
 
     def seal(self) -> None:
-        """The open batch accepts no more messages, and is sent without waiting."""
+        """Seals the open batch, so that it accepts no more messages and is sent without waiting."""
         if self.open.limit >= 0:
             self.open.seal()
             self._sealed.append(self.open)
 
     def next_size(self, *, full: bool = False) -> int:
-        """The approximate size of the next batch to send; 0: there is none. `full`: an open one must be full."""
+        """Returns the approximate size of the next batch to send, or 0. With `full`, an open batch must be full."""
         if self._sealed:
             return self._sealed[0].size + HEADER_ALLOWANCE
         batch = self.open
@@ -446,20 +461,20 @@ class PendingBatches:
         return batch.size + HEADER_ALLOWANCE if batch.limit >= 0 and batch.due and batch.payloads else 0
 
     def take(self) -> Batch:
-        """Remove and seal the next batch to send. Call it only if `next_size` is not 0."""
+        """Removes, seals and returns the next batch to send. Requires that `next_size` is not 0."""
         if not self._sealed:
             self.seal()
         return self._sealed.popleft()
 
     def take_all(self) -> list[Batch]:
-        """Remove and return every batch, sealed, oldest first."""
+        """Seals, removes and returns all batches, oldest first."""
         self.seal()
         batches = [batch for batch in self._sealed if batch.count]
         self._sealed.clear()
         return batches
 
     def remove_stored(self, is_stored: Callable[[Batch], bool]) -> list[Batch]:
-        """Remove and return the batches that a parent shard has stored. All others are new, whatever was sent to it."""
+        """Removes and returns the batches that a parent shard has stored. The rest count as new, even if sent to it."""
         moved = [batch for batch in self._sealed if batch.parent_last != NO_SEQUENCE]
         stored = {batch for batch in moved if is_stored(batch)}
         if stored:
@@ -469,19 +484,19 @@ class PendingBatches:
         return [batch for batch in moved if batch in stored]
 
     def put_first(self, batches: Sequence[Batch]) -> None:
-        """Put sealed batches before all others, in this order."""
+        """Inserts sealed batches at the front, in the given order."""
         self._sealed.extendleft(reversed(batches))
 
     def put(self, batch: Batch) -> None:
-        """Put a sealed batch behind all others."""
+        """Appends a sealed batch after all others."""
         self.seal()
         self._sealed.append(batch)
 
     def pending(self) -> list[Batch]:
-        """Every batch, oldest first."""
+        """Returns all batches, oldest first."""
         return [*self._sealed, self.open] if self.open.limit >= 0 else list(self._sealed)
 
 
 def sealed_batch() -> Batch:
-    """A batch that accepts nothing. It takes the place of a missing open batch, so that one comparison is enough."""
+    """Returns a batch that accepts nothing. It stands in for a missing open batch, so one comparison is enough."""
     return Batch(0, -1)

@@ -1,13 +1,15 @@
-"""The chain of one producer in one shard: encoded batches that are not confirmed. Pure.
+"""Tracks a producer's chain in one shard: the encoded batches that are not yet confirmed.
 
-The broker appends a batch only if its `previous` is the last sequence that it has accepted from this producer. So the
-chain records what was sent since the producer was last opened at the shard, and in which order. When the handle is
-lost, all of it is sent again, except what the next opening reports as stored. Nothing is sent out of order, or twice
-under one opening.
+The broker appends a batch only if its `previous` is the last sequence number that the broker accepted from this
+producer. The chain therefore records what was sent since the producer was last opened at the shard, and in which order.
+When the handle is lost, all of it is sent again, except what the next open response reports as stored. No batch is sent
+out of order, or twice on the same handle.
 
     OPEN(last) ──send──▶ in flight ──store──▶ done
         ▲                   │ lost
         └──── to resend ◀───┘
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -23,11 +25,11 @@ from magnetar.client._producer.batching import NO_SEQUENCE, Batch
 from magnetar.client.errors import MagnetarError
 
 REMEMBERED_BATCHES = 16
-"""Stored batches whose offsets are remembered, for duplicates."""
+"""The number of stored batches whose offsets are remembered, in order to report them for duplicates."""
 
 
 class ParentRange(NamedTuple):
-    """What the ancestors of a shard stored for these slots: the last sequence, and the epoch of its producer."""
+    """The last sequence number that a shard's ancestors stored for a slot range, and its producer's epoch."""
 
     first_slot: int
     last_slot: int
@@ -36,7 +38,7 @@ class ParentRange(NamedTuple):
 
 
 class Known(Enum):
-    """What a chain knows of a message before it is sent."""
+    """What a chain knows about a message before the message is sent."""
 
     NEW = "new"
     SENT = "its sequence was sent before"
@@ -44,13 +46,16 @@ class Known(Enum):
 
 
 class ProducerChain:
-    """sent_last   last sequence that was sent or is stored: `previous` of the next batch
-    stored      last sequence that is stored
-    parents     what the parents of the shard have stored
-    window      maximum of `unanswered`
-    unanswered  bytes in flight
+    """The unconfirmed batches of one producer in one shard.
 
-    Batches that methods return have ended, and do not count against the producer's budget.
+    Methods that report completed batches return them, and these batches no longer count against the producer's budget.
+
+    Attributes:
+        sent_last: The last sequence number that was sent or stored, which is the next batch's `previous`.
+        stored: The last sequence number that is stored.
+        parents: What the shard's parents have stored.
+        window: The limit on `unanswered`.
+        unanswered: The number of bytes in flight.
     """
 
     __slots__ = (
@@ -86,7 +91,7 @@ class ProducerChain:
     def opened(
         self, last: int, recent: Sequence[StoredSequences], window: int, parents: Sequence[ParentRange] = ()
     ) -> list[Batch]:
-        """The shard's owner has stored everything up to `last`, and rejects what was sent under earlier openings."""
+        """Handles an open response: the owner has stored everything up to `last`, and rejects earlier handles."""
         self.lost()
         self.open = True
         self.window = window
@@ -102,17 +107,17 @@ class ProducerChain:
         return ended + self._end_duplicates()
 
     def lost(self) -> None:
-        """The handle is lost. Batches in flight may or may not be stored: the next opening reports it."""
+        """Handles a lost handle. The next open response reports which of the batches in flight were stored."""
         self.open = False
         self._resend.extendleft(reversed(self._in_flight))
         self._in_flight.clear()
         self.unanswered = 0
 
     def renumber(self, last: int, next_sequence: int) -> int:
-        """An earlier producer of the name stored up to `last`, and none of the batches here is stored. Call it before
-        `opened`.
+        """Handles the case that an earlier producer with this name stored up to `last`, and no batch here is stored.
 
-        Batches that the library numbered get new sequences if theirs are used. Returns the next free sequence.
+        Call this before `opened`. Batches that the library numbered get new sequence numbers if theirs are already
+        used. Returns the next free sequence number.
         """
         self.lost()
         if all(batch.numbered or batch.first > last for batch in self._resend):
@@ -127,34 +132,34 @@ class ProducerChain:
 
     @property
     def batches(self) -> int:
-        """Batches in flight."""
+        """The number of batches in flight."""
         return len(self._in_flight)
 
     def fits(self, size: int) -> bool:
-        """The window has room for a batch of this size. One that is larger than the window is sent alone."""
+        """Returns whether a batch of this size fits in the window. A batch larger than the window is sent alone."""
         return self.unanswered == 0 or self.unanswered + size <= self.window
 
     def resend_size(self) -> int:
-        """Size of the next batch to send again; 0: there is none."""
+        """Returns the size of the next batch to resend, or 0 if there is none."""
         return len(self._resend[0].data) if self._resend else 0
 
     def resend(self) -> Batch:
-        """The next batch to send again, chained to the one sent before it. Call it only if there is one."""
+        """Returns the next batch to resend, chained to the last batch sent. Requires that there is such a batch."""
         batch = self._resend.popleft()
         batch.put_behind(self.sent_last)
         self.sent(batch)
         return batch
 
     def sent(self, batch: Batch) -> None:
-        """An encoded batch is sent, as the last of the chain."""
+        """Records that an encoded batch was sent, and appends it to the chain."""
         self.sent_last = batch.last
         self.unanswered += len(batch.data)
         self._in_flight.append(batch)
 
     def runs(self, batch: Batch) -> list[tuple[Known, list[int]]]:
-        """The messages of a batch, grouped into runs by what is known of them.
+        """Groups a batch's messages into runs according to what the chain knows about them.
 
-        Only batches with the user's sequences can have runs other than NEW.
+        Only batches that the application numbered can have runs other than NEW.
         """
         if not batch.numbered or (batch.first > self.sent_last and not self.parents):
             return [(Known.NEW, [])]
@@ -172,14 +177,14 @@ class ProducerChain:
         return found
 
     def respond_later(self, batch: Batch) -> list[Batch]:
-        """A repetition of messages that were sent: it ends when those are stored."""
+        """Adds a batch that duplicates messages already sent. It completes when the originals are stored."""
         self._duplicates.append(batch)
         return self._end_duplicates()
 
-    # --- answers ---
+    # --- responses ---
 
     def store(self, response: StoredSequences) -> list[Batch]:
-        """These sequences are durable. One answer may be for several batches."""
+        """Records that these sequence numbers are durable. One response may confirm several batches."""
         ended: list[Batch] = []
         offset = response.offset
         while self._in_flight and self._in_flight[0].last <= response.last:
@@ -196,7 +201,7 @@ class ProducerChain:
         return ended + self._end_duplicates() if self._duplicates else ended
 
     def refuse(self, sequence: int, error: MagnetarError) -> list[Batch]:
-        """The batch with this first sequence was rejected. Those behind it are sent again without it, in order."""
+        """Fails the rejected batch that starts at `sequence`. Later batches are resent without it, in order."""
         for batches in (self._in_flight, self._resend):
             for batch in batches:
                 if batch.first == sequence:
@@ -208,7 +213,7 @@ class ProducerChain:
         return []
 
     def take_all(self) -> list[Batch]:
-        """Remove and return every batch, oldest first: they have failed, or go to another shard."""
+        """Removes and returns all batches, oldest first, because they have failed or move to another shard."""
         self.lost()
         batches = [*self._resend, *self._duplicates]
         self._resend.clear()
@@ -216,7 +221,7 @@ class ProducerChain:
         return batches
 
     def pending(self) -> list[Batch]:
-        """Every batch, oldest first."""
+        """Returns all batches, oldest first."""
         return [*self._in_flight, *self._resend, *self._duplicates]
 
     def _offset_of(self, first: int, last: int) -> int | None:
@@ -246,11 +251,13 @@ class ProducerChain:
 
 
 def covered_by_parents(batch: Batch, parents: Iterable[ParentRange], epoch: int) -> bool:
-    """Whether a batch that was sent to a parent shard is stored there. One of its slots is enough: a batch is stored as
-    a whole.
+    """Returns whether a batch that was sent to a parent shard is stored there.
 
-    epoch   of this producer. An earlier one of the name used the same numbers for other messages, unless they are the
-            user's.
+    Checking one of its slots is enough, because a batch is stored atomically.
+
+    Args:
+        epoch: This producer's epoch. An earlier producer with the same name used the same sequence numbers for other
+            messages, unless the application supplied the numbers.
     """
     if batch.parent_last == NO_SEQUENCE:
         return False
@@ -262,7 +269,7 @@ def covered_by_parents(batch: Batch, parents: Iterable[ParentRange], epoch: int)
 
 
 def regroup(batch: Batch, shard_of: Callable[[int], int]) -> list[Batch]:
-    """Divide the batch by the shards that serve its messages now, each in order."""
+    """Divides the batch among the shards that now serve its messages, keeping the order within each shard."""
     groups: list[tuple[int, list[int]]] = []
     places: dict[int, list[int]] = {}
     for index, slot in enumerate(batch.message_slots()):

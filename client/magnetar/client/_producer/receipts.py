@@ -1,7 +1,7 @@
-"""What `send_nowait`, `send_many` and `ack` return: objects to await.
+"""The awaitable objects that `send_nowait`, `send_many` and `ack` return.
 
-A receipt is an index in a batch. It needs no future: each `await` creates its own, so that cancelling one does not
-affect others that wait for the same batch.
+A receipt is an index into a batch and holds no future. Each `await` creates its own future, so cancelling one wait does
+not affect other waits for the same batch.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ T = TypeVar("T")
 
 
 def wait_for_end(completion: Completion, members: int = 1) -> Generator[object, None, None]:
-    """Wait until it ends, or other ones take its place, in any event loop. Use it with `yield from`."""
+    """Waits, in any event loop, until the completion ends or is replaced by others. Use it with `yield from`."""
     if not completion.ended:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         completion.listen(partial(_end_wait, future, get_ident()), members)
         if completion.ended:
-            _resolve(future)  # It ended in another thread, before it had the listener.
+            _resolve(future)  # The completion ended in another thread before the listener was added.
         yield from future.__await__()
 
 
 def _end_wait(future: asyncio.Future[None], thread: int) -> None:
-    """Called from any thread. `thread` runs the future's event loop."""
+    """Resolves the future from any thread. `thread` is the thread that runs the future's event loop."""
     if get_ident() == thread:
         _resolve(future)
     else:
-        with suppress(RuntimeError):  # The loop of this wait is closed.
+        with suppress(RuntimeError):  # The waiter's event loop is closed.
             future.get_loop().call_soon_threadsafe(_resolve, future)
 
 
@@ -48,7 +48,7 @@ def _resolve(future: asyncio.Future[None]) -> None:
 
 
 def _call_soon(loop: asyncio.AbstractEventLoop, thread: int, callback: Callable[[T], object], argument: T) -> None:
-    """Called from any thread. `thread` runs the loop, and needs no system call to wake it."""
+    """Schedules a callback from any thread. The loop's own `thread` needs no system call to wake the loop."""
     if get_ident() == thread:
         loop.call_soon(callback, argument)
     else:
@@ -56,7 +56,7 @@ def _call_soon(loop: asyncio.AbstractEventLoop, thread: int, callback: Callable[
 
 
 class EndOf:
-    """Await the end of a completion. A failure is not raised."""
+    """An awaitable that waits for a completion to end, without raising its error."""
 
     __slots__ = ("_completion",)
 
@@ -68,7 +68,7 @@ class EndOf:
 
 
 class BatchEnded:
-    """Await the end of a batch, or of all its parts if it was divided. Failures are not raised."""
+    """An awaitable that waits for a batch, or for all its parts if it was divided, without raising errors."""
 
     __slots__ = ("_batch",)
 
@@ -84,8 +84,11 @@ class BatchEnded:
 
 
 class SpanEnded:
-    """Await the end of neighbours in a batch, which may be divided meanwhile. Returns their first failure: the caller
-    raises it, so it counts as seen for them, but not for other messages of the batch."""
+    """An awaitable that waits for consecutive messages of a batch, which may be divided in the meantime.
+
+    It returns their first error. The caller raises that error, so it counts as seen for these messages, but not for the
+    batch's other messages.
+    """
 
     __slots__ = ("_batch", "_count", "_first")
 
@@ -106,16 +109,17 @@ class SpanEnded:
         for part, index in batch.moved[self._first : self._first + self._count]:
             places.setdefault(part, []).append(index)
         failure: MagnetarError | None = None
-        for part, indices in places.items():  # They are neighbours there, too.
+        for part, indices in places.items():  # The messages are consecutive in each part too.
             error = yield from SpanEnded(part, indices[0], len(indices)).__await__()
             failure = failure or error
         return failure
 
 
 class Receipt:
-    """A message that is being sent. `await` returns its MessageId when it is durable, or raises its failure.
+    """The pending result of a send. Awaiting it returns the MessageId once the message is durable, or raises.
 
-    Receipts of one batch end together. Several tasks can await one, and cancelling a wait has no other effect.
+    The receipts of one batch complete together. Several tasks can await the same receipt, and cancelling a wait has no
+    other effect.
     """
 
     __slots__ = ("_batch", "_index", "_seen")
@@ -125,27 +129,27 @@ class Receipt:
         self._batch = batch
         self._index = index
         self._seen: Batch | None = None
-        """The batch in which its outcome counts as seen."""
+        """The batch in which this message's outcome was counted as seen."""
 
     def _see(self, batch: Batch) -> int:
-        """The user gets the outcome of this message. Returns how many of the batch that adds: others may be unseen."""
+        """Marks this message's outcome as seen. Returns the increase in the batch's count of seen messages, 0 or 1."""
         if self._seen is batch:
             return 0
         self._seen = batch
         return 1
 
     def done(self) -> bool:
-        """The outcome is known."""
+        """Returns whether the outcome is known."""
         return self._locate().ended
 
     @property
     def is_stored(self) -> bool:
-        """The message is confirmed."""
+        """Whether the message is confirmed as stored."""
         batch = self._locate()
         return batch.ended and batch.error is None
 
     def result(self) -> MessageId:
-        """The id of the durable message. Raises its failure, or asyncio.InvalidStateError while it is not confirmed."""
+        """Returns the stored message's ID. Raises its error, or asyncio.InvalidStateError while it is pending."""
         batch = self._locate()
         if not batch.ended:
             raise asyncio.InvalidStateError("the message is not confirmed yet: await the receipt")
@@ -155,7 +159,8 @@ class Receipt:
         return MessageId(batch.shard, batch.offset_of(self._index))
 
     def exception(self) -> MagnetarError | None:
-        """The failure; None if the message is durable. Raises asyncio.InvalidStateError while it is not confirmed."""
+        """Returns the error, or None if the message is durable. Raises asyncio.InvalidStateError while it is
+        pending."""
         try:
             self.result()
         except MagnetarError as error:
@@ -163,7 +168,7 @@ class Receipt:
         return None
 
     def add_done_callback(self, callback: Callable[[Receipt], object]) -> None:
-        """Call the function with this receipt, from the event loop, soon after the outcome is known."""
+        """Calls `callback` with this receipt, from the event loop, soon after the outcome is known."""
         loop, thread = asyncio.get_running_loop(), get_ident()
 
         def notify() -> None:
@@ -184,7 +189,7 @@ class Receipt:
         return self.result()
 
     def _locate(self) -> Batch:
-        """The batch that has the message now."""
+        """Returns the batch that now contains the message."""
         while (moved := self._batch.moved) is not None:
             self._batch, self._index = moved[self._index]
         return self._batch
@@ -194,13 +199,16 @@ class Receipt:
 
 
 class MessageIds(Sequence[MessageId]):
-    """The ids of messages that were sent together, in their order. They are created on access."""
+    """The IDs of messages that were sent together, in the order of the messages. They are created on access."""
 
     __slots__ = ("_ends", "_order", "_spans")
 
     def __init__(self, spans: Sequence[tuple[Batch, int, int]], order: Sequence[int] | None) -> None:
-        """spans   batch, first index, count: where the messages are, one span after the other
-        order   for each message its number in the spans; None: they have the order of the messages
+        """Creates the sequence from the places of the messages in their batches.
+
+        Args:
+            spans: Where the messages are, as tuples of batch, first index and count.
+            order: Each message's position in the concatenated spans, or None if the spans are in message order.
         """
         self._spans = spans
         self._ends = list(accumulate(count for _, _, count in spans))
@@ -226,14 +234,14 @@ class MessageIds(Sequence[MessageId]):
         return f"<MessageIds of {len(self)} messages>"
 
     def receipt(self, index: int) -> Receipt:
-        """The receipt of one message."""
+        """Returns the receipt of one message."""
         number = index if self._order is None else self._order[index]
         place = bisect_right(self._ends, number)
         batch, first, count = self._spans[place]
         return Receipt(batch, first + number - (self._ends[place] - count))
 
     def confirmed(self) -> list[MessageId | None]:
-        """The ids; None for each message that is not confirmed."""
+        """Returns the IDs, with None for each message that is not confirmed."""
         found: list[MessageId | None] = []
         for index in range(len(self)):
             receipt = self.receipt(index)
@@ -242,7 +250,7 @@ class MessageIds(Sequence[MessageId]):
 
 
 class Acknowledgement:
-    """An acknowledgement that is being sent. `await` it until it is durable; its group ends together."""
+    """A pending acknowledgement. Await it to wait until it is durable. All in one group complete together."""
 
     __slots__ = ("_group",)
 
@@ -250,18 +258,18 @@ class Acknowledgement:
         self._group = group
 
     def done(self) -> bool:
-        """The outcome is known."""
+        """Returns whether the outcome is known."""
         return self._group.ended
 
     def result(self) -> None:
-        """Returns if it is durable. Raises its failure, or asyncio.InvalidStateError while it is not confirmed."""
+        """Returns if the acknowledgement is durable. Raises its error, or asyncio.InvalidStateError while pending."""
         if not self._group.ended:
             raise asyncio.InvalidStateError("the acknowledgement is not confirmed yet: await it")
         if self._group.error is not None:
             raise self._group.error.again()
 
     def add_done_callback(self, callback: Callable[[Acknowledgement], object]) -> None:
-        """Call the function with this object, from the event loop, soon after the outcome is known."""
+        """Calls `callback` with this object, from the event loop, soon after the outcome is known."""
         self._group.listen(partial(_call_soon, asyncio.get_running_loop(), get_ident(), callback, self))
 
     def __await__(self) -> Generator[object, None, None]:

@@ -1,14 +1,14 @@
-"""What a producer has in progress: its lanes by shard, its identity, its budget.
+"""The core of a producer: its shard producers, its identity and its budget of unconfirmed bytes.
 
 Rules:
 
-1. The open shards of a layout have each slot once, and so do the lanes. A layout that does not cover all slots, as
-   between the sealing of a shard and the opening of its children, is ignored: messages wait where they are.
-2. Every accepted message ends: it is stored once, or fails with an error that says whether it may be stored. Only
-   `batches_ended` releases its part of the budget.
-3. Senders get room in the order in which they asked: a later message never overtakes one that waits.
-4. When shards are split or merged, their batches move to the new shards, before everything newer, and in the order of
-   the user's sequences: a shard treats every sequence below its last one as stored.
+1. The open shards of a layout cover each slot exactly once, and so do the shard producers. A layout that does not cover
+   all slots, as happens between sealing a shard and opening its children, is ignored, and messages wait where they are.
+2. Every accepted message completes: it is either stored once, or fails with an error that says whether it may have been
+   stored. Only `batches_ended` releases its part of the budget.
+3. Senders get capacity in the order in which they asked, so a later message never overtakes a waiting one.
+4. When shards are split or merged, their batches move to the new shards, ahead of all newer batches and in the order of
+   the application's sequence numbers, because a shard treats every sequence number below its last one as stored.
 """
 
 from __future__ import annotations
@@ -37,22 +37,32 @@ from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire.slots import SLOTS, slot_of
 
 RESPONSES_S_MAX = 0.3
-"""For a shard that was split or merged to answer for what was sent to it. Its batches move then. Those that it has
-stored are found there, but without their offsets."""
+"""How long to wait for a split or merged shard to respond to the batches that were sent to it.
+
+After that its batches move to the new shards. Batches that it did store are recognized there, but their offsets are
+unknown.
+"""
 
 
 class Router:
-    """See the module's docstring.
+    """Routes a producer's messages to its shard producers, and limits the bytes that are unconfirmed.
 
-    producer_id    of its name, the caller's `identity`, or random; the broker knows the producer by it
-    epoch          of the name's newest connection; 0 without a name
-    next_sequence  for messages that the user does not number: one counter for all shards
-    counted        a message that the user did not number was sent
-    keyless_slot   of all messages without a key, if the producer has a name or identity: they keep their order
-    pending        bytes that are not confirmed, and those of senders that were given room and have not run since
-    waiting        senders that wait for room, or were given it and have not run since: no other sender overtakes them
-    schedule_of    the topic whose schedule this topic is; empty: it is none
-    failed         batches with messages that failed and whose receipts were not awaited then
+    Attributes:
+        producer_id: The ID by which brokers know the producer. It belongs to the producer's name, is the caller's
+            `identity`, or is random.
+        epoch: The epoch of the newest connection with this name, or 0 if the producer has no name.
+        next_sequence: The next sequence number for messages that the application does not number. All shards share this
+            counter.
+        counted: Whether a message that the application did not number has been sent.
+        keyless_slot: The slot of all keyless messages if the producer has a name or identity, so that they stay in
+            order.
+        pending: The unconfirmed bytes, plus the bytes granted to senders that have not resumed yet.
+        waiting: The number of senders that wait for capacity, or were granted it and have not resumed yet. No other
+            sender overtakes them.
+        failed: The batches with failed messages whose receipts were not being awaited at the time.
+
+    Args:
+        schedule_of: If this topic is a schedule, the topic that it belongs to. Otherwise empty.
     """
 
     def __init__(
@@ -93,7 +103,7 @@ class Router:
         self._layout = Layout(topic, 0, ())
         self._known = layout
         self._next: Layout | None = None
-        """A newer layout, while answers from shards that it closes are awaited."""
+        """A newer layout that is held back while the shards that it closes still owe responses."""
         self._next_timer: asyncio.TimerHandle | None = None
         self._router: dict[int, ShardProducer] = {}
         self._row: list[ShardProducer] = []
@@ -102,14 +112,14 @@ class Router:
         self._unlisten: Callable[[], None] | None = None
         self._refusal: MagnetarError | None = None
         self._has_ended = False
-        """Nothing more is sent. A producer that is being closed still sends what it has."""
+        """Whether nothing more is sent. A producer that is only closing still sends its pending messages."""
         self._queue: deque[tuple[asyncio.Future[None], int]] = deque()
-        """Senders without room, and how many bytes each of them needs."""
+        """The senders that wait for capacity, each with the number of bytes that it needs."""
 
-    # --- life ---
+    # --- lifecycle ---
 
     async def open(self) -> None:
-        """The topic exists on return; with a name, older connections of it are fenced. Raises MagnetarError."""
+        """Ensures that the topic exists, and fences older producers with the same name. Raises MagnetarError."""
         await self._find_shards()
         self._unlisten = self._cluster.layouts.listen(self._topic, self._adopt)
         if self.name:
@@ -129,7 +139,7 @@ class Router:
         )
 
     async def _find_shards(self) -> None:
-        """Adopt the topic's layout. While a shard is being split, no layout may be complete."""
+        """Adopts the topic's layout, with retries, because no layout may be complete while a shard is being split."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._cluster.timeout_s
         if self._known is not None:
@@ -145,10 +155,11 @@ class Router:
             self._adopt(await self._get_layout())
 
     async def _register(self) -> None:
-        """Take the name's next epoch.
+        """Acquires the next epoch for the producer's name.
 
-        Each request names the newest known epoch, and takes nothing if there is a newer one. So a duplicate of the
-        request is harmless if it arrives after this producer, or a later one, has its epoch.
+        Each request carries the newest epoch that the client knows, and acquires nothing if a newer epoch exists. A
+        duplicate of the request is therefore harmless if it arrives after this or a later producer has acquired its
+        epoch.
         """
         registered = await self._take_epoch_after(0)
         deadline = asyncio.get_running_loop().time() + self._cluster.timeout_s
@@ -169,7 +180,7 @@ class Router:
         return broker_pb2.RegisterProducerResponse.FromString(response)
 
     async def _fence_older(self) -> None:
-        """Open at every shard: from then on brokers refuse older producers of the name."""
+        """Opens the producer at every shard, after which brokers reject older producers with the same name."""
         for shard_producer in self._row:
             shard_producer.start()
         try:
@@ -192,7 +203,7 @@ class Router:
             raise self._refusal
 
     async def drain(self) -> None:
-        """Wait until every batch that is here now has ended."""
+        """Waits until every batch that is pending now has completed."""
         batches = [batch for shard_producer in self._row for batch in shard_producer.pending()]
         for shard_producer in self._row:
             shard_producer.flush()
@@ -200,7 +211,7 @@ class Router:
             await BatchEnded(batch)
 
     async def stop(self) -> None:
-        """Fail every batch that has not ended, and close all handles."""
+        """Fails every incomplete batch and closes all handles."""
         if self._unlisten is not None:
             self._unlisten()
         self._forget_next()
@@ -213,29 +224,30 @@ class Router:
         )
         await asyncio.gather(*(shard_producer.stop() for shard_producer in self._row))
 
-    # --- where messages go ---
+    # --- routing ---
 
     @property
     def outboxes(self) -> list[PendingBatches]:
-        """One for each shard, by slot."""
+        """The outbox of each open shard, in slot order."""
         return [shard_producer.outbox for shard_producer in self._row]
 
     def outbox_for(self, slot: int) -> PendingBatches:
-        """The outbox for messages of this slot."""
+        """Returns the outbox for messages of this slot."""
         return self._row[self._row_of_slot[slot]].outbox
 
     def outbox_of(self, shard: int) -> PendingBatches:
-        """The outbox of an open shard."""
+        """Returns the outbox of an open shard."""
         return self._router[shard].outbox
 
     def numbers_of(self, slots: Sequence[int]) -> list[int]:
-        """For each slot the index of its outbox in `outboxes`."""
+        """Returns, for each slot, the index of its outbox in `outboxes`."""
         return list(map(self._row_of_slot.__getitem__, slots))
 
     def slot_for_keyless(self) -> int:
-        """The slot of the next keyless batch: random, but always the same for a producer with a name or identity.
+        """Returns the slot for the next keyless batch: random, or fixed for a producer with a name or identity.
 
-        If its shard does not serve now, another one that does is chosen, and the shard is opened meanwhile.
+        If the random slot's shard is not serving now, a shard that is serving is chosen instead, and the first shard is
+        opened in the background.
         """
         if self.keyless_slot is not None:
             return self.keyless_slot
@@ -251,9 +263,9 @@ class Router:
         return random.randint(shard.first_slot, shard.last_slot)
 
     def _adopt(self, layout: Layout) -> None:
-        """Use a new layout, as soon as no answer is awaited from a shard that it closes, at most RESPONSES_S_MAX later.
+        """Switches to a new layout once the shards that it closes have responded, or after RESPONSES_S_MAX.
 
-        Until then new messages wait behind those of the closed shards.
+        Until then, new messages wait behind the messages for the closed shards.
         """
         if layout.is_older(self._next or self._layout) or not _covers_all_slots(layout):
             return
@@ -284,7 +296,7 @@ class Router:
             self._next_timer = None
 
     def _use_next(self) -> None:
-        """Change to the newer layout. Messages for a closed shard go to the shards that have its slots."""
+        """Switches to the newer layout. Messages for a closed shard move to the shards that now have its slots."""
         if (layout := self._next) is None:
             return
         self._forget_next()
@@ -301,10 +313,11 @@ class Router:
         self._move(list(old.values()))
 
     def _move(self, shard_producers: Sequence[ShardProducer]) -> None:
-        """Move every batch of these lanes to the lanes that serve its slots now.
+        """Moves all batches of these shard producers to the shard producers that now serve their slots.
 
-        Batches with the user's sequences are joined by them. Others follow lane by lane, as each key was in one lane,
-        and get new sequences when they are sent.
+        Batches that the application numbered are merged by sequence number. Other batches are moved one shard producer
+        at a time, which is safe because each key was in only one of them, and get new sequence numbers when they are
+        sent.
         """
         moved: list[Batch] = []
         for shard_producer in shard_producers:
@@ -319,22 +332,22 @@ class Router:
             self._router[shard].wake()
 
     def has_counted(self) -> bool:
-        """There was a message that the user did not number."""
+        """Returns whether the producer has accepted a message that the application did not number."""
         waiting = (batch for shard_producer in self._row for batch in shard_producer.outbox.pending())
         return self.counted or any(batch.size and not batch.numbered for batch in waiting)
 
     # --- budget and outcome ---
 
     def has_capacity(self, cost: int) -> bool:
-        """A message of this cost may be sent now."""
+        """Returns whether a message of this cost may be sent now."""
         return not self.waiting and self._fits(cost)
 
     def _fits(self, cost: int) -> bool:
-        """A message larger than the whole budget may be sent if no other one is unconfirmed."""
+        """Returns whether the cost fits the budget. A larger message is allowed if nothing else is unconfirmed."""
         return self.pending + cost <= self.max_pending or self.pending == 0
 
     def check_capacity(self, cost: int) -> None:
-        """Raises QueueFull."""
+        """Raises QueueFull if a message of this cost cannot be sent now."""
         if not self.has_capacity(cost):
             self.end_linger()
             raise QueueFull(
@@ -343,16 +356,16 @@ class Router:
             )
 
     def end_linger(self) -> None:
-        """What lingers takes the room of others."""
+        """Sends lingering batches now, because they use capacity that other messages need."""
         if self.batching.linger:
             for shard_producer in self._row:
-                if not shard_producer.outbox.open.due:  # Else it waits for nothing but its turn.
+                if not shard_producer.outbox.open.due:  # A batch that is due only waits for the stream to pull it.
                     shard_producer.flush()
 
     async def wait_for_capacity(self, cost: int) -> None:
-        """Take room when it is this caller's turn: first come, first served. Raises why the producer ended meanwhile.
+        """Waits for and reserves capacity, first come, first served. Raises the cause if the producer ends first.
 
-        The caller fills the room before it awaits anything else, so that messages keep the order of the calls.
+        The caller must use the capacity before it awaits anything else, so that messages keep the order of the calls.
         """
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._queue.append((future, cost))
@@ -372,7 +385,7 @@ class Router:
             self.waiting -= 1
 
     def release_capacity(self, cost: int) -> None:
-        """A message that had room is not sent."""
+        """Returns the capacity that was reserved for a message that is not sent."""
         self.pending -= cost
         self._admit()
 
@@ -401,7 +414,7 @@ class Router:
         self.pending += sum(part.size for part in parts) - batch.size
 
     def shard_lost(self) -> None:
-        """The next keyless message begins a batch for another shard. The open batch stays."""
+        """Makes the next keyless message start a batch for another shard. The open batch stays where it is."""
         self._rerouted()
         self.shard_responded()
 
@@ -410,8 +423,11 @@ class Router:
         self._end(error, unconfirmed=error)
 
     def _end_numbered(self, cause: MagnetarError) -> None:
-        """A message with the user's sequence failed. A shard treats every sequence below its last one as stored. If
-        another message were stored behind this one, this one would be lost when it is sent again."""
+        """Ends the producer because a message that the application numbered has failed.
+
+        A shard treats every sequence number below its last one as stored. If a later message were stored, the failed
+        message would be lost when the application sends it again.
+        """
         remedy = (
             f"open the producer again, and send again from the first unconfirmed message on: producer=`{self.name}` "
             f"topic=`{self._topic}` cause=`{cause}`"
@@ -425,7 +441,7 @@ class Router:
         )
 
     def _end(self, reason: MagnetarError, *, unconfirmed: MagnetarError) -> None:
-        """The producer ends. reason: what later calls raise."""
+        """Ends the producer. Later calls raise `reason`, and pending messages fail with `unconfirmed`."""
         self._has_ended = True
         self._lifetime.fail(reason)
         self._forget_next()
@@ -439,7 +455,7 @@ class Router:
         self._admit()
 
     def unseen(self) -> MagnetarError | None:
-        """The failure of a message whose receipt was not awaited, once."""
+        """Returns, only once, the error of a failed message whose receipt was not awaited."""
         if not self.failed:
             return None
         failed, self.failed = self.failed, []
@@ -449,8 +465,9 @@ class Router:
 
 @lru_cache(maxsize=16)
 def _rows_of_slots(last_slots: tuple[int, ...]) -> array[int]:
-    """For each slot the index of its shard, of shards that end with these slots. Read-only: it takes 128 KiB, and all
-    producers whose topics have the same shards share one.
+    """Returns a table from slot to shard index, given the last slot of each shard.
+
+    The table must not be modified. It takes 128 KiB, so all producers whose topics have the same slot ranges share it.
     """
     rows = array("H")
     for row, last_slot in enumerate(last_slots):
@@ -459,7 +476,7 @@ def _rows_of_slots(last_slots: tuple[int, ...]) -> array[int]:
 
 
 def _covers_all_slots(layout: Layout) -> bool:
-    """The open shards have each slot exactly once."""
+    """Returns whether the open shards cover each slot exactly once."""
     next_slot = 0
     for shard in layout.shards:
         if shard.open:

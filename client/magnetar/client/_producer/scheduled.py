@@ -1,8 +1,10 @@
-"""Messages with a due time: they wait in the schedule of their topic, `orders.later` for `orders`. Brokers publish them
-when they are due.
+"""Sends messages with a due time.
 
-The schedule is an ordinary topic, which the first such message creates. So a message with a due time is durable and
-stored once like any other.
+Such messages wait in their topic's schedule, such as `orders.later` for `orders`, and brokers publish them when they
+are due.
+
+The schedule is an ordinary topic, created by the first scheduled message. A scheduled message is therefore durable and
+stored once, like any other message.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ class ScheduleProducer(Protocol):
 
 
 def due_time_us(deliver_at: datetime | None, deliver_after: timedelta | None) -> int:
-    """Microseconds UTC. Raises InvalidArgument."""
+    """Returns the due time in microseconds since the epoch, UTC. Raises InvalidArgument."""
     if deliver_at is not None and deliver_after is not None:
         raise InvalidArgument("deliver_at and deliver_after are two ways to say the same: pass one of them")
     now_us = wall_clock_us()
@@ -71,9 +73,10 @@ def due_time_us(deliver_at: datetime | None, deliver_after: timedelta | None) ->
 
 
 class ScheduledSends:
-    """What one producer sends with a due time.
+    """Sends one producer's scheduled messages to the topic's schedule.
 
-    new_producer   returns a producer for the schedule, with the settings of the producer
+    Args:
+        new_producer: Returns a producer for the schedule, with the same settings as the main producer.
     """
 
     def __init__(self, topic: str, brokers: Brokers, new_producer: Callable[[], ScheduleProducer]) -> None:
@@ -82,9 +85,9 @@ class ScheduledSends:
         self._new_producer = new_producer
         self._opening: asyncio.Task[ScheduleProducer] | None = None
         self._waiting = 0
-        """Calls that wait for the schedule, or have not run since it is open: no other one overtakes them."""
+        """Calls that wait for the schedule to open, or have not resumed since. No other call overtakes them."""
         self._numbering = Numbering()
-        """Also of messages that the producer never had, as the schedule could not be opened."""
+        """Also tracks messages that never reached the schedule's producer because it could not be opened."""
 
     async def send(
         self,
@@ -96,7 +99,10 @@ class ScheduledSends:
         event_time: datetime | None,
         sequence: int | None,
     ) -> MessageId:
-        """Durable on return. Raises as `Producer.send`; OrderRefused while the cluster's level does not allow it."""
+        """Sends a message to the schedule and waits until it is durable.
+
+        Raises the same errors as `Producer.send`, and OrderRefused while the cluster's feature level is too low.
+        """
         if len(payload) > SCHEDULED_BYTES_MAX:
             raise MessageTooLarge(
                 f"a message with a due time can have at most {SCHEDULED_BYTES_MAX >> 20} MiB: divide it, or send it "
@@ -107,11 +113,11 @@ class ScheduledSends:
         try:
             return await producer.send(payload, key=key, properties=own, event_time=event_time, sequence=sequence)
         except TopicNotFound:
-            # The schedule was deleted, to take all messages back. This one creates it again.
+            # The schedule was deleted in order to cancel all scheduled messages. This message creates it again.
             if self._producer is producer:
                 self._opening, self._numbering = None, Numbering()
             if sequence is not None:
-                self._numbering.cancelled(sequence)  # Until it is sent again, no higher one may be.
+                self._numbering.cancelled(sequence)  # No higher sequence number may be sent until this one is resent.
         try:
             again = await self._ready(sequence)
             return await again.send(payload, key=key, properties=own, event_time=event_time, sequence=sequence)
@@ -120,7 +126,7 @@ class ScheduledSends:
                 await producer.close()
 
     async def _ready(self, sequence: int | None) -> ScheduleProducer:
-        """The producer of the schedule. The caller sends the message with this sequence next."""
+        """Returns the schedule's producer. The caller must send the message with this sequence number next."""
         try:
             producer = (None if self._waiting else self._producer) or await self._opened()
         except BaseException:
@@ -132,16 +138,16 @@ class ScheduledSends:
         return producer
 
     def end_linger(self) -> None:
-        """What was sent waits for no more messages."""
+        """Sends lingering batches without waiting for more messages."""
         if (producer := self._producer) is not None:
             producer._router.end_linger()
 
     async def drain(self) -> None:
-        """Wait until everything that was sent before this call is confirmed, or has failed."""
+        """Waits until every message sent before this call is confirmed or has failed."""
         drained = None
-        # There is another one each time if the schedule was deleted meanwhile.
+        # Each deletion of the schedule in the meantime leads to a new opening task.
         while (opening := self._opening) is not None and opening is not drained:
-            # Calls that wait for the schedule have sent their messages when this has returned.
+            # When this wait returns, the calls that were waiting for the schedule have sent their messages.
             await asyncio.wait({opening})
             if (producer := _opened_by(opening)) is None:
                 return  # Nothing was sent.
@@ -149,11 +155,11 @@ class ScheduledSends:
             drained = opening
 
     def unseen(self) -> MagnetarError | None:
-        """The failure of a message whose receipt was not awaited, once."""
+        """Returns, only once, the error of a failed message whose receipt was not awaited."""
         return None if (producer := self._producer) is None else producer._unseen()
 
     async def stop(self) -> None:
-        """What is not confirmed fails."""
+        """Stops the schedule's producer. Unconfirmed messages fail."""
         if self._opening is not None and not self._opening.done():
             self._opening.cancel()
         if (producer := self._producer) is not None:
@@ -164,14 +170,17 @@ class ScheduledSends:
         return None if self._opening is None else _opened_by(self._opening)
 
     async def _opened(self) -> ScheduleProducer:
-        """The first caller opens it, and the others wait; they go on in their order. After a failure the next one tries
-        again."""
+        """Returns the schedule's producer once it is open.
+
+        The first caller opens it while the others wait, and all resume in the order of their calls. After a failure,
+        the next caller tries again.
+        """
         opening = self._opening
         if opening is None or (opening.done() and self._producer is None):
             opening = self._opening = asyncio.create_task(self._open(), name=f"open the schedule of {self._topic}")
         self._waiting += 1
         try:
-            await asyncio.wait({opening})  # Also if it has just ended: its callers run in the order of these calls.
+            await asyncio.wait({opening})  # Waits even if the task has just finished, so that callers resume in order.
         finally:
             self._waiting -= 1
         if opening.cancelled():
@@ -195,7 +204,7 @@ class ScheduledSends:
 
 
 def _opened_by(opening: asyncio.Task[ScheduleProducer]) -> ScheduleProducer | None:
-    """None if it is not done, or has failed."""
+    """Returns the producer that the task opened, or None if the task is still running or has failed."""
     if not opening.done() or opening.cancelled() or opening.exception() is not None:
         return None
     return opening.result()

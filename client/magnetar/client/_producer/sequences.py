@@ -1,7 +1,10 @@
-"""The sequences that a user gives to messages of a named producer. Pure.
+"""Validates the sequence numbers that an application assigns to the messages of a named producer.
 
-A shard remembers only the last sequence of a producer, and treats every lower one as stored. So a message that was left
-out, as when `send_nowait` raised QueueFull, must not be sent behind later ones: it would count as stored, and be lost.
+A shard remembers only a producer's last sequence number, and treats every lower number as stored. A message that was
+skipped, for example because `send_nowait` raised QueueFull, must therefore not be sent after later messages: it would
+count as stored and be lost.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -12,13 +15,15 @@ from collections import deque
 from magnetar.client.errors import InvalidArgument
 
 RANGES_MAX = 1000
-"""Ranges without a gap that are remembered."""
+"""The number of contiguous ranges of sequence numbers that are remembered."""
 
 
 class Numbering:
-    """The sequences that one producer has sent, as far as they are remembered.
+    """Remembers the most recent sequence numbers that one producer has sent.
 
-    _unsent   of calls that ended before their messages were sent, ascending: the caller may send them again
+    Attributes:
+        _unsent: The sequence numbers, ascending, of calls that ended before their messages were sent. The caller may
+            send these messages again.
     """
 
     __slots__ = ("_ranges", "_unsent")
@@ -28,10 +33,10 @@ class Numbering:
         self._unsent: list[int] = []
 
     def send(self, first: int, count: int = 1) -> None:
-        """Call it for messages with consecutive sequences, in the order in which they are sent. A repetition is fine.
+        """Records messages with consecutive sequence numbers. Call it in sending order. Repeats are allowed.
 
-        Raises InvalidArgument for one that is lower than others and was not sent. Those below everything that is
-        remembered count as repetitions: an earlier producer of the name may have sent them.
+        Raises InvalidArgument for a number that is lower than a sent number but was not sent itself. Numbers below all
+        remembered ranges count as repeats, because an earlier producer with the same name may have sent them.
         """
         if self._unsent:
             self._check_unsent(first)
@@ -47,7 +52,7 @@ class Numbering:
             del self._unsent[: bisect_right(self._unsent, last)]
 
     def cancelled(self, first: int) -> None:
-        """A call was cancelled, or failed, before its messages, from this one on, were sent."""
+        """Records that a call was cancelled or failed before its messages, starting at `first`, were sent."""
         at = bisect_left(self._unsent, first)
         if (not self._ranges or first > self._ranges[-1][1]) and self._unsent[at : at + 1] != [first]:
             self._unsent.insert(at, first)
@@ -61,7 +66,7 @@ class Numbering:
             )
 
     def _check_repetition(self, first: int, last: int) -> None:
-        """All of them are in one range, or below all ranges."""
+        """Raises InvalidArgument unless the numbers all lie within one remembered range, or below all ranges."""
         ranges = self._ranges
         at = max(0, bisect_right(ranges, (first, ranges[-1][1])) - 1)
         left_out = max(first, ranges[at][1] + 1)

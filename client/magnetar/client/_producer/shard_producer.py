@@ -1,7 +1,8 @@
-"""One producer at one shard: its outbox, its chain, and the handle that sends both to the shard's owner.
+"""Produces to one shard: the outbox, the chain of batches in flight, and the handle at the shard's owner.
 
-Every batch goes outbox -> chain -> stored, and never back. When a new layout replaces the shard, its batches go to the
-outboxes of other lanes, in order. Batches are encoded when the stream pulls them.
+Every batch moves from the outbox to the chain and is then stored, and never moves back. When a new layout replaces the
+shard, its batches move, in order, to the outboxes of other shard producers. Batches are encoded when the stream pulls
+them.
 """
 
 from __future__ import annotations
@@ -21,16 +22,18 @@ from magnetar.client.errors import ClusterUnavailable, MagnetarError, MessageToo
 from magnetar.v1 import broker_pb2
 
 BATCHES_IN_FLIGHT = 4
-"""With this number of unanswered batches, one that is not full accepts more messages until an answer comes."""
+"""With this many batches in flight, a batch that is not full keeps accepting messages until a response arrives."""
 
 
 class ShardProducerOwner(Protocol):
-    """The producer, as its lanes see it.
+    """The interface that a producer provides to its shard producers.
 
-    next_sequence   for messages that the user does not number: one counter for all shards
-    counted         such a message was sent
-    keyless_slot    of all messages without a key; None: each batch has its own
-    waiting         senders without room
+    Attributes:
+        next_sequence: The next sequence number for messages that the application does not number. All shards share this
+            counter.
+        counted: Whether a message that the application did not number has been sent.
+        keyless_slot: The slot of all keyless messages, or None if each batch has its own.
+        waiting: The number of senders that wait for capacity.
     """
 
     producer_id: bytes
@@ -45,23 +48,23 @@ class ShardProducerOwner(Protocol):
     waiting: int
 
     def batches_ended(self, batches: Sequence[Batch]) -> None:
-        """These batches are stored, or have failed."""
+        """Reports that these batches were stored or have failed."""
 
     def replaced(self, batch: Batch, parts: Sequence[Batch]) -> None:
-        """A batch was divided into these parts."""
+        """Reports that a batch was divided into these parts."""
 
     def shard_lost(self) -> None:
-        """A lane lost its handle."""
+        """Reports that a shard producer lost its handle."""
 
     def shard_responded(self) -> None:
-        """A lane that is closing has an answer for everything that it sent."""
+        """Reports that a closing shard producer has received responses for everything that it sent."""
 
     def shard_failed(self, refused: BrokerError) -> None:
-        """The producer has failed."""
+        """Reports a permanent failure, which ends the producer."""
 
 
 class ShardProducer(ShardLink[ProduceStream]):
-    """See the module's docstring."""
+    """Sends one producer's batches to the owner of one shard, and resends unconfirmed batches after a reconnect."""
 
     def __init__(
         self, cluster: LinkContext[ProduceStream], topic: str, location: ShardLocation, owner: ShardProducerOwner
@@ -70,27 +73,27 @@ class ShardProducer(ShardLink[ProduceStream]):
         self.chain = ProducerChain()
         self.outbox = PendingBatches(location.shard_id, owner.batching, self._begun)
         self.was_opened = asyncio.Event()
-        """Set when the broker has answered an opening, or the lane has ended."""
+        """Set when the broker has responded to an open request, or the shard producer has ended."""
         self.closing = False
-        """The shard was split or merged: only answers are awaited here."""
+        """Whether the shard was split or merged, so that this object only waits for outstanding responses."""
         self.quota: BrokerError | None = None
-        """Why the broker lets producers wait; None: it does not, as far as is known."""
+        """The quota error for which the broker is holding producers back, or None if none is known."""
         self._producer = owner
 
     @property
     def serves(self) -> bool:
-        """It is open, and its broker is not known to be silent."""
+        """Whether the handle is open and the broker is not known to be unresponsive."""
         return self.chain.open and not self.closing and not self.silent
 
     @property
     def unanswered(self) -> bool:
-        """An open handle has yet to answer for some batches."""
+        """Whether the handle is open and has batches that await a response."""
         return self.chain.open and self.chain.batches > 0
 
     # --- sending ---
 
     def wake(self, *, at_once: bool = False) -> None:
-        """There may be a batch to send."""
+        """Notifies the stream that there may be a batch to send."""
         self._expect_progress()
         if self._task is None:
             self.start()
@@ -99,10 +102,10 @@ class ShardProducer(ShardLink[ProduceStream]):
 
     def _begun(self, batch: Batch) -> None:
         if self._producer.keyless_slot is not None:
-            batch.slot = self._producer.keyless_slot  # Whatever message comes first.
+            batch.slot = self._producer.keyless_slot  # Applies even if the batch's first message has a key.
         if self._producer.waiting:
-            batch.due = True  # There is no room for the messages that it would wait for.
-        if batch.due or self.outbox.next_size():  # A batch before it is full.
+            batch.due = True  # There is no capacity for the messages that the batch would wait for.
+        if batch.due or self.outbox.next_size():  # An earlier batch is full.
             self.wake()
         if not batch.due:
             self._loop.call_later(self._producer.batching.linger, self._linger_over, batch)
@@ -113,7 +116,7 @@ class ShardProducer(ShardLink[ProduceStream]):
             self.wake()
 
     def flush(self) -> None:
-        """Send the open batch without waiting for more messages, here or from other producers."""
+        """Sends the open batch without waiting for more messages from this or other producers."""
         if self.outbox:
             self.outbox.open.due = True
             self.wake(at_once=True)
@@ -155,8 +158,10 @@ class ShardProducer(ShardLink[ProduceStream]):
         return True
 
     def _new_part(self, batch: Batch) -> Batch | None:
-        """The batch, if all of it is new. Otherwise it is divided: new parts go back to the outbox, others are not
-        sent."""
+        """Returns the batch if all its messages are new.
+
+        Otherwise divides it and returns None: the new parts go back to the outbox, and the other parts are not sent.
+        """
         runs = self.chain.runs(batch)
         if len(runs) == 1 and runs[0][0] is Known.NEW:
             return batch
@@ -183,8 +188,9 @@ class ShardProducer(ShardLink[ProduceStream]):
         for parent in parents:
             producer.next_sequence = max(producer.next_sequence, parent.last + 1)
         if 0 < opened.stored_epoch < producer.epoch:
-            # What is stored there is of an earlier producer of the name. This one began to number at an owner that had
-            # been replaced without knowing it: its sequences are used, but not by what it sent.
+            # What the shard has stored comes from an earlier producer with the same name. This producer started
+            # numbering at an owner that had been replaced without knowing it, so its sequence numbers are already used
+            # by other messages.
             producer.next_sequence = self.chain.renumber(opened.last_sequence, producer.next_sequence)
         ended = self.chain.opened(opened.last_sequence, recent, opened.window_bytes, parents)
         ended += self._end_covered(opened, parents)
@@ -195,10 +201,10 @@ class ShardProducer(ShardLink[ProduceStream]):
         self.wake()
 
     def _end_covered(self, opened: broker_pb2.ProducerOpened, parents: Sequence[ParentRange]) -> list[Batch]:
-        """End batches that came from a parent shard and are stored there. The others are sent here.
+        """Completes the batches that moved here from a parent shard and are stored there. The rest are sent here.
 
-        They may also have been sent here before: a broker that is behind may report the shards of a topic of this name
-        that was deleted.
+        The batches may also have been sent to this shard before, because a broker with stale metadata may report the
+        shards of a deleted topic with the same name.
         """
         epoch = self._producer.epoch
 
@@ -238,7 +244,7 @@ class ShardProducer(ShardLink[ProduceStream]):
             self._progressed()
             self._producer.batches_ended(condemned)
 
-    # --- the link ---
+    # --- the connection ---
 
     def _open(self, stream: ProduceStream) -> int:
         number = stream.add(self)
@@ -265,7 +271,7 @@ class ShardProducer(ShardLink[ProduceStream]):
         self._producer.shard_failed(refused)
 
     def _waiting(self) -> bool:
-        """A batch that lingers needs no broker yet."""
+        """Returns whether the shard producer is waiting for the broker. A lingering batch does not count."""
         return bool(self.chain) or self.outbox.next_size() > 0
 
     def _progressed(self) -> None:
@@ -273,7 +279,7 @@ class ShardProducer(ShardLink[ProduceStream]):
         super()._progressed()
 
     def _timed_out(self, refused: BrokerError) -> None:
-        """Everything for this shard fails together. If only the first batch failed, later ones would overtake it."""
+        """Fails all batches for this shard. If only the first batch failed, later batches would overtake it."""
         in_flight = bool(self.chain)
         outcome = (
             "the outcome is unknown: messages may or may not be stored" if in_flight else "the messages are not stored"
@@ -289,23 +295,23 @@ class ShardProducer(ShardLink[ProduceStream]):
         self.fail(error)
         self._reopen(unavailable("the client's timeout has passed"))
 
-    # --- the end ---
+    # --- shutdown ---
 
     def abandon(self) -> None:
         super().abandon()
         self.was_opened.set()
 
     def fail(self, error: MagnetarError) -> None:
-        """Fail every batch, oldest first."""
+        """Fails all batches, oldest first."""
         batches = self.take_all()
         for batch in batches:
             batch.failed(error)
         self._producer.batches_ended(batches)
 
     def take_all(self) -> list[Batch]:
-        """Remove and return every batch, oldest first."""
+        """Removes and returns all batches, oldest first."""
         return [*self.chain.take_all(), *self.outbox.take_all()]
 
     def pending(self) -> list[Batch]:
-        """Every batch, oldest first."""
+        """Returns all batches, oldest first."""
         return [*self.chain.pending(), *self.outbox.pending()]

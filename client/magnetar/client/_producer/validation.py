@@ -1,4 +1,4 @@
-"""Checks of messages before they are sent, and their conversion to bytes."""
+"""Validates messages before they are sent, and converts them to bytes."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from magnetar.client.errors import InvalidArgument, MessageTooLarge
 from magnetar.wire.columns import property_bytes
 
 MESSAGE_BYTES_MAX = 5 << 20
-"""Payload, key and properties of one message together."""
+"""Maximum total size of one message's payload, key and properties."""
 
 _BYTES = {bytes}
 _BYTES_OR_NONE = {bytes, type(None)}
 
 PROPERTIES_MAX = 0xFFFF
-"""Properties of one message, and bytes of the name of one."""
+"""Maximum number of properties in a message, and maximum length of a property name in bytes."""
 
 
 def payload_bytes(payload: object) -> bytes:
-    """A payload that is not bytes, as bytes. Raises InvalidArgument."""
+    """Converts a bytes-like payload to bytes. Raises InvalidArgument for other types."""
     if isinstance(payload, bytes | bytearray | memoryview):
         return bytes(payload)
     if isinstance(payload, str):
@@ -28,7 +28,7 @@ def payload_bytes(payload: object) -> bytes:
 
 
 def key_to_bytes(key: object) -> bytes:
-    """A key as it is sent. Raises InvalidArgument."""
+    """Converts a key to the bytes that are sent. Raises InvalidArgument."""
     if isinstance(key, str):
         try:
             return key.encode()
@@ -40,7 +40,7 @@ def key_to_bytes(key: object) -> bytes:
 
 
 def checked_properties(properties: Mapping[str, str]) -> dict[str, str]:
-    """A copy, so that later changes by the caller have no effect. Raises InvalidArgument."""
+    """Returns a validated copy, so that the caller's later changes have no effect. Raises InvalidArgument."""
     try:
         pairs = dict(properties)
         for name, value in pairs.items():
@@ -57,7 +57,7 @@ def checked_properties(properties: Mapping[str, str]) -> dict[str, str]:
 
 
 def payload_column(payloads: Iterable[object]) -> list[bytes]:
-    """The payloads as they are sent. Raises InvalidArgument."""
+    """Converts payloads to the bytes that are sent. Raises InvalidArgument."""
     values = list(payloads)
     # Most columns have one type, and checking that in C is faster than a Python call for each value.
     if _BYTES.issuperset(map(type, values)):
@@ -66,7 +66,7 @@ def payload_column(payloads: Iterable[object]) -> list[bytes]:
 
 
 def key_column(keys: Iterable[str | bytes | None], payloads: Sequence[bytes]) -> list[bytes | None]:
-    """The keys of these payloads as they are sent. Raises InvalidArgument."""
+    """Converts the keys of these payloads to the bytes that are sent. Raises InvalidArgument."""
     values = list(keys)
     try:
         as_they_are = _BYTES_OR_NONE.issuperset(map(type, values))
@@ -85,7 +85,7 @@ def _encoded_keys(keys: Iterable[str | bytes | None]) -> list[bytes | None]:
 
 
 def check_sizes(payloads: Sequence[bytes], keys: Sequence[bytes | None] | None) -> None:
-    """Raises MessageTooLarge."""
+    """Raises MessageTooLarge if any payload and its key together exceed MESSAGE_BYTES_MAX."""
     longest = max(map(len, payloads), default=0)
     longest_key = max(map(len, filter(None, keys)), default=0) if keys is not None else 0
     if longest + longest_key <= MESSAGE_BYTES_MAX:
