@@ -1,18 +1,21 @@
-"""The keys of the metadata store: every one is built and parsed here. Pure.
+"""Builds and parses every key of the metadata store.
 
-All keys begin with `/magnetar/<cluster>/`. Numbers are 16 lower-case hexadecimal digits, so that the order of keys is
-the order of numbers. A part of a key is never empty and never contains a `/`, so that no name can form another key.
+Pure: this module does no I/O.
+
+All keys begin with `/magnetar/<cluster>/`. Numbers are written as 16 lower-case hexadecimal digits, so that keys sort
+in numeric order. A part of a key is never empty and never contains a `/`, so that no name can form a different key.
+In the table, CAS stands for compare-and-set, and the last column says when the key is deleted.
 
 key                                 record                      written by                          dies
 instance                            instance id, text           first server of the cluster, CAS    never
-restored                            Restored                    a restore, before all others        ended by an operator
+restored                            Restored                    a restore, before all others        by an operator
 level                               cluster's level, decimal    first server; any broker, CAS       never
 ids/<counter>                       next number, decimal text   a server that needs numbers, CAS    never
 topics/<t>/<n>/<topic>              TopicRecord                 a broker that changes it, CAS       deletion's last step
 subscriptions/<t>/<n>/<topic>/<s>   SubscriptionRecord          any broker, CAS                     with it or its topic
 producers/<t>/<n>/<topic>/<p>       ProducerRecord              the broker that registers it, CAS   with its topic
 access/mode                         AccessSettings              any broker, for an operator         never
-access/tokens/<id>                  Token                       any broker, for an operator         revoked, long over
+access/tokens/<id>                  Token                       any broker, for an operator         revoked/long expired
 access/grants/<p>/<t>/<n>/<t>/<s>   Grant to a principal        any broker, CAS                     revoked
 policies/<t>/<n>                    Policy                      any broker, for an operator, CAS    when it is empty
 policies/cluster                    Policy                      any broker, for an operator, CAS    when it is empty
@@ -21,7 +24,7 @@ shards/<shard>/record               ShardRecord                 its owner; a cla
 shards/<shard>/ledgers/<ledger>     LedgerRecord, not CLOSED    the shard's owner; a claimer        closed: to ledgers/
 pages/<shard>/<page>                older segments              the shard's owner                   trimmed
 ledgers/<ledger>                    LedgerRecord, CLOSED        the shard's owner; repair, CAS      when unlinked
-index/<bookie>/<ledger>             empty: it has a role there  with each change of the ledger      with the role
+index/<bookie>/<ledger>             empty: bookie has a role    with each change of the ledger      with the role
 brokers/<broker>                    BrokerRegistration, leased  the broker                          with its session
 bookies/<bookie>                    BookieRegistration, leased  the bookie                          with its session
 cookies/<bookie>                    Cookie                      the bookie, at its first start      decommissioned
@@ -38,9 +41,9 @@ moves/<operation>/<page>            its moves                   any broker; its 
 schemas/id/<schema>                 Schema                      any broker, with its hash           never
 schemas/hash/<sha-256>              its id, decimal text        any broker, with the counter, CAS   never
 schemas/next                        next id, decimal text       any broker, CAS                     never
-schemas/settings                    SubjectSettings, of all     any broker                          unset
+schemas/settings                    SubjectSettings, global     any broker                          unset
 schemas/settings/<subject>          SubjectSettings             any broker                          unset
-topic-schemas/<subject>/<version>   SubjectVersion              any broker, with its schema, CAS    deleted for good
+topic-schemas/<subject>/<version>   SubjectVersion              any broker, with its schema, CAS    hard-deleted
 """
 
 from __future__ import annotations
