@@ -114,8 +114,11 @@ class ExpectedShards:
         return ready
 
     def _answered(self, shard_id: int, source: Owner, epoch: int) -> pb.ReceiveShardResponse | None:
-        """The answer to an earlier request for this hand-off. It came too late: the source asks again, and meanwhile
-        says that the hand-off is under way."""
+        """Returns the response to an earlier request for the same hand-off, if it is still valid.
+
+        If that response arrived too late, the source sends the request again, and meanwhile reports that the hand-off
+        is in progress.
+        """
         incoming = self._incoming.get(shard_id)
         if incoming is None or (incoming.source, incoming.epoch) != (source, epoch):
             return None
@@ -130,7 +133,7 @@ class ExpectedShards:
             raise unavailable("this broker expects too many shards: try again", retry_after_ms=RETRY_AFTER_MS)
 
     async def take_shard(self, data: bytes, _context: Context) -> bytes:
-        """The source's report. Answered when the shard is served here."""
+        """Handles the source's report. If the shard was handed off, responds once this broker serves it."""
         request = parse(pb.TakeShardRequest, data)
         if not request.shard_id:
             raise invalid_argument("the request must name the shard: set shard_id")
@@ -159,7 +162,10 @@ class ExpectedShards:
                 incoming.changed.set()
 
     async def _arrival(self, incoming: Incoming) -> tuple[ShardMetadata, Arrival | None]:
-        """The shard, once this broker owns it; without an Arrival it was claimed. Raises as `Ownership.claim`."""
+        """Waits until this broker owns the shard, and returns its metadata.
+
+        The Arrival is None if the shard was claimed rather than handed off. Raises the errors of `Ownership.claim`.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + EXPECT_S
         expectation = incoming.expectation
@@ -186,7 +192,7 @@ class ExpectedShards:
         return await self._ownership.claim(incoming.shard_id), None
 
     async def ask_source(self, address: str, shard_id: int) -> SourceResponse:
-        """Whether the broker there still hands the shard off to this one."""
+        """Asks the broker at `address` whether it is still handing off the shard to this broker."""
         request = pb.AskHandOffRequest(shard_id=shard_id, to_broker_id=self._broker_id)
         try:
             response = await self._peers.call(
