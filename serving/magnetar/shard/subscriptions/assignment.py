@@ -1,14 +1,17 @@
-"""Which consumer of a stream gets which shard, and when a shard moves. Pure.
+"""Assigns the shards of a stream subscription to its consumers, and decides when a shard moves.
 
-The owner of each shard decides about its shard alone. All owners see the same open shards and, after a moment, the same
-consumers: so together they give each consumer its share, without asking each other. While they see different consumers,
-shares are uneven for a moment; a shard still has one active consumer, because only its owner decides.
+The owner of each shard decides for that shard alone. All owners see the same open shards and, after a short delay, the
+same consumers, so together they produce a balanced assignment without coordinating. While owners see different
+consumers, the assignment is briefly uneven. A shard still has only one active consumer, because only its owner decides.
 
-A shard that no consumer has goes to the chosen one at once. One that another consumer has is moved only
+A shard without an active consumer goes to the chosen consumer immediately. A shard that another consumer holds is moved
+only after the set of consumers has been stable:
 
-1. when the consumers have been the same for SETTLED_S: those that start one after the other share the work at once;
-2. for BUSY_SETTLED_S, if it was moved MOVES_MAX times within BUSY_S: consumers that come and go all the time would keep
-   the others from their work.
+1. Normally for SETTLED_S, so that consumers that start one after another are assigned their shards in one step.
+2. For BUSY_SETTLED_S if the shard was moved MOVES_MAX times within BUSY_S. Otherwise, consumers that constantly join
+   and leave would keep the other consumers from working.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -28,19 +31,22 @@ _PRIME = (1 << 61) - 1
 
 
 def assigned(shards: Sequence[int], consumers: Collection[str]) -> Mapping[int, str]:
-    """The consumer of each shard; of two consumers, neither has more than one shard more than the other.
+    """Returns the consumer of each shard. The shard counts of any two consumers differ by at most one.
 
-    `shards`: all open ones, in the order of their slots. With few changes of shards and consumers, few shards move.
+    A small change in the shards or consumers moves only a few shards.
+
+    Args:
+        shards: All open shards, in slot order.
     """
     return _assigned(tuple(shards), tuple(sorted(set(consumers))))
 
 
-@lru_cache(maxsize=64)  # Each shard of a topic asks for the same.
+@lru_cache(maxsize=64)  # Every shard of a topic requests the same assignment.
 def _assigned(shards: tuple[int, ...], consumers: tuple[str, ...]) -> Mapping[int, str]:
     if not consumers:
         return {}
     hashes = {name: _hash(name.encode()) for name in consumers}
-    # Without this, thousands of consumers on standby would each be compared for each shard.
+    # Limits the candidates. Otherwise thousands of standby consumers would be compared for every shard.
     free = nlargest(len(shards), consumers, key=hashes.__getitem__)
     least, more = divmod(len(shards), len(free)) if free else (0, 0)
     counts = dict.fromkeys(free, 0)
@@ -52,25 +58,25 @@ def _assigned(shards: tuple[int, ...], consumers: tuple[str, ...]) -> Mapping[in
         counts[name] += 1
         if counts[name] > least:
             more -= 1
-        # As long as some consumers may have one shard more, those with `least` take part.
+        # While some consumers may still get one extra shard, consumers with `least` shards remain candidates.
         free = [one for one in free if counts[one] < least + (more > 0)]
     return chosen
 
 
 def _hash(data: bytes) -> int:
-    """From 1 to the prime: the product of two orders the consumers of each shard in another way."""
+    """Returns a nonzero hash below the prime. Multiplying two hashes ranks the consumers differently for each shard."""
     return 1 + int.from_bytes(blake2b(data, digest_size=8).digest(), "big") % (_PRIME - 1)
 
 
 class Settling:
-    """When the consumers of a shard have been the same for long enough to move it. Times are those of one clock."""
+    """Tracks when a shard's consumers have been stable long enough to move the shard. All times use the same clock."""
 
     def __init__(self) -> None:
         self._changed_at = 0.0
         self._moved_at: deque[float] = deque(maxlen=MOVES_MAX)
 
     def changed(self, now_s: float) -> None:
-        """Consumers or shards have come or gone."""
+        """Records that consumers or shards were added or removed."""
         self._changed_at = now_s
 
     def moved(self, now_s: float) -> None:
@@ -78,6 +84,6 @@ class Settling:
 
     @property
     def settled_at(self) -> float:
-        """Unless there is another change."""
+        """The time at which the shard may move, unless there is another change before then."""
         is_busy = len(self._moved_at) == MOVES_MAX and self._changed_at - self._moved_at[0] < BUSY_S
         return self._changed_at + (BUSY_SETTLED_S if is_busy else SETTLED_S)

@@ -1,13 +1,13 @@
-"""Moves the shard of a stream subscription to the consumer that `assignment.py` chooses.
+"""Moves a shard of a stream subscription to the consumer that `assignment.py` chooses.
 
-1. The owner asks the active consumer to release the shard, and sends it nothing more.
-2. The consumer finishes what its user has, closes its handle, and opens it again to stand by.
-3. When the handle is closed, the chosen consumer is active. It gets what is not acknowledged.
-4. Without an answer for RELEASE_S the owner makes another consumer active all the same.
+1. The shard's owner asks the active consumer to release the shard, and stops sending it messages.
+2. The consumer lets its application finish the messages it holds, closes its handle, and reopens it as a standby.
+3. Once the handle is closed, the chosen consumer becomes active and receives the unacknowledged messages.
+4. If the active consumer does not respond within RELEASE_S, the owner makes another consumer active anyway.
 
-These stay where they are, because another rule comes first: shards that were sealed, and those that wait for their
-ancestors (`lineage.py`). So do shards of consumers that do not know how to release one, or deliver nothing more because
-they will soon be closed.
+Sealed shards and shards that are waiting for their ancestors (see `lineage.py`) are not moved, because another rule
+takes precedence. A shard also stays with a consumer that does not support releasing it, or that has stopped delivery
+because it is about to close.
 """
 
 from __future__ import annotations
@@ -28,35 +28,40 @@ from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.subscriptions.assignment import Settling, assigned
 
 FINISH_MS = 10_000
-"""In which a consumer has to finish what its user has of a shard that it releases."""
+"""The time that a consumer has to finish its application's messages from a shard that it is releasing."""
 
 RELEASE_S = 15.0
 RETRY_S = 1.0
-"""Pause after the metadata store did not answer."""
+"""Delay before retrying when the metadata store does not respond."""
 
 log = structlog.get_logger("magnetar.assignment")
 
 
 class SharingPort(Protocol):
-    """What this needs of a consumer."""
+    """The part of a consumer that shard assignment uses."""
 
     @property
     def name(self) -> str:
-        """A newer consumer with the same name replaces this one. Empty = no name."""
+        """The consumer's name, or "" if it has none. A newer consumer with the same name replaces this one."""
 
     @property
     def can_release(self) -> bool:
-        """Its client knows how to release a shard of a stream."""
+        """Whether the consumer's client supports releasing a shard of a stream subscription."""
 
     def release(self, within_ms: int) -> None:
-        """Another consumer should have the shard: finish what the user has in this time, and detach."""
+        """Asks the consumer to finish its application's messages within this time and then give up the shard."""
 
     def drop_deliveries(self) -> tuple[int, int]:
-        """Drop deliveries that were not sent yet; returns their messages and bytes of batches."""
+        """Drops the deliveries that have not been sent yet. Returns their message count and batch bytes."""
 
 
 class AssignmentTask:
-    """Owns the dispatcher. `ports` has the attached consumers; `wake` is called when another one is active."""
+    """Owns the dispatcher of a stream subscription on one shard and chooses its active consumer.
+
+    Args:
+        ports: The attached consumers.
+        wake: Called when a different consumer becomes active.
+    """
 
     def __init__(
         self, shard_log: ManagedLog, cursor: CursorView, ports: Mapping[int, SharingPort], wake: Callable[[], None]
@@ -70,13 +75,13 @@ class AssignmentTask:
         self._loop = asyncio.get_running_loop()
         self._settling = Settling()
         self._successor = ""
-        """The consumer that gets the shard when the active one has released it, or its ancestors are drained."""
+        """The consumer that gets the shard once the active one releases it or the ancestors are fully consumed."""
         self._release_ends_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._reading: asyncio.Task[None] | None = None
 
     def start(self, topics: TopicCatalog, on_move: Callable[[], None]) -> None:
-        """From now on the shard may move. `on_move` is called for each move."""
+        """Allows the shard to move from now on. `on_move` is called for each move."""
         self._topics = topics
         self._on_move = on_move
 
@@ -86,15 +91,16 @@ class AssignmentTask:
             self._reading.cancel()
 
     def came_back(self, name: str) -> None:
-        """This consumer was the active one when it lost the shard, and its user may still have messages.
+        """Records that this consumer was active when it lost the shard, so its application may still hold messages.
 
-        A new owner has no active consumer until it has read that the ancestors are drained. Then this one goes on.
+        A new owner has no active consumer until it has read that the ancestors are fully consumed. This consumer then
+        continues as the active one.
         """
         if self.core.active is None:
             self._successor = name
 
     def changed(self) -> None:
-        """Consumers or shards have come or gone, or the shard waits for its ancestors no longer."""
+        """Reacts to added or removed consumers or shards, or to the shard no longer waiting for its ancestors."""
         self._settling.changed(self._loop.time())
         if self.core.is_released:
             self._set_timer(self._release_ends_s)
@@ -107,7 +113,7 @@ class AssignmentTask:
         self._timer = None if at_s is None or self._topics is None else self._loop.call_at(at_s, self._look)
 
     def _look(self) -> None:
-        """The consumers have settled, or the time for a release is over."""
+        """Runs when the consumers have settled or the time allowed for a release has expired."""
         if self.core.is_released:
             self.core.replace()
             self._wake()
@@ -131,7 +137,7 @@ class AssignmentTask:
         return None if self._topics is None else self._topics.known_layout(self._log.record.topic)
 
     def _move(self, layout: TopicRecord) -> None:
-        """Ask the active consumer to release the shard, if another one should have it."""
+        """Asks the active consumer to release the shard if it is assigned to a different consumer."""
         active = self.core.active
         if active is None or not self._is_spread or self.core.consumers[active].credits.is_stopped:
             return
@@ -161,7 +167,7 @@ class AssignmentTask:
         return assigned(open_shards(layout), names).get(self._log.shard_id, "")
 
     def _choose(self, able: Sequence[int]) -> int:
-        """The successor of an active consumer that is gone, or has released the shard."""
+        """Chooses the successor of an active consumer that has left or has released the shard."""
         able = self._ready(able) or able
         successor, self._successor = self._successor, ""
         named = {self._ports[consumer].name: consumer for consumer in able}

@@ -1,7 +1,8 @@
-"""The quota of a shard: how much its slowest subscription may leave unacknowledged.
+"""The backlog quota of a shard: how many bytes its slowest subscription may leave unacknowledged.
 
-When it is reached, the policy decides: producers are refused until a tenth is free, or subscriptions lose their oldest
-messages. It is checked every few seconds, so a shard may hold more for a moment.
+When the quota is reached, the policy decides what happens: either producers are rejected until a tenth of the quota is
+free, or subscriptions lose their oldest messages. The quota is checked every few seconds, so a shard may briefly exceed
+it.
 """
 
 from __future__ import annotations
@@ -17,11 +18,12 @@ RETRY_AFTER_MS = 1_000
 
 
 class Quota:
-    """The quota of one shard.
+    """The backlog quota of one shard.
 
-    slowest      the subscription that is furthest behind; "" = there is none
-    held_bytes   about how much it has not acknowledged
-    is_reached   producers have to wait: see `refusal`
+    Attributes:
+        slowest: The subscription that is furthest behind, or "" if there is none.
+        held_bytes: The approximate number of bytes that the slowest subscription has not acknowledged.
+        is_reached: Whether producers have to wait. See `refusal`.
     """
 
     def __init__(self, shard_log: ManagedLog, expiry: Expiry) -> None:
@@ -32,7 +34,10 @@ class Quota:
         self.is_reached = False
 
     async def check(self) -> set[str]:
-        """Call it every few seconds. Returns the subscriptions that lost messages. Raises LogReleased."""
+        """Enforces the quota and returns the subscriptions that lost messages.
+
+        Should be called every few seconds. Raises LogReleased.
+        """
         rules, cursors = self._log.keeping, self._log.cursors
         if not rules.quota_bytes or not cursors:
             self.slowest, self.held_bytes, self.is_reached = "", 0, False
@@ -55,7 +60,7 @@ class Quota:
 
     @property
     def problem(self) -> str:
-        """Why producers have to wait, with the remedy; "" if they do not."""
+        """A message that says why producers have to wait and how to fix that, or "" if they need not wait."""
         if not self.is_reached:
             return ""
         topic = self._log.record.topic
@@ -66,5 +71,5 @@ class Quota:
         )
 
     def refusal(self) -> RpcError:
-        """What producers get."""
+        """Returns the error that producers receive while the quota is reached."""
         return RpcError(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, self.problem, retry_after_ms=RETRY_AFTER_MS)

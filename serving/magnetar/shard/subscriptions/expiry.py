@@ -1,12 +1,15 @@
-"""Which subscriptions are deleted because they had no consumer for so long. Pure.
+"""Decides which subscriptions are deleted because they have had no consumer for too long.
 
-1. While a topic's policy lets subscriptions expire, the owners of its shards note in the record of each that has a
-   consumer when it was used, about once a day.
-2. The owner of the topic's first open shard decides about the others. Time counts from the first note, which it writes:
-   a new policy deletes nothing at once.
-3. A note may be a day old. So a subscription is deleted up to a day later than the policy says, and never earlier.
-4. While the policy lets none expire, nothing is noted. A subscription that is used then loses its old note. Otherwise
-   it would seem to be unused once the policy changes back.
+1. While a topic's policy lets subscriptions expire, the owners of its shards write a last-used timestamp about once a
+   day into the record of each subscription that has a consumer.
+2. The owner of the topic's first open shard decides about the subscriptions without a consumer. Idle time counts from
+   the first timestamp, which that owner writes, so a new policy deletes nothing immediately.
+3. A timestamp may be up to a day old. A subscription is therefore deleted up to a day later than the policy specifies,
+   and never earlier.
+4. While the policy does not let subscriptions expire, no timestamps are written. A subscription that is used during
+   that time has its old timestamp cleared. Otherwise it would appear unused if expiry were turned on again.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,16 +19,18 @@ from dataclasses import replace
 from magnetar.metadata.model.records import ShardState, SubscriptionRecord, TopicRecord
 
 NOTE_AGE_US = 24 * 3600 * 1_000_000
-"""How old a note about a subscription may be that was used until now."""
+"""Maximum age of the last-used timestamp of a subscription that is still in use."""
 
 NOTED_US = NOTE_AGE_US - 3600 * 1_000_000
-"""The least time between two notes. The next look, an hour later, is still in time."""
+"""Minimum time between two timestamp updates. The next check, an hour later, is still within NOTE_AGE_US."""
 
 
 def evaluated(record: SubscriptionRecord, expire_us: int, now_us: int, *, is_used: bool) -> SubscriptionRecord | None:
-    """The record as it should be; None: the subscription is deleted.
+    """Returns the record as it should be stored, or None if the subscription should be deleted.
 
-    `expire_us`: 0 = never. `is_used`: it has a consumer, or had one a moment ago.
+    Args:
+        expire_us: The idle time after which a subscription expires, or 0 for never.
+        is_used: Whether the subscription has a consumer or had one very recently.
     """
     if expire_us == 0:
         return replace(record, used_us=0) if is_used else record
@@ -36,6 +41,6 @@ def evaluated(record: SubscriptionRecord, expire_us: int, now_us: int, *, is_use
 
 
 def first_open(topic: TopicRecord) -> int:
-    """The shard whose owner decides; 0 = there is none."""
+    """Returns the ID of the first open shard, whose owner decides about expiry, or 0 if there is none."""
     is_open = [shard for shard in topic.shards if shard.state is ShardState.OPEN]
     return min(is_open, key=lambda shard: shard.first_slot).shard_id if is_open else 0

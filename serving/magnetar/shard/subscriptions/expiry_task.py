@@ -1,4 +1,4 @@
-"""Notes which subscriptions are used, and deletes those that were not for too long. `expiry.py` decides."""
+"""Records when subscriptions are used, and deletes subscriptions that stay unused. The rules are in `expiry.py`."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from magnetar.node.rpc import RpcError
 from magnetar.shard.subscriptions.expiry import evaluated, first_open
 
 LOOK_S = 3600.0
-"""Between two looks at the records of a topic."""
+"""Interval between two checks of a topic's subscription records."""
 
 log = structlog.get_logger("magnetar.unused")
 
 
 class UnusedSubscriptions:
-    """The unused subscriptions of one shard. `used`: those that got a consumer since the last look."""
+    """Tracks subscription use on one shard. `used` has the subscriptions that got a consumer since the last check."""
 
     def __init__(self, topic: str, shard_id: int, topics: TopicCatalog) -> None:
         self._topic = topic
@@ -28,26 +28,29 @@ class UnusedSubscriptions:
         self._topics = topics
         self._look_at = 0.0
         self._seen: set[str] = set()
-        """Used ones that the last looks have noted."""
+        """Subscriptions whose use has been recorded by recent checks."""
         self._noted: set[str] = set()
-        """Subscriptions whose records have a note."""
+        """Subscriptions whose records have a last-used timestamp."""
         self.used: set[str] = set()
 
     @property
     def has_notes(self) -> bool:
-        """A subscription may have to lose its note."""
+        """Whether any subscription has a last-used timestamp that may need to be cleared."""
         return bool(self._noted)
 
     def record_changed(self, record: SubscriptionRecord) -> None:
         (self._noted.add if record.used_us else self._noted.discard)(record.name)
 
     def forget(self, name: str) -> None:
-        """The subscription is deleted."""
+        """Forgets a deleted subscription."""
         for names in (self.used, self._seen, self._noted):
             names.discard(name)
 
     async def look(self, with_consumers: Iterable[str], expire_us: int, now_us: int) -> None:
-        """Call it every few seconds. It reads the records only if there may be something to note or delete."""
+        """Updates last-used timestamps and deletes expired subscriptions. Should be called every few seconds.
+
+        The records are read only if there may be something to update or delete.
+        """
         used, self.used = {*self.used, *with_consumers}, set()
         loop_time = asyncio.get_running_loop().time()
         is_due = loop_time >= self._look_at

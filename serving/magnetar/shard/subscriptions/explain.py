@@ -1,10 +1,12 @@
-"""Why messages of a subscription are not delivered: causes in words, most likely first, each with a remedy. Pure.
+"""Explains why a subscription's messages are not being delivered: causes, most likely first, each with a remedy.
 
-1. The owner of a shard reports *obstacles*: a reason, the consumer that it concerns, and facts. Those of single
-   consumers count only if no other consumer could get the messages (`blocking`).
-2. Any broker unites the obstacles of all shards (`explain`), so that a cause is listed once, with its sum of messages.
-   A stream consumer is on standby if it is active in no shard.
-3. What is acknowledged is a cause, too: of a consumer that gets nothing.
+1. The owner of a shard reports *blockers*, each with a reason, the affected consumer and details. A blocker that
+   affects a single consumer counts only if no other consumer could receive the messages (see `blocking`).
+2. Any broker can combine the blockers of all shards (see `explain`), so that each cause is listed once with its total
+   number of messages. A stream consumer is on standby if it is not active on any shard.
+3. Having everything acknowledged also counts as a cause, because it explains why a consumer receives nothing.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,20 +18,21 @@ from datetime import UTC, datetime
 from magnetar.shard.dispatch.dispatcher import Waiting, WaitReason
 
 CONSUMERS_NAMED_MAX = 5
-"""Consumers of one cause that are named."""
+"""Maximum number of consumers named for one cause."""
 
 _DEFAULT_NAMESPACE = "public/default/"
 
 
 @dataclass(frozen=True, slots=True)
 class Blocker:
-    """What holds back messages in one shard.
+    """A condition that holds back messages in one shard.
 
-    reason      a value of WaitReason, or one of a newer broker
-    messages    that it concerns
-    until_us    when it ends by itself; 0 = not known
-    last_us     if all is acknowledged: when the last message was published; 0 = none is stored
-    detail      what only the owner of the shard knows, in words
+    Attributes:
+        reason: A value of WaitReason, or a reason that only a newer broker knows.
+        messages: The number of affected messages.
+        until_us: When the condition clears by itself, or 0 if that is unknown.
+        last_us: If everything is acknowledged, the publish time of the last message, or 0 if no message is stored.
+        detail: Text with information that only the shard's owner has.
     """
 
     reason: str
@@ -43,7 +46,7 @@ class Blocker:
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """One cause. shard_id 0, an empty consumer: it concerns several, or none in particular."""
+    """One cause. `shard_id` is 0, or `consumer` is empty, if the cause affects several or none in particular."""
 
     code: str
     text: str
@@ -156,16 +159,16 @@ _WORDS = {
     ),
     WaitReason.ALL_ACKNOWLEDGED: ("all messages are acknowledged{last}", ""),
 }
-"""Sentence and remedy of each reason, in the order in which causes are listed."""
+"""The description and remedy for each reason, in the order in which causes are listed."""
 
 _ORDER = {reason.value: place for place, reason in enumerate(_WORDS)}
 
 
 def blocking(waiting: Iterable[Waiting], consumers: Collection[int], *, keeps_order: bool) -> list[Waiting]:
-    """Those of the dispatcher's reasons that hold messages back.
+    """Filters the dispatcher's wait reasons down to the ones that actually hold back messages.
 
-    In a queue, the reason of one consumer holds back nothing while another one has none. With key order it does:
-    messages of its keys cannot go elsewhere.
+    In a queue, a reason that affects one consumer holds back nothing as long as another consumer is unaffected. With
+    key ordering it does, because the messages for that consumer's keys cannot go to another consumer.
     """
     reasons = list(waiting)
     concerned = {one.consumer for one in reasons if one.reason in _OF_SINGLE_CONSUMERS}
@@ -175,14 +178,19 @@ def blocking(waiting: Iterable[Waiting], consumers: Collection[int], *, keeps_or
 
 
 def is_stuck(blocking: Iterable[Waiting]) -> bool:
-    """Whether none of these is a reason to deliver nothing, although there is something. Delays concern only some
-    messages, and those on standby are not needed."""
+    """Returns whether none of these reasons explains why nothing is delivered although messages are available.
+
+    Delays affect only some messages, and standby consumers are not needed for delivery.
+    """
     return all(one.reason in (WaitReason.DELAYED, WaitReason.STANDBY) for one in blocking)
 
 
 def limited(obstacles: Iterable[Blocker]) -> list[Blocker]:
-    """At most CONSUMERS_NAMED_MAX + 1 of each reason, with the most messages first. The last one has the sum of the
-    others: a shard can have 10,000 consumers."""
+    """Returns at most CONSUMERS_NAMED_MAX + 1 blockers per reason, ordered by descending message count.
+
+    The last blocker of a reason carries the total of all remaining ones. The limit is needed because a shard can have
+    10,000 consumers.
+    """
     by_reason: dict[str, list[Blocker]] = {}
     for obstacle in obstacles:
         by_reason.setdefault(obstacle.reason, []).append(obstacle)
@@ -197,7 +205,11 @@ def limited(obstacles: Iterable[Blocker]) -> list[Blocker]:
 
 
 def explain(topic: str, subscription: str, obstacles: Sequence[Blocker], begun_us: int = 0) -> list[Explanation]:
-    """The causes, most likely first. `begun_us`: when the subscription began, if that was at the end of the topic."""
+    """Returns the causes, most likely first.
+
+    Args:
+        begun_us: When the subscription started, if it started at the end of the topic.
+    """
     idle = [one for one in obstacles if one.reason == WaitReason.ALL_ACKNOWLEDGED.value]
     busy = [one for one in obstacles if one.reason != WaitReason.ALL_ACKNOWLEDGED.value]
     if idle and all(one.reason in (WaitReason.STANDBY.value, WaitReason.EXPIRED.value) for one in busy):
@@ -210,7 +222,7 @@ def explain(topic: str, subscription: str, obstacles: Sequence[Blocker], begun_u
 
 
 def _idle(idle: Sequence[Blocker], begun_us: int) -> Blocker:
-    """Nothing is left for the subscription in any shard."""
+    """Returns the blocker for a subscription that has nothing left to consume in any shard."""
     last_us = max(one.last_us for one in idle)
     if last_us <= begun_us:
         return Blocker(WaitReason.NOTHING_PUBLISHED.value, 0, messages=sum(one.messages for one in idle))
@@ -218,7 +230,11 @@ def _idle(idle: Sequence[Blocker], begun_us: int) -> Blocker:
 
 
 def on_standby(shards_of: Iterable[tuple[str, bool]]) -> list[Blocker]:
-    """`shards_of`: each consumer of a stream in each shard, and whether it is active there."""
+    """Returns a blocker for each stream consumer that is not active on any shard.
+
+    Args:
+        shards_of: One pair per consumer and shard: the consumer's name and whether it is active on that shard.
+    """
     active: dict[str, bool] = {}
     for consumer, is_active in shards_of:
         active[consumer] = active.get(consumer, False) or is_active
@@ -226,12 +242,12 @@ def on_standby(shards_of: Iterable[tuple[str, bool]]) -> list[Blocker]:
 
 
 def sentence(obstacle: Blocker) -> str:
-    """One obstacle in words."""
+    """Describes one blocker in words."""
     return _cause("", "", [obstacle]).text
 
 
 def _cause(topic: str, subscription: str, same: Sequence[Blocker]) -> Explanation:
-    """Obstacles with one reason."""
+    """Combines blockers that have the same reason into one explanation."""
     shards = sorted({one.shard_id for one in same if one.shard_id})
     consumers = list(dict.fromkeys(one.consumer for one in same))
     messages = sum(one.messages for one in same)

@@ -1,7 +1,7 @@
-"""The time in which the consumers of a shard's former owner may reconnect.
+"""The grace period in which the consumers of a shard's former owner may reconnect.
 
-Until then a queue delivers nothing: the messages that they hold must not go to others. And the shard of a stream stays
-with the consumer that was active.
+During this period a queue delivers nothing, because the messages that those consumers hold must not go to other
+consumers. For a stream, the shard is reserved for the consumer that was active.
 """
 
 from __future__ import annotations
@@ -12,10 +12,11 @@ from contextlib import suppress
 
 
 class GracePeriod:
-    """It ends earlier when all consumers that the former owner had are attached.
+    """The grace period of one subscription. It ends early once all of the former owner's consumers have attached.
 
-    ends_at    in the loop's time
-    on_change  called when it has begun or ended
+    Args:
+        ends_at: The event loop time at which the period ends.
+        on_change: Called when the period begins or ends.
     """
 
     def __init__(self, ends_at: float, on_change: Callable[[], None]) -> None:
@@ -30,9 +31,9 @@ class GracePeriod:
         return self._timer is not None
 
     def expect(self, names: Iterable[str], until: float) -> None:
-        """These consumers are not back yet, and have until this time of the loop.
+        """Sets the consumers that have not reconnected yet, and their deadline in event loop time.
 
-        One without a name cannot be recognised when it reconnects: then only the time counts.
+        A consumer without a name cannot be recognised when it reconnects, so in that case only the deadline applies.
         """
         self._expected = dict.fromkeys(names)
         self._ends_at = until
@@ -40,7 +41,7 @@ class GracePeriod:
             self.end()
 
     def begin(self) -> None:
-        """The first consumer of a queue is attached."""
+        """Starts the period when the first consumer of a queue attaches."""
         loop = asyncio.get_running_loop()
         if self._timer is None and loop.time() < self._ends_at:
             self._timer = loop.call_at(self._ends_at, self.end)
@@ -53,7 +54,7 @@ class GracePeriod:
         self._on_change()
 
     def arrived(self, name: str) -> None:
-        """This consumer is attached."""
+        """Records that this consumer has attached."""
         self._arrived.set()
         if name and name in self._expected:
             del self._expected[name]
@@ -61,10 +62,12 @@ class GracePeriod:
                 self.end()
 
     async def until_turn(self, consumer: str, is_vacant: Callable[[], bool], *, stands_by: bool) -> None:
-        """Waits until this consumer of a stream may attach: after the one that was active at the former owner.
+        """Waits until this stream consumer may attach, which is after the consumer that was active on the former owner.
 
-        `stands_by`: it was another one. After a crash of the former owner, nothing else is known of it. `is_vacant`: no
-        consumer is attached.
+        Args:
+            is_vacant: Returns whether no consumer is attached.
+            stands_by: Whether a different consumer was the active one. If the former owner crashed, this is all that is
+                known about the active consumer.
         """
         active = next(iter(self._expected), None)
 

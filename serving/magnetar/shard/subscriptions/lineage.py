@@ -1,20 +1,24 @@
-"""When a shard that a cut created may deliver, and where a subscription begins in it. Pure.
+"""Decides when a shard created by a split or merge may deliver, and where a subscription starts in that shard.
 
-The messages of a key are in one shard after the other: in the ancestors, sealed by cuts, and then in the shard itself.
-To keep their order, a subscription gets nothing of the shard before it has drained all ancestors: acknowledged
-everything there, durably. The owner of a sealed shard writes how far a subscription is there: the record `Drained`.
-A key-ordered queue waits slot by slot, so that a message that fails holds back its own slot only.
+The messages of a key span a sequence of shards: first the ancestors, which were sealed by reshards, and then the shard
+itself. To preserve their order, a subscription receives nothing from the shard until it has fully consumed all
+ancestors, meaning that everything in them is durably acknowledged. The owner of a sealed shard stores each
+subscription's progress in a `Drained` record. A key-ordered queue waits per slot, so a failing message blocks only its
+own slot.
 
-1. All ancestors count, not only the parents: an empty shard between them says nothing about those above it. They count
-   as long as they are in the layout, which a shard leaves after its parents.
-2. A record counts only if its `seeks` is that of the cursor in the shard itself. Otherwise a seek that one of the two
-   has not applied yet would let newer messages pass older ones. Without a record everything is left.
-3. A subscription that began at LATEST when an ancestor was sealed already wants nothing of it, unless a record with
-   these `seeks` says otherwise. So it begins at the end there, whatever the clocks say.
-4. A record names the slots that are left only when all messages of its shard were looked at. Else it would release a
-   slot whose messages are still to come. Without such a record an ancestor holds back all of its slots.
+1. All ancestors count, not only the parents, because an empty intermediate shard says nothing about the shards before
+   it. Ancestors count for as long as they are in the layout, and a shard leaves the layout only after its parents.
+2. A record counts only if its `seeks` equals the `seeks` of the cursor in the shard itself. Otherwise, a seek that only
+   one of the two shards has applied would let newer messages overtake older ones. Without a record, the whole ancestor
+   counts as unconsumed.
+3. A subscription that started at LATEST after an ancestor was sealed needs nothing from that ancestor, unless a record
+   with the same `seeks` says otherwise. It therefore starts at the end of that ancestor, regardless of clocks.
+4. A record lists the remaining slots only after all messages in its shard have been examined. Otherwise it could
+   unblock a slot that still has messages to come. Without such a record, an ancestor blocks all of its slots.
 
-Sets of slots are integers, bit i for slot i.
+A set of slots is represented as an integer, with bit i for slot i.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -46,9 +50,9 @@ class SlotRange(Protocol):
 
 
 class Members(NamedTuple):
-    """The shards of a layout by id, and the layout epoch of the cut that sealed each.
+    """The shards of a layout by ID, and the layout epoch in which each sealed shard was sealed.
 
-    The children of a sealed shard are in the layout as long as it is.
+    As long as a sealed shard is in the layout, so are its children.
     """
 
     shards: dict[int, LayoutShard]
@@ -56,7 +60,7 @@ class Members(NamedTuple):
 
 
 class _Same:
-    """Two are equal if their layout is the same object: to compare hundreds of shards would take longer."""
+    """A cache key that compares layouts by identity, because comparing hundreds of shards would be slower."""
 
     __slots__ = ("layout",)
 
@@ -70,7 +74,7 @@ class _Same:
         return isinstance(other, _Same) and other.layout is self.layout
 
 
-@lru_cache(maxsize=16)  # A broker has hundreds of shards that look at a new layout one after the other.
+@lru_cache(maxsize=16)  # Hundreds of shards on a broker examine the same new layout in succession.
 def _members(same: _Same) -> Members:
     layout = same.layout
     return Members(
@@ -80,7 +84,7 @@ def _members(same: _Same) -> Members:
 
 
 def members(layout: TopicRecord) -> Members:
-    """Do not change them."""
+    """Returns the shards of the layout. The result is cached and must not be modified."""
     return _members(_Same(layout))
 
 
@@ -99,7 +103,7 @@ def ancestors(layout: TopicRecord, shard_id: int) -> tuple[LayoutShard, ...]:
 
 
 def is_older(layout: TopicRecord, shard_id: int, than: int) -> bool:
-    """Whether an earlier cut created the first shard. Only then can it be an ancestor of the other one."""
+    """Returns whether `shard_id` was created by an earlier reshard than `than`, as any ancestor must have been."""
     shards = members(layout).shards
     return shard_id in shards and shards[shard_id].born_epoch < shards[than].born_epoch
 
@@ -111,9 +115,12 @@ def undrained(
     seeks: int,
     drained: Mapping[int, Drained],
 ) -> dict[int, int]:
-    """The ancestors that hold the shard back, by id, and which slots each of them does. The shard is in the layout.
+    """Returns the ancestors that block the shard, as a mapping from ancestor ID to the slots that it blocks.
 
-    `seeks`: of its cursor; `drained`: the records by shard.
+    Args:
+        shard_id: The shard, which must be in the layout.
+        seeks: The seek count of the shard's cursor.
+        drained: The subscription's records, by shard.
     """
     sealed_in, wanted = members(layout).sealed_in, wanted_slots(layout, shard_id, subscription)
     found = {}
@@ -126,7 +133,7 @@ def undrained(
 
 
 def wanted_slots(layout: TopicRecord, shard_id: int, subscription: SubscriptionRecord) -> int:
-    """Those whose messages in ancestors count. A stream waits for all of an ancestor."""
+    """Returns the slots whose messages in ancestors must be consumed first. A stream waits for all slots."""
     is_queue = subscription.type is SubscriptionType.QUEUE
     return slots_of(members(layout).shards[shard_id]) if is_queue else ALL_SLOTS
 
@@ -145,13 +152,19 @@ def slots_left(drained: Drained) -> int:
 
 
 def is_born_later(shard: LayoutShard, subscription: SubscriptionRecord) -> bool:
-    """Whether a cut created the shard after the subscription began. Then it begins at the shard's start, wherever it
-    began in others: the messages before that point are in the shard's ancestors."""
+    """Returns whether a reshard created the shard after the subscription started.
+
+    If so, the subscription starts at the beginning of this shard regardless of its start position, because all messages
+    before that position are in the shard's ancestors.
+    """
     return shard.born_epoch > subscription.layout_epoch
 
 
 def was_sealed_before(layout: TopicRecord, shard_id: int, subscription: SubscriptionRecord) -> bool:
-    """Whether a cut had sealed the shard when the subscription began. `layout`: not older than the subscription."""
+    """Returns whether the shard was already sealed when the subscription started.
+
+    `layout` must not be older than the subscription.
+    """
     sealed_in = members(layout).sealed_in.get(shard_id)
     return sealed_in is not None and sealed_in <= subscription.layout_epoch
 

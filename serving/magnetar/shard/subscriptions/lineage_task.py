@@ -1,16 +1,17 @@
-"""Follows the ancestors of a shard for one of its subscriptions; `lineage.py` decides which of them hold it back.
+"""Tracks a subscription's progress in the ancestors of a shard. `lineage.py` decides which ancestors block the shard.
 
-It runs while consumers are attached:
+The task runs while consumers are attached:
 
-1. It reads the ancestors' records, and then hears of their changes, also while no consumer is attached. Otherwise the
-   next one would get messages before older ones to which the subscription was moved back meanwhile.
-2. While the shard holds messages back, it asks the ancestors' owners to look, at once and every ASK_S. That opens idle
-   shards, too. So a change that was missed delays the messages, and never holds them back for good.
-3. It does not repeat a read or a question that another shard of this broker has made in the last half of ASK_S. A
-   subscription that is far behind has hundreds of shards that wait for the same ancestors.
-4. If a record leaves only some slots, it reads that record itself before it trusts it, although other shards know it:
-   the watch may not have reported a seek yet.
-5. What is not known holds back: the order of keys does not depend on the metadata store's answers.
+1. It reads the ancestors' records and then receives their changes, even while no consumer is attached. Otherwise, if
+   the subscription were rewound in the meantime, the next consumer would receive newer messages before older ones.
+2. While the shard is holding back messages, the task asks the ancestors' owners to check their progress, immediately
+   and then every ASK_S. This also opens idle shards. A missed change therefore delays messages but never blocks them
+   permanently.
+3. It does not repeat a read or query that another shard on this broker made within the last half of ASK_S. A
+   subscription that is far behind has hundreds of shards waiting for the same ancestors.
+4. If a record says that only some slots remain, the task reads that record itself before trusting it, even if other
+   shards already know it, because the watch may not have reported a seek yet.
+5. An ancestor whose state is unknown blocks the shard, so key order does not depend on the metadata store responding.
 """
 
 from __future__ import annotations
@@ -30,13 +31,13 @@ from magnetar.shard.subscriptions import lineage
 
 ASK_S = 10.0
 RETRY_S = 1.0
-"""Pause after the metadata store did not answer, or with an old state."""
+"""Delay before retrying when the metadata store does not respond or returns stale data."""
 
 ASKED_MAX = 16
-"""Owners that are asked in one round; the next ones have their turn when these ancestors are drained."""
+"""Maximum number of owners queried per round. Further owners are queried once these ancestors are fully consumed."""
 
 READ_MAX = 256
-"""Records that are read in one round; the next round begins with those that were read least recently."""
+"""Maximum number of records read per round. Each round starts with the least recently read records."""
 
 NO_RESPONSE = AncestorState("", 0)
 
@@ -44,12 +45,15 @@ log = structlog.get_logger("magnetar.lineage")
 
 
 class LineageTask:
-    """`on_blocked` is called with the slots that ancestors hold back when they change; at first they are all slots.
+    """Tracks which slots of a shard are blocked by its ancestors, for one subscription.
 
-    `holds_back` says whether consumers wait for that.
+    Args:
+        on_blocked: Called with the blocked slots whenever they change. Initially all slots are blocked.
+        holds_back: Returns whether consumers are waiting for blocked slots.
 
-    subscription   the record that the cursor has applied
-    undrained      the ancestors that hold the shard back, by id, with the slots; None: they are not known yet
+    Attributes:
+        subscription: The subscription record that the cursor has applied.
+        undrained: The slots blocked by each ancestor, by ancestor ID, or None if that is not known yet.
     """
 
     def __init__(
@@ -83,33 +87,33 @@ class LineageTask:
 
     @property
     def is_following(self) -> bool:
-        """It was started, and hears of the records."""
+        """Whether the task has been started and receives changes to the records."""
         return self in self._followed.listeners
 
     def start(self) -> None:
-        """A consumer has attached."""
+        """Starts or wakes the task. Called when a consumer attaches."""
         if self._task is None:
             self._followed = self._topics.drained.follow(self.subscription.subscription_id, self)
             self._task = asyncio.create_task(self._run(), name=f"lineage shard {self._shard_id}")
         self._woken.set()
 
     def stop(self) -> None:
-        """No consumer is attached."""
+        """Stops the task. Called when no consumer is attached."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
 
     def end(self) -> None:
-        """The subscription is closed."""
+        """Stops the task and stops following the records. Called when the subscription is closed."""
         self.stop()
         self._topics.drained.unfollow(self._followed, self)
 
     def wake(self) -> None:
-        """Read the records again: something has changed."""
+        """Makes the task reread the records because something has changed."""
         self._woken.set()
 
     def describe(self, *, some_keys: bool) -> list[str]:
-        """What holds the shard back, or some of its keys, in words."""
+        """Describes in words what blocks the shard, or some of its keys."""
         if self.undrained is None:
             return ["waits for the metadata store, which shows whether older shards are consumed"]
         what = "some keys wait" if some_keys else "waits"
@@ -122,7 +126,7 @@ class LineageTask:
     # --- events ---
 
     def layout_changed(self, layout: TopicRecord) -> None:
-        """A layout from before the cut that created this shard shows no ancestors: it does not count."""
+        """Applies a new layout. A layout that predates this shard shows no ancestors, so it is ignored."""
         is_newer = self._layout is None or layout.layout_epoch >= self._layout.layout_epoch
         shards = lineage.members(layout).shards
         if is_newer and self._shard_id in shards:
@@ -130,25 +134,25 @@ class LineageTask:
             self._followed.forget_retired(layout.shards)
             if self.undrained is None:
                 self.evaluate()
-            elif not self.undrained.keys() <= shards.keys():  # Some have retired. A shard gets no new ancestors.
+            elif not self.undrained.keys() <= shards.keys():  # Some ancestors retired; none are ever added.
                 self._become({ancestor: left for ancestor, left in self.undrained.items() if ancestor in shards})
 
     def drained_changed(self, shard_id: int, record: Drained) -> None:
         if self.undrained is None or self._layout is None or record.seeks != self._cursor.seeks:
             self.evaluate()
             return
-        # Most changes are of one ancestor, and a shard may have hundreds.
+        # Update incrementally: most changes affect one ancestor, and a shard may have hundreds.
         before = self.undrained.get(shard_id, 0)
         left = lineage.slots_left(record) & lineage.wanted_slots(self._layout, self._shard_id, self.subscription)
         if left and not before:
             if lineage.is_older(self._layout, shard_id, self._shard_id):
-                self.evaluate()  # If it is an ancestor, the subscription was sought there.
+                self.evaluate()  # If that shard is an ancestor, a seek has rewound the subscription there.
         elif left != before:
             slots = {**self.undrained, shard_id: left}
             self._become({ancestor: of_it for ancestor, of_it in slots.items() if of_it})
 
     def evaluate(self) -> None:
-        """Decide from what is known."""
+        """Recomputes the blocking ancestors from the known layout and records."""
         if self._layout is not None:
             seeks, drained = self._cursor.seeks, self._followed.records
             if not self._has_read:
@@ -158,7 +162,7 @@ class LineageTask:
 
     def _become(self, undrained: dict[int, int]) -> None:
         if undrained and self.undrained == {}:
-            self._woken.set()  # An ancestor was sought back. Its owner may have failed before the seek was done.
+            self._woken.set()  # A seek rewound an ancestor, whose owner may have failed before completing it.
         self.undrained = undrained
         barred = 0
         for left in undrained.values():
@@ -183,10 +187,10 @@ class LineageTask:
                     await self._woken.wait()
 
     async def _look(self) -> float | None:
-        """Returns after how many seconds to look again; None: when something changes."""
+        """Checks the ancestors. Returns the seconds until the next check, or None to wait for a change."""
         await self._read()
         if self.undrained is None:
-            return RETRY_S  # The store has answered with a layout from before the shard was created.
+            return RETRY_S  # The store returned a layout that predates the shard.
         if not self.undrained or not self._holds_back():
             return None
         await self._ask_owners(list(self.undrained)[:ASKED_MAX])
@@ -203,12 +207,12 @@ class LineageTask:
             record = self._followed.records.get(ancestor)
             without += record is None or record.seeks != self._cursor.seeks
             if without >= ASKED_MAX:
-                break  # They hold back all their slots, and are asked first.
+                break  # These ancestors block all their slots, and their owners are queried first.
         self._has_read = self.undrained is not None
         self.evaluate()
 
     async def _refresh(self, ancestor: int) -> None:
-        """Reads its record, unless that is not needed. Raises MetadataUnavailable."""
+        """Reads the ancestor's record if necessary. Raises MetadataUnavailable."""
         followed = self._followed
 
         def is_needed() -> bool:
@@ -234,17 +238,18 @@ class LineageTask:
         self._followed.requests.note(request, self._shard_id, asyncio.get_running_loop().time())
 
     async def _ask_owners(self, undrained: Sequence[int]) -> None:
-        """The active consumer of the first one is named to the others.
+        """Queries the ancestors' owners, and passes the first ancestor's active consumer on to the others.
 
-        Parents of a merge may have different active consumers. If none of them acknowledges the last messages, none
-        gets to the end of all parents. All descendants name the same one, or they would pull a shard to and fro.
+        The parents of a merge may have different active consumers. If none of these consumers acknowledges its last
+        messages, no consumer reaches the end of all parents. All descendants name the same consumer, or they would move
+        a shard back and forth between consumers.
         """
         first, *others = undrained
         consumer = await self._ask(first, "")
         await asyncio.gather(*(self._ask(ancestor, consumer) for ancestor in others))
 
     async def _ask(self, ancestor: int, consumer: str) -> str:
-        """Returns the active consumer there; "" also if no owner answers."""
+        """Queries an ancestor's owner. Returns the active consumer, or "" if there is none or no owner responds."""
         subscription, question = self.subscription, (ancestor, consumer, self._cursor.seeks)
         if self._is_repeated(question):
             return self._followed.responses.get(ancestor, NO_RESPONSE).consumer

@@ -1,8 +1,9 @@
-"""Records, for the owner of a sealed shard, how far its subscriptions are. Repeated until the store answers.
+"""Records the progress of subscriptions in a sealed shard for its owner, retrying until the metadata store responds.
 
-1. When a subscription has drained the shard, this is recorded at once.
-2. A key-ordered queue also has its slots recorded that are left, so that the shard's descendants deliver all others. It
-   is looked at with growing pauses. So a message that fails for hours costs few writes, and no message costs one.
+1. When a subscription has fully consumed the shard, that is recorded immediately.
+2. For a key-ordered queue, the slots that still have messages are also recorded, so that the shard's descendants can
+   deliver all other slots. The queue is checked at growing intervals. A message that keeps failing for hours therefore
+   costs few writes, and there is no write per message.
 """
 
 from __future__ import annotations
@@ -19,17 +20,17 @@ from magnetar.managed_log.errors import LogReleased
 RETRY_S = 1.0
 
 UNREAD_S = 0.5
-"""Pause between two looks at a queue before all messages of the shard were looked at."""
+"""Interval between checks of a queue that has not yet examined all messages in the shard."""
 
 SLOTS_FIRST_S = 0.1
 SLOTS_MAX_S = 10.0
-"""Pauses after slots that are left were recorded; each is twice as long as the one before."""
+"""First and maximum delay after recording the remaining slots. The delay doubles each time."""
 
 log = structlog.get_logger("magnetar.drained")
 
 
 class DrainProgress(Enum):
-    """How far a subscription is in a sealed shard, and what may follow."""
+    """A subscription's progress in a sealed shard, which determines when it is checked again."""
 
     SETTLED = "it has drained the shard, or its slots do not matter at present"
     UNREAD = "some messages were not looked at: the slots that are left are unknown"
@@ -37,8 +38,11 @@ class DrainProgress(Enum):
 
 
 class DrainedRecorder:
-    """It runs while there is something to record. `record` does it for one subscription: with its second argument also
-    the slots that are left.
+    """A background task that runs while there is progress to record.
+
+    Args:
+        record: Records the progress of one subscription. If its second argument is true, it also records the remaining
+            slots.
     """
 
     def __init__(self, shard_id: int, record: Callable[[str, bool], Awaitable[DrainProgress]]) -> None:
@@ -50,7 +54,7 @@ class DrainedRecorder:
         self._task: asyncio.Task[None] | None = None
 
     def note(self, subscription: str, *, with_slots: bool = False) -> None:
-        """It may have drained the shard, or begun to keep the order of keys."""
+        """Schedules a check of a subscription that may have fully consumed the shard or become key-ordered."""
         self._waiting[subscription] = with_slots or self._waiting.get(subscription, False)
         if self._task is None:
             self._task = asyncio.create_task(self._run(), name=f"drained shard {self._shard_id}")
@@ -70,7 +74,7 @@ class DrainedRecorder:
             try:
                 self._look_again(name, await self._record(name, with_slots))
             except LogReleased:
-                return  # Its next owner looks again.
+                return  # The shard's next owner checks again.
             except Exception as error:
                 if rpc_error_of(error) is None:
                     log.exception("recording a drained subscription failed", shard=self._shard_id, subscription=name)

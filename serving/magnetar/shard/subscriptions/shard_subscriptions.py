@@ -1,9 +1,9 @@
-"""The subscriptions of a shard while this broker serves it: their cursors follow the records of the topic.
+"""The subscriptions of a shard that this broker serves. Their cursors follow the topic's subscription records.
 
-1. Each subscription of the topic has a cursor here. It is created where the subscription begins, and moved when the
-   whole subscription was sought: that raises `seeks` in the record.
-2. In a shard that was sealed, it is recorded which subscriptions have drained it. What a cut created waits for that:
-   `lineage.py` has the rules.
+1. Every subscription of the topic has a cursor in the shard. The cursor is created at the subscription's start
+   position, and moved by a seek of the whole subscription, which increments `seeks` in the record.
+2. For a sealed shard, the broker records which subscriptions have fully consumed it. The shards created by the split or
+   merge wait for that record. The rules are in `lineage.py`.
 """
 
 from __future__ import annotations
@@ -44,22 +44,28 @@ from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.v1 import common_pb2
 
 RECONNECT_GRACE_S = 1.0
-"""How long a shard's queues wait for the consumers of its former owner after it was opened here."""
+"""How long a shard's queues wait for the former owner's consumers after this broker opens the shard."""
 
 UNUSED_AFTER_S = 60.0
-"""For this time after a shard was opened, no subscription counts as unused, unless the shard was idle before. The
-cluster may have been off for days, or this broker's clock may be ahead, and clients are still reconnecting."""
+"""For this long after a shard is opened, no subscription counts as unused, unless the shard was idle before. The
+cluster may have been down for days, or this broker's clock may be ahead, while clients are still reconnecting.
+"""
 
 LATEST_BEFORE_S = 10.0
-"""A subscription that begins at the latest message skips nothing that was published so long after its creation, however
-late the shard's owner hears of it."""
+"""A subscription that starts at the latest message never skips a message published this long or longer after the
+subscription was created, no matter how late the shard's owner learns of the subscription.
+"""
 
 Consumers = Mapping[str, Sequence[str]]
-"""Names of the attached consumers by subscription: of a stream, the active one first. Empty = no name."""
+"""Names of the attached consumers by subscription. A stream's active consumer is first. Unnamed consumers are ""."""
 
 
 class SubscribedShard:
-    """`grace_ends_at`: the loop's time until which queues wait for consumers of the former owner to reconnect."""
+    """Manages the subscriptions and cursors of a served shard.
+
+    Attributes:
+        grace_ends_at: The event loop time until which queues wait for the former owner's consumers to reconnect.
+    """
 
     def __init__(
         self,
@@ -87,8 +93,8 @@ class SubscribedShard:
         # Held while a record is read and its cursor created. Otherwise a deletion in between would leave a cursor
         # without a subscription, and a creation in between would look like a deletion.
         self._subscription_changes = asyncio.Lock()
-        # Held while a cursor is sought, and while `Drained` is written. Otherwise a seek could move a cursor back of
-        # which the record says that nothing is left. Taken after the other lock.
+        # Held during a cursor seek and while a `Drained` record is written. Otherwise a seek could rewind a cursor
+        # whose record says that nothing is left. Always acquired after `_subscription_changes`.
         self._cursor_moves = asyncio.Lock()
         self._seek_marks = deque[bytes](maxlen=MARKS_KEPT)
         self._drained = DrainedRecorder(self.shard_id, self._record_drained)
@@ -97,25 +103,30 @@ class SubscribedShard:
         self._unused = UnusedSubscriptions(record.topic, shard_log.shard_id, topics)
 
     def check_served(self) -> None:
-        """Raises Refused(NOT_OWNER) once the shard is released."""
+        """Raises RpcError(NOT_OWNER) once the shard is released."""
         raise NotImplementedError
 
     async def check_owned(self) -> None:
-        """Raises Refused(NOT_OWNER) if another broker had claimed the shard before this call, MetadataUnavailable."""
+        """Raises RpcError(NOT_OWNER) if another broker claimed the shard before this call, or MetadataUnavailable."""
         raise NotImplementedError
 
     def begin_grace(self) -> None:
-        """Call it when the shard begins to be served: before that, no consumer can reconnect."""
+        """Starts the grace period. Call this when serving begins, because no consumer can reconnect before that."""
         self.grace_ends_at = asyncio.get_running_loop().time() + RECONNECT_GRACE_S
 
     async def subscription(
         self, name: str, kind: SubscriptionType, start: StartPosition, create: bool, former: int = 0
     ) -> Subscription:
-        """The subscription in this shard, with a durable cursor. With `create` a missing one is created in the topic.
+        """Returns the subscription in this shard, with a durable cursor.
 
-        `former`: id of the subscription that the consumer had here. If it was deleted, it is not created again: that
-        would undo the deletion, and deliver everything once more.
-        Raises Refused(SUBSCRIPTION_NOT_FOUND, CONSUMER_BUSY for another type, NOT_OWNER once released).
+        Args:
+            create: Whether to create the subscription in the topic if it does not exist.
+            former: The ID of the subscription that the consumer used here before. If that subscription was deleted, it
+                is not recreated, because that would undo the deletion and redeliver everything.
+
+        Raises:
+            RpcError: SUBSCRIPTION_NOT_FOUND, CONSUMER_BUSY if the subscription has a different type, or NOT_OWNER once
+                the shard is released.
         """
         self.check_served()
         known = self.subscriptions.get(name)
@@ -127,7 +138,9 @@ class SubscribedShard:
         async with self._subscription_changes:
             known = self.subscriptions.get(name)
             if known is not None and known.type is kind:
-                return known  # Others waited for it, too: all attach before one of them gets what another one holds.
+                # Other consumers were waiting too. All of them attach before any is sent messages that another one
+                # holds.
+                return known
             began_us = self._now_us()
             record = await self._open_record(name, kind, start if create else None, former)
             await self._ensure_cursor(record)
@@ -139,7 +152,7 @@ class SubscribedShard:
     async def _open_record(
         self, name: str, kind: SubscriptionType, start: StartPosition | None, former: int
     ) -> SubscriptionRecord:
-        """As `SubscriptionRecords.open`; `former` as in `subscription`."""
+        """Like `SubscriptionRecords.open`. `former` has the same meaning as in `subscription`."""
         subscriptions = self._topics.subscriptions
         try:
             return await subscriptions.open(self.topic, name, kind, None if former else start)
@@ -153,9 +166,12 @@ class SubscribedShard:
         return await subscriptions.open(self.topic, name, kind, start)
 
     async def adopt(self, revision: int = 0) -> None:
-        """Makes the shard's cursors match the topic's subscriptions: creates missing ones, drops all others.
+        """Makes the shard's cursors match the topic's subscriptions: creates missing cursors and drops obsolete ones.
 
-        Nothing is trimmed before that. `revision`: changes up to it may not have been reported.
+        Nothing is trimmed until this has been done.
+
+        Args:
+            revision: The revision up to which the watch may not have reported changes.
         """
         async with self._subscription_changes:
             # A read may be stale, and a subscription that it does not show would have no cursor to keep its messages.
@@ -169,31 +185,34 @@ class SubscribedShard:
             self.log.hold_trimming(False)
 
     async def follow_policy(self) -> None:
-        """Applies what the topic's policy says about old messages. Raises MetadataUnavailable."""
+        """Loads the retention rules from the topic's policy into the log. Raises MetadataUnavailable."""
         keeping = self._topics.known_retention(self.topic)
         if keeping is None:
             try:
                 keeping = await self._topics.keeping(self.topic)
             except RpcError:
-                return  # The topic is being deleted, or the metadata store has answered with an old state.
+                return  # The topic is being deleted, or the metadata store returned stale data.
         self.log.keeping = keeping
 
     async def apply_policy(self) -> None:
-        """Call it every few seconds, after `follow_policy`. Raises LogReleased."""
+        """Expires messages and unused subscriptions. Call every few seconds, after `follow_policy`.
+
+        Raises LogReleased.
+        """
         if self.log.keeping is not DEFAULT_RULES or self.quota.is_reached or self._unused.has_notes:
             await self.expire()
             await self._delete_unused()
 
     async def expire(self) -> None:
-        """Subscriptions lose what the policy does not let them keep. Raises LogReleased."""
+        """Drops the messages that exceed the policy's TTL or quota from all subscriptions. Raises LogReleased."""
         self._note_drained(await self.quota.check())
         if self._expected != {} and asyncio.get_running_loop().time() < self.grace_ends_at:
-            return  # Consumers of the former owner may come back with what they have.
+            return  # The former owner's consumers may still reconnect with messages that they hold.
         if self.log.keeping.ttl_us:
             self._note_drained(await self.expiry.expire())
 
     async def _delete_unused(self) -> None:
-        """Subscriptions without a consumer are deleted after the time that the policy says."""
+        """Deletes subscriptions that have had no consumer for the time that the policy specifies."""
         wait_s = 0.0 if self._expected == {} else UNUSED_AFTER_S
         if asyncio.get_running_loop().time() >= self.grace_ends_at + wait_s:
             with_consumers = [name for name, subscription in self.subscriptions.items() if subscription.consumers]
@@ -204,9 +223,10 @@ class SubscribedShard:
             self._drained.note(name)
 
     async def subscription_changed(self, name: str, reported: SubscriptionRecord | None = None) -> None:
-        """The topic's record of this subscription may have been created, deleted, or replaced.
+        """Updates the cursor after the subscription's record may have been created, deleted or replaced.
 
-        `reported`: the record that a watch has shown.
+        Args:
+            reported: The record that a watch reported.
         """
         async with self._subscription_changes:
             await self._follow(name, await self._topics.subscriptions.current(self.topic, name, reported))
@@ -218,7 +238,7 @@ class SubscribedShard:
             await self._ensure_cursor(record)
 
     async def position(self, start: StartPosition) -> int:
-        """The offset of this position in the shard at present, between the log's start and its end."""
+        """Resolves a position to its current offset in this shard, clamped to the start and end of the log."""
         if isinstance(start, AtOffsets):
             start = start.in_shard(self.shard_id)
         if start is Anchor.EARLIEST:
@@ -233,19 +253,21 @@ class SubscribedShard:
 
     async def check_end(self) -> None:
         """Call this before reporting the end of the log as the latest position. Raises as `confirm_owner`."""
-        if not self.is_sealed:  # Else the end is final.
+        if not self.is_sealed:  # The end of a sealed shard is final.
             await self.confirm_owner()
 
     async def confirm_owner(self) -> None:
-        """Returns if no other broker had taken the shard over before this call.
+        """Confirms that no other broker took over the shard before this call.
 
-        This broker may have been replaced, also during its session: its shards can be claimed while it is silent.
-        Bookies know it if a ledger is open, and else the metadata store.
-        Raises Refused: NOT_OWNER, UNAVAILABLE if neither confirms it.
+        This broker may have been replaced even while its session is alive, because its shards can be claimed while it
+        is unresponsive. The bookies can confirm ownership if a ledger is open; otherwise the metadata store is asked.
+
+        Raises:
+            RpcError: NOT_OWNER, or UNAVAILABLE if neither the bookies nor the store confirm ownership.
         """
         if await self.log.ask_ownership() is LedgerOwnership.MINE:
             return
-        if self._has_session():  # Else the store is silent, and the caller would wait.
+        if self._has_session():  # Without a session, the store is not responding and the caller would block.
             with suppress(MetadataError):
                 await self.check_owned()
                 return
@@ -255,9 +277,9 @@ class SubscribedShard:
         )
 
     async def seek(self, name: str, floor: int, mark: bytes = b"") -> None:
-        """Moves the subscription's cursor, with or without consumers. Durable on return.
+        """Moves the subscription's cursor, whether or not it has consumers. The move is durable on return.
 
-        A seek with this mark that was made here before is not repeated. Raises Refused(SUBSCRIPTION_NOT_FOUND).
+        A seek that was already made here with this mark is not repeated. Raises RpcError(SUBSCRIPTION_NOT_FOUND).
         """
         async with self._subscription_changes:
             # A stale record would lack a seek of the whole subscription, which would undo this one later.
@@ -266,11 +288,12 @@ class SubscribedShard:
                 raise subscription_not_found(self.topic, name)
             await self._ensure_cursor(record)
             if mark and mark in self._seek_marks:
-                await asyncio.shield(self.log.ack(name))  # Until it is durable.
+                await asyncio.shield(self.log.ack(name))  # Wait until the earlier seek is durable.
                 return
             async with self._cursor_moves:
                 await self._leave_all(name)
-                # Before the cursor moves: if the caller gives up then, a repeated request must not move it again.
+                # Record the mark before moving the cursor. If the caller gives up during the move, a retried request
+                # must not move the cursor again.
                 self._seek_marks.append(mark)
                 try:
                     await self._move_cursor(name, floor)
@@ -279,10 +302,17 @@ class SubscribedShard:
                     raise
 
     async def skip(self, name: str, first: int, end: int) -> int:
-        """Acknowledges first <= offset < end for an operator. Durable on return; returns how many became acknowledged.
+        """Acknowledges the messages with first <= offset < end on behalf of an operator.
 
-        A consumer that has some of them may still handle them. Raises Refused(SUBSCRIPTION_NOT_FOUND, UNAVAILABLE),
-        LogReleased.
+        The acknowledgements are durable on return. A consumer that already holds some of the messages may still process
+        them.
+
+        Returns:
+            The number of newly acknowledged messages.
+
+        Raises:
+            RpcError: SUBSCRIPTION_NOT_FOUND or UNAVAILABLE.
+            LogReleased: This broker has released the shard's log.
         """
         cursor, subscription = self.log.cursors.get(name), self.subscriptions.get(name)
         if cursor is None:
@@ -301,21 +331,27 @@ class SubscribedShard:
     async def seek_by(
         self, consumer: ConsumerPort, subscription: Subscription, position: StartPosition, mark: bytes
     ) -> Attached:
-        """A consumer seeks. With a mark, which is the same in all shards, it seeks the whole subscription.
+        """Performs a consumer's seek. A seek with a mark, which is the same in all shards, moves the whole
+        subscription.
 
-        In a topic that was never cut each shard moves by itself, without the metadata store. Otherwise the record of
-        the subscription is changed, and every shard follows: also those of which the consumer does not know. If
-        the first cut comes during the seek, a shard may move by itself, and once more when its owner hears of the cut.
-        Apart from that, all shards must do the same: one that moved by itself would follow the record of the others
-        later, and pass over what was published after the seek.
-        A seek of this shard alone follows the record first. An earlier seek of the whole subscription does not wait for
-        sealed shards, and would undo this one if it came later.
-        Raises Refused: NOT_OWNER, SUBSCRIPTION_NOT_FOUND, UNAVAILABLE.
+        In a topic that was never resharded, each shard moves its cursor independently, without the metadata store.
+        Otherwise the subscription's record is changed and every shard follows it, including shards that the consumer
+        does not know about. If the first reshard happens during the seek, a shard may move independently and then move
+        again when its owner learns of the reshard. Apart from that case, all shards must use the same method. A shard
+        that moved independently would later follow the record written by the other shards, and skip the messages
+        published after the seek.
+
+        A seek of this shard alone first applies the current record. An earlier seek of the whole subscription does not
+        wait for sealed shards, and would undo this seek if it were applied afterwards.
+
+        Raises:
+            RpcError: NOT_OWNER, SUBSCRIPTION_NOT_FOUND or UNAVAILABLE.
         """
         is_whole = bool(mark) and not isinstance(position, AtOffset)
         if not is_whole and await self._was_cut():
             await self.subscription_changed(subscription.name)
-            if not subscription.is_attached(consumer):  # It may have made this seek again elsewhere, and gone on.
+            # The consumer may have repeated this seek elsewhere and continued.
+            if not subscription.is_attached(consumer):
                 raise unavailable(f"the consumer was closed: open it and seek again subscription=`{subscription.name}`")
         if not is_whole or not await self._was_cut():
             async with self._cursor_moves:
@@ -323,24 +359,24 @@ class SubscribedShard:
                 attached = await subscription.seek(position, by=consumer)
             if not is_whole or not await self._was_cut():
                 return attached
-            # The topic was cut meanwhile, and its new shards may have delivered messages already.
+            # The topic was resharded during the seek, and its new shards may already have delivered messages.
         async with self._subscription_changes:
             record = await self._topics.subscriptions.seek(self.topic, subscription.name, position, mark)
             moved = await self._ensure_cursor(record, by=consumer)
         return moved or subscription.sought_before(consumer)
 
     async def _leave_all(self, name: str) -> None:
-        """Before a seek in a sealed shard: from now on its descendants wait again. Only under `_cursor_moves`."""
+        """Makes the descendants of a sealed shard wait again, before a seek. The caller must hold `_cursor_moves`."""
         cursor = self.log.cursors.get(name)
         if self.is_sealed and cursor is not None:
-            self._drained.note(name)  # It looks when the seek is over, which may lead to the end, or fail.
+            self._drained.note(name)  # The check runs after the seek, which may move to the end or fail.
             left = left_in(slots_of(self), cursor.seeks)
             await self._topics.drained.write(self.log, cursor.subscription_id, left, again=True)
 
     async def _move_cursor(
         self, name: str, floor: int, seeks: int = 0, by: ConsumerPort | None = None
     ) -> Attached | None:
-        """Returns the new position for consumers, if there may be some."""
+        """Moves the cursor. Returns the new position for consumers, or None if the subscription is not open here."""
         subscription = self.subscriptions.get(name)
         if subscription is not None:
             return await subscription.seek(AtOffset(floor), seeks, by)
@@ -350,9 +386,11 @@ class SubscribedShard:
     async def _ensure_cursor(
         self, record: SubscriptionRecord, by: ConsumerPort | None = None, *, was_lost: bool = False
     ) -> Attached | None:
-        """Makes the cursor follow the record. Returns the new position for consumers if it was sought.
+        """Creates or moves the cursor to match the record. Returns the new position for consumers after a seek.
 
-        `was_lost`: a missing cursor may have held messages. They are delivered again rather than never.
+        Args:
+            was_lost: Whether a missing cursor may have had unacknowledged messages. If so, the new cursor starts at the
+                beginning of the log, because redelivering messages is better than losing them.
         """
         cursor = self.log.cursors.get(record.name)
         if cursor is not None and cursor.subscription_id != record.subscription_id:
@@ -410,7 +448,7 @@ class SubscribedShard:
         return was_sealed_before(layout, self.shard_id, record)
 
     async def _was_read(self, start: AtOffsets) -> bool:
-        """Whether a subscription that starts there has everything of this shard behind it."""
+        """Returns whether this whole shard lies before the given start position."""
         named = {shard_id for shard_id, _ in start.offsets}
         if not self.is_sealed or self.shard_id in named:
             return False
@@ -437,7 +475,11 @@ class SubscribedShard:
         return known
 
     async def _drop_subscription(self, name: str) -> bool:
-        """Returns False if the subscription of its cursor exists, or its topic does not: see `is_deleted`."""
+        """Closes a deleted subscription and deletes its cursor.
+
+        Returns False, and does nothing, if the cursor's subscription still exists or its topic does not. See
+        `SubscriptionRecords.is_deleted`.
+        """
         cursor = self.log.cursors.get(name)
         if cursor is not None and not await self._topics.subscriptions.is_deleted(
             self.topic, name, cursor.subscription_id
@@ -452,21 +494,23 @@ class SubscribedShard:
             await self.log.delete_cursor(name)
         return True
 
-    # --- before and after a cut ---
+    # --- before and after a split or merge ---
 
     async def _was_cut(self) -> bool:
-        """Whether the topic ever was, as far as this broker knows. Its record is in memory, except after a gap in the
-        watch."""
+        """Returns whether the topic has ever been resharded, as far as this broker knows.
+
+        The topic's record is in memory, except after a gap in the watch.
+        """
         is_known = self.is_sealed or bool(self.log.record.parents)
         return is_known or (await self._topics.get(self.topic)).layout_epoch > 1
 
     def layout_changed(self, layout: TopicRecord) -> None:
-        """Shards of the topic, maybe this one, were sealed, created or retired."""
+        """Notifies the subscriptions that shards of the topic, possibly this one, were sealed, created or retired."""
         for subscription in self.subscriptions.values():
             subscription.layout_changed(layout)
 
     def _end_subscriptions(self) -> None:
-        """The shard is sealed: consumers and readers are notified of the end, and what is drained is recorded."""
+        """Notifies consumers and readers that the shard is sealed, and records which subscriptions have consumed it."""
         for subscription in self.subscriptions.values():
             self._seal(subscription)
         for name in self.log.cursors:
@@ -478,9 +522,12 @@ class SubscribedShard:
         subscription.seal(lambda: self._drained.note(subscription.name))
 
     async def _record_drained(self, name: str, with_slots: bool = False) -> DrainProgress:
-        """Records that the subscription has drained the sealed shard, if it has. Raises as `DrainedRecords.write`.
+        """Records that the subscription has fully consumed the sealed shard, if it has.
 
-        `with_slots`: otherwise, record in which slots it has not, if that is known.
+        Raises the same errors as `DrainedRecords.write`.
+
+        Args:
+            with_slots: If messages remain, record the slots that they are in, provided that those are known.
         """
         async with self._cursor_moves:
             cursor, subscription = self.log.cursors.get(name), self.subscriptions.get(name)
@@ -494,14 +541,18 @@ class SubscribedShard:
                 if not left or not with_slots:
                     return DrainProgress.LEFT if left else DrainProgress.UNREAD
             drained = left_in(left, cursor.seeks)
-            await asyncio.shield(self.log.ack(name))  # Until everything that was acknowledged so far is durable.
+            await asyncio.shield(self.log.ack(name))  # Wait until all earlier acknowledgements are durable.
             await self._topics.drained.write(self.log, cursor.subscription_id, drained)
             if subscription is not None and not left:
                 subscription.drained()
             return DrainProgress.LEFT if left else DrainProgress.SETTLED
 
     async def respond_to_descendant(self, name: str, consumer: str) -> AncestorState:
-        """A descendant waits for this sealed shard. `consumer` should become the active one, if one is named."""
+        """Reports a subscription's progress to a descendant that is waiting for this sealed shard.
+
+        Args:
+            consumer: The consumer that should become active, or "" for no preference.
+        """
         async with self._subscription_changes:
             # A stale read does no harm here: the descendant asks again, and the watch reports each change.
             await self._follow(name, await self._topics.subscriptions.get(self.topic, name))
@@ -515,23 +566,26 @@ class SubscribedShard:
         return AncestorState(subscription.active_consumer, backlog)
 
     def expect_consumers(self, consumers: Consumers) -> None:
-        """The former owner had these. Each subscription waits for its own, for RECONNECT_GRACE_S after the opening."""
+        """Sets the former owner's consumers.
+
+        Each subscription waits for its own consumers until RECONNECT_GRACE_S after the shard was opened.
+        """
         self._expected = consumers
         for subscription in self.subscriptions.values():
             subscription.expect_consumers(consumers.get(subscription.name, ()), self.grace_ends_at)
 
     @property
     def is_sealed(self) -> bool:
-        """A split or merge has replaced the shard: it takes no more messages, and is consumed and trimmed."""
+        """Whether a split or merge replaced the shard. It accepts no new messages but is still consumed and trimmed."""
         return self.log.record.state is ShardState.SEALED
 
     @property
     def delayed_messages(self) -> int:
-        """Delayed messages of all its queues."""
+        """The number of delayed messages in all of the shard's queues."""
         return sum(len(cursor.returned.delayed) for cursor in self.log.cursors.values())
 
     def limit_delays(self, *, broker_is_full: bool) -> None:
-        """The broker has too many delayed messages, or no longer."""
+        """Tells the queues whether the broker has too many delayed messages."""
         for cursor in self.log.cursors.values():
             cursor.returned.broker_is_full = broker_is_full
         for subscription in self.subscriptions.values():
@@ -539,7 +593,7 @@ class SubscribedShard:
 
     @property
     def blocked_subscriptions(self) -> int:
-        """How many have consumers that wait until ancestors are drained."""
+        """The number of subscriptions whose consumers are waiting for ancestors to be fully consumed."""
         return sum(one.is_blocked for one in self.subscriptions.values()) if self.log.record.parents else 0
 
     def consumers(self) -> Consumers:

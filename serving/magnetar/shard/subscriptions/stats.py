@@ -1,4 +1,4 @@
-"""What can be said about a subscription in one shard at a moment: its consumers, and why nothing is delivered."""
+"""The current state of a subscription in one shard: its consumers, and why nothing is being delivered."""
 
 from __future__ import annotations
 
@@ -30,9 +30,10 @@ class NamedConsumer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionFacts:
-    """Use it at once: it looks at the parts of the subscription, which go on.
+    """A view of a subscription's state. Use it immediately, because it refers to live objects that keep changing.
 
-    problem   why the log cannot be read; empty if it can
+    Attributes:
+        problem: Why the log cannot be read, or "" if it can.
     """
 
     log: ManagedLog
@@ -46,7 +47,7 @@ class SubscriptionFacts:
 
     @property
     def unacked_messages(self) -> int:
-        """Messages that consumers of a queue have."""
+        """The number of unacknowledged messages that the consumers of a queue hold."""
         return self.core.unacked if isinstance(self.core, QueueDispatch) else 0
 
     @property
@@ -72,13 +73,15 @@ class SubscriptionFacts:
 
     @property
     def waiting_for(self) -> list[str]:
-        """The obstacles in words."""
+        """The blockers, described in words."""
         return [f"shard {obstacle.shard_id}: {sentence(obstacle)}" for obstacle in self.obstacles]
 
     @property
     def standstill(self) -> tuple[int, ...] | None:
-        """The state of a subscription that could deliver and has no reason not to; else None. It should be another one
-        a moment later."""
+        """A progress marker if the subscription has messages to deliver and nothing blocks it, otherwise None.
+
+        In a healthy subscription the marker changes within moments.
+        """
         core, cursor, end = self.core, self.cursor, self.log.end_offset
         is_held = self.is_sought or self.in_grace_period or self.problem
         if not self.attached or is_held or not core.has_more(end) or not is_stuck(self._blocking()):
@@ -87,7 +90,7 @@ class SubscriptionFacts:
 
     @property
     def holders(self) -> Holders:
-        """Which consumers have what."""
+        """A function that tells which consumers hold which messages."""
         core = self.core
         if isinstance(core, StreamDispatch):
             name, position = self._name(core.active), core.position
@@ -107,7 +110,7 @@ class SubscriptionFacts:
         return blocking(self.core.explain(self.log.end_offset), self.core.consumers, keeps_order=keeps_order)
 
     def _obstacles(self) -> Iterator[Blocker]:
-        """What holds messages back; nothing if everything was delivered and acknowledged."""
+        """Yields the conditions that hold back messages. Yields nothing if everything has been acknowledged."""
         shard_id = self.log.shard_id
         if self.cursor.backlog(self.log.end_offset) == 0:
             return
@@ -134,13 +137,13 @@ class SubscriptionFacts:
         return Blocker(cause.reason.value, self.log.shard_id, self._name(cause.consumer), messages, until_us)
 
     def _unacknowledged(self) -> Iterator[Blocker]:
-        """Everything was delivered: the consumers that have something."""
+        """Yields the consumers that hold unacknowledged messages, once everything has been delivered."""
         for consumer, attached in self.attached.items():
             if messages := self._delivered_to(consumer):
                 yield Blocker(WaitReason.NOTHING_TO_READ.value, self.log.shard_id, attached.name, messages)
 
     def _delivered_to(self, consumer: int | None) -> int:
-        """Messages that it got and has not acknowledged; None: all that are not acknowledged."""
+        """Returns how many unacknowledged messages the consumer holds, or the whole backlog if `consumer` is None."""
         core = self.core
         if consumer is None:
             return self.cursor.backlog(self.log.end_offset)

@@ -1,8 +1,9 @@
-"""One subscription in one shard that this broker serves: its consumers, its dispatcher, its cursor.
+"""One subscription on one shard that this broker serves: its consumers, its dispatcher and its cursor.
 
-Acknowledgements go to the log first (applied in memory at once, durable when the future completes), then to the
-dispatcher. So do messages that consumers give back, if they are counted or delayed. A seek suspends dispatch until it
-is durable; what consumers acknowledge or give back meanwhile is ignored, because it was delivered before it.
+Acknowledgements go first to the log, where they take effect in memory immediately and are durable when the future
+completes, and then to the dispatcher. Messages that consumers nack or release take the same path if they are counted or
+delayed. A seek suspends dispatch until the seek is durable. Acknowledgements and nacks that arrive during that time are
+ignored, because they refer to messages delivered before the seek.
 """
 
 from __future__ import annotations
@@ -46,30 +47,34 @@ from magnetar.shard.subscriptions.stats import SubscriptionFacts
 from magnetar.v1 import common_pb2
 
 CONSUMERS_PER_SUBSCRIPTION_MAX = 10_000
-"""In one shard, including those on standby."""
+"""Maximum number of consumers per subscription on one shard, including standby consumers."""
 
 RECONNECT_GRACE_S = 1.0
-"""How long a queue keeps what a lost consumer had, so that it can go on after a broken connection."""
+"""How long a queue reserves a disconnected consumer's messages, so that the consumer can reconnect and continue."""
 
 UNITED_AFTER_S = 30.0
-"""How long the active consumer of a sealed shard may keep the last messages unacknowledged before the shard passes to
-another one that needs all parents of a merge."""
+"""How long the active consumer of a sealed shard may leave the last messages unacknowledged before the shard passes to
+another consumer that needs all parents of a merge.
+"""
 
 Range = tuple[int, int]
 
 
 class ConsumerPort(SharingPort, Protocol):
-    """The consumer's side of a subscription: an open handle on a stream. `end` is called at most once, and last."""
+    """The interface through which a subscription notifies a consumer, which is an open handle on a stream.
+
+    `end` is called at most once, and is always the last call.
+    """
 
     @property
     def client(self) -> str: ...
     @property
     def opening(self) -> int:
-        """Higher than that of every consumer which asked earlier to be opened."""
+        """A sequence number that is higher than the number of every consumer that asked to be opened earlier."""
 
     @property
     def full(self) -> bool:
-        """Its outgoing buffer is full: nothing is delivered until `Subscription.has_capacity`."""
+        """Whether the outgoing buffer is full. If so, nothing is delivered until `Subscription.has_capacity`."""
 
     def deliver(self, delivery: Deliver) -> None: ...
     def caught_up(self, offset: int) -> None: ...
@@ -82,8 +87,10 @@ class ConsumerPort(SharingPort, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Attached:
-    """The answer to a consumer that attached, or sought. `layout_epoch`: of the subscription's record; `seeks` and
-    `positions`: of its cursor."""
+    """The response to a consumer's attach or seek.
+
+    `layout_epoch` comes from the subscription's record. `seeks` and `positions` come from its cursor.
+    """
 
     next_offset: int
     end_offset: int
@@ -98,7 +105,7 @@ class Attached:
 
 
 class LostConsumer(NamedTuple):
-    """A consumer of a queue whose connection broke. `timer`: gives it up."""
+    """A queue consumer whose connection broke. `timer` removes the consumer if it does not reconnect in time."""
 
     consumer: int
     opening: int
@@ -106,11 +113,16 @@ class LostConsumer(NamedTuple):
 
 
 class Subscription:
-    """See the module. It has a task while consumers are attached.
+    """Connects a subscription's consumers to its dispatcher and cursor on one shard.
 
-    grace_ends_at   in the loop's time: consumers of the shard's former owner may be reconnecting. See GracePeriod
-    layout_epoch    of the subscription's record
-    on_returned     called with the cause and number of messages that count as delivered, and were not acknowledged
+    A dispatch task runs while consumers are attached.
+
+    Args:
+        grace_ends_at: The event loop time until which the former owner's consumers may reconnect. See GracePeriod.
+        on_returned: Called with a cause and a count when messages that count as delivered come back unacknowledged.
+
+    Attributes:
+        layout_epoch: The layout epoch in the subscription's record.
     """
 
     def __init__(
@@ -133,12 +145,12 @@ class Subscription:
         self._next_id = itertools.count()
         self.layout_epoch = 0
         self.is_new = False
-        """The last opening has created it."""
+        """Whether the most recent open request created the subscription."""
         self._seeks = 0
         self._lineage: LineageTask | None = None
         self._on_drained: Callable[[], None] | None = None
         self._ended: tuple[int, float] | None = None
-        """In a sealed shard: the active consumer that got everything, and when, in the loop's time."""
+        """In a sealed shard: the active consumer that has received every message, and the loop time when it did."""
         self._grace = GracePeriod(grace_ends_at, self._update_suspended)
         self._lost: dict[str, LostConsumer] = {}
         """Consumers of a queue whose connection broke, by name."""
@@ -172,18 +184,26 @@ class Subscription:
         nacked: Sequence[GivenBack] = (),
         was_active: bool = False,
     ) -> Attached:
-        """From now on it gets messages, within its credit. An older consumer with the same name is ended.
+        """Attaches a consumer, which then receives messages within its credit.
 
-        `held`: offsets delivered to it before that it has neither acknowledged nor returned. `nacked`: those that it
-        has given back without an answer; another consumer, or a delay, keeps what it has of them. `followed`: the
-        number of seeks under which this stream consumer took all ancestors of the shard to their ends. `was_active`:
-        it had the shard of a stream until it lost its handle.
-        Raises Refused: CONSUMER_BUSY if others are attached with another order, or are too many; INVALID_ARGUMENT.
+        An older consumer with the same name is closed.
+
+        Args:
+            held: The offsets that were delivered to the consumer earlier and that it has neither acknowledged nor
+                nacked.
+            followed: The seek count under which this stream consumer read all ancestors of the shard to their ends.
+            nacked: The messages that the consumer nacked without getting a response. Any of them that another consumer
+                now holds, or that are delayed, stay as they are.
+            was_active: Whether the consumer was the stream's active consumer on this shard until it lost its handle.
+
+        Raises:
+            RpcError: CONSUMER_BUSY if the attached consumers use a different ordering mode or there are too many of
+                them, or INVALID_ARGUMENT.
         """
         assert not key_ordered or self.type is SubscriptionType.QUEUE
         held = self._checked_held([*held, *(item for given in nacked for item in given.ranges)])
         if self.is_sought:
-            held = []  # The dispatcher does not know what the cursor has moved to. It starts over after the seek.
+            held = []  # The dispatcher does not know the cursor's new position. It restarts after the seek.
         self._end_older(port)
         self._admit(key_ordered)
         former = self._lost.pop(port.name, None)
@@ -241,9 +261,9 @@ class Subscription:
 
     @property
     def consumers(self) -> list[str]:
-        """Names of the attached consumers, in the order in which they attached: of a stream, the active one first.
+        """The names of the consumers in attach order, except that a stream's active consumer is first.
 
-        Those that were lost a moment ago may come back, and are the last.
+        Recently disconnected consumers, which may still reconnect, are listed last.
         """
         active = self._active_port
         others = [*(port.name for port in self._ports.values() if port is not active), *self._lost]
@@ -251,7 +271,7 @@ class Subscription:
 
     @property
     def active_consumer(self) -> str:
-        """Name of the active consumer of a stream; empty: there is none, or it has no name."""
+        """The name of a stream's active consumer, or "" if there is none or it has no name."""
         return "" if self._active_port is None else self._active_port.name
 
     @property
@@ -260,7 +280,7 @@ class Subscription:
         return self._ports.get(core.active) if isinstance(core, StreamDispatch) and core.active is not None else None
 
     def expect_consumers(self, names: Iterable[str], until: float) -> None:
-        """The former owner had these; the active one of a stream is first. See GracePeriod."""
+        """Sets the former owner's consumers, with a stream's active consumer first. See GracePeriod."""
         self._grace.expect([name for name in names if name not in self._named or not name], until)
 
     async def until_turn(self, consumer: str, *, stands_by: bool = False) -> None:
@@ -269,10 +289,12 @@ class Subscription:
             await self._grace.until_turn(consumer, lambda: not self._ports, stands_by=stands_by)
 
     def detach(self, port: ConsumerPort, taken: Sequence[Range] | None = None) -> None:
-        """Its unacknowledged messages go to others. Does nothing if it is not attached.
+        """Detaches a consumer, if attached, and releases its unacknowledged messages to other consumers.
 
-        `taken`: which of them its user got, and thus count as delivered. None: its connection broke. It has
-        RECONNECT_GRACE_S to attach again and go on; after that, all count.
+        Args:
+            taken: The messages that the application received, which therefore count as delivered. None means that the
+                connection broke. The consumer then has RECONNECT_GRACE_S to reattach and continue, after which all its
+                messages count as delivered.
         """
         consumer = self._ids.pop(port, None)
         if consumer is None:
@@ -300,7 +322,7 @@ class Subscription:
             self._lineage.stop()
 
     def _remove(self, core: QueueDispatch, consumer: int, taken: Sequence[Range] | None) -> None:
-        """What it has goes to others. `taken`: as in `detach`; None: it was lost."""
+        """Removes a queue consumer and releases its messages. `taken` is as in `detach`; None means disconnected."""
         with suppress(CursorNotFound, LogReleased):
             if taken is None:
                 self._returned.add_lost(core, consumer)
@@ -310,7 +332,7 @@ class Subscription:
         self._returned.end_delays()
 
     def _give_up(self, name: str) -> None:
-        """The lost consumer does not come back."""
+        """Removes a disconnected consumer that has not reconnected."""
         lost = self._lost.pop(name)
         lost.timer.cancel()
         assert isinstance(self._core, QueueDispatch)
@@ -318,7 +340,7 @@ class Subscription:
         self._task.wake()
 
     def credit(self, port: ConsumerPort, messages: int, size_bytes: int) -> None:
-        """Raises Refused(INVALID_ARGUMENT)."""
+        """Adds flow control credit for a consumer. Raises RpcError(INVALID_ARGUMENT) if the credit is invalid."""
         try:
             self._core.credit(self._ids[port], messages, size_bytes)
         except InvalidCredit as error:
@@ -326,12 +348,12 @@ class Subscription:
         self._task.wake()
 
     def stop_delivering(self, port: ConsumerPort) -> None:
-        """Others get what it would have got."""
+        """Stops delivering to a consumer. Other consumers receive the messages that it would have received."""
         self._core.stop(self._ids[port])
         self._task.wake()
 
     def has_capacity(self, port: ConsumerPort, capacity: bool) -> None:
-        """Its buffer became full, or has room again."""
+        """Records that the consumer's outgoing buffer is full or has capacity again."""
         consumer = self._ids.get(port)
         if consumer is not None:
             self._core.pause(consumer, not capacity)
@@ -346,11 +368,16 @@ class Subscription:
         seeks: int | None = None,
         positions: int | None = None,
     ) -> asyncio.Future[None]:
-        """Acknowledges below the floor (streams only) and in the ranges. The shared future is done when it is durable.
+        """Acknowledges the messages below `floor` (streams only) and in `ranges`.
 
-        `seeks` and `positions`: of the cursor when the messages were taken. After a later seek it does nothing, as it
-        would undo the seek.
-        Raises Refused: INVALID_ARGUMENT, NOT_OWNER, SUBSCRIPTION_NOT_FOUND; the future raises LogReleased.
+        `seeks` and `positions` are the cursor's counters at the time when the consumer received the messages. If a seek
+        has happened since then, the acknowledgement is ignored, because it would undo the seek.
+
+        Returns:
+            A shared future that completes when the acknowledgement is durable, or fails with LogReleased.
+
+        Raises:
+            RpcError: INVALID_ARGUMENT, NOT_OWNER or SUBSCRIPTION_NOT_FOUND.
         """
         if floor and self.type is SubscriptionType.QUEUE:
             raise invalid_argument(
@@ -368,9 +395,16 @@ class Subscription:
         return durable
 
     def nack(self, port: ConsumerPort, given: GivenBack, positions: int | None = None) -> asyncio.Future[None]:
-        """Those of these messages that it has are delivered again, when their delay is over and its count is stored.
+        """Schedules redelivery of the given messages, if the consumer holds them.
 
-        `positions`: as for `ack`. The shared future is done when it is. Raises Refused: INVALID_ARGUMENT, and as `ack`.
+        The messages are redelivered once their delay has passed and their redelivery count is stored. `positions` has
+        the same meaning as in `ack`.
+
+        Returns:
+            A shared future that completes when the nack is stored.
+
+        Raises:
+            RpcError: INVALID_ARGUMENT, or any error that `ack` raises.
         """
         if not isinstance(self._core, QueueDispatch):
             raise invalid_argument(f"a stream has no negative acknowledgements subscription=`{self.name}`")
@@ -385,7 +419,7 @@ class Subscription:
                 "with `magnetar cluster level --raise`"
             )
         if positions is not None and positions < self.positions:
-            given = GivenBack(())  # The seek delivers them again, and they may be under way.
+            given = GivenBack(())  # The seek redelivers these messages, and they may already be in flight.
         consumer = self._ids[port]
         with self._log_errors_refused():
             durable = self._returned.add(self._core, consumer, given)
@@ -402,19 +436,28 @@ class Subscription:
 
     @property
     def positions(self) -> int:
-        """How often the cursor was sought, and the log lost its end. Offsets are used again then: otherwise consumers
-        would take new messages for those that they had."""
+        """The number of times that the cursor was moved by a seek or the log lost its tail.
+
+        Offsets are reused after either event. Without this counter, consumers would mistake new messages for messages
+        that they had already received.
+        """
         return self._cursor.positions + self._log.record.lost_ends
 
     async def seek(self, position: StartPosition, seeks: int = 0, by: ConsumerPort | None = None) -> Attached:
-        """Everything from the position on is delivered again. Durable on return. A position outside the log is clamped.
+        """Moves the cursor so that everything from the position onward is delivered again.
 
-        `seeks`: number of the seek of the whole subscription that this applies; 0 = this shard only. All consumers but
-        the one that asked for it (`by`) are notified: acknowledging what they have buffered would undo it.
-        Raises Refused: NOT_OWNER, SUBSCRIPTION_NOT_FOUND, UNAVAILABLE.
+        The move is durable on return. A position outside the log is clamped.
+
+        Args:
+            seeks: The number of the subscription-wide seek that this call applies, or 0 for a seek of this shard only.
+            by: The consumer that requested the seek. All other consumers are notified, because acknowledging their
+                buffered messages would undo the seek.
+
+        Raises:
+            RpcError: NOT_OWNER, SUBSCRIPTION_NOT_FOUND or UNAVAILABLE.
         """
         with self._log_errors_refused():
-            # Until this is known, acknowledgements count: the seek may fail.
+            # Acknowledgements still take effect until the offset is known, because the seek may fail.
             floor = await offset_of(self._log, position)
             if self._log.cursors.get(self.name) is not self._cursor:
                 raise CursorNotFound(self.name)  # It was deleted meanwhile, and perhaps created again.
@@ -422,7 +465,7 @@ class Subscription:
             try:
                 await self._log.seek(self.name, floor, seeks)
             finally:
-                # Also if this caller is cancelled: the cursor has moved, and other consumers must follow it.
+                # This also runs if the caller is cancelled: the cursor has moved, and other consumers must follow it.
                 self.restart()
                 for port in self._ids:
                     if port is not by:
@@ -434,8 +477,11 @@ class Subscription:
         return port in self._ids
 
     def sought_before(self, port: ConsumerPort) -> Attached:
-        """Answers a consumer whose seek the cursor has applied already: what it has is delivered again, as it drops all
-        from before this answer. What others have still counts."""
+        """Returns the response for a consumer whose seek the cursor has already applied.
+
+        The consumer's messages are redelivered, because it discards everything received before this response. Messages
+        held by other consumers are not affected.
+        """
         consumer = self._ids.get(port)
         if port is self._active_port:
             self.restart()
@@ -467,19 +513,19 @@ class Subscription:
 
     @property
     def is_sought(self) -> bool:
-        """A seek is being stored. Meanwhile acknowledgements have no effect."""
+        """Whether a seek is being stored. Acknowledgements have no effect during that time."""
         return self._seeks > 0
 
     @property
     def in_grace_period(self) -> bool:
-        """Nothing is delivered, because consumers of the former owner may be reconnecting."""
+        """Whether delivery is suspended because the former owner's consumers may be reconnecting."""
         return self._grace.is_running
 
     def _trimmed(self, trimmed: OffsetTrimmed) -> None:
         self._core.trimmed(trimmed.start_offset)
 
     def _pass(self, start: int, end: int) -> None:
-        """No consumer gets these messages, and unacknowledged they would keep the log forever."""
+        """Acknowledges messages that no consumer will receive. Otherwise they would prevent trimming forever."""
         self._pass_over([(start, end)])
 
     def _pass_over(self, ranges: Sequence[Range]) -> None:
@@ -489,7 +535,7 @@ class Subscription:
             self._notice_drained()
 
     def pass_below(self, offset: int, *, spares_pending: bool) -> None:
-        """Nothing below the offset is delivered, except what consumers of a queue have, if that is spared."""
+        """Skips all messages below the offset. With `spares_pending`, messages held by queue consumers are kept."""
         if self._seeks:
             return
         pending = self._core.pending_below(offset) if spares_pending and isinstance(self._core, QueueDispatch) else ()
@@ -497,23 +543,23 @@ class Subscription:
         self._pass_over([(start, end) for start, end in zip(starts, [*pending, offset], strict=True) if start < end])
         self._task.wake()
 
-    # --- shards before and after a cut, and their shares ---
+    # --- splits, merges and shard assignment ---
 
     def share(self, topics: TopicCatalog, on_move: Callable[[], None]) -> None:
-        """The shards of a stream are spread over its consumers. `on_move` is called when this one moves."""
+        """Enables balancing of a stream's shards across its consumers. `on_move` is called when this shard moves."""
         if self._assignment is not None:
             self._assignment.start(topics, on_move)
 
     def follow_ancestors(self, topics: TopicCatalog, record: SubscriptionRecord) -> None:
-        """A cut created the shard: from now on what is delivered in order waits until its ancestors are drained."""
+        """Makes ordered delivery wait until the ancestors are fully consumed. For shards created by a reshard."""
         self._lineage = LineageTask(topics, self._log.shard_id, record, self._cursor, self._bar, self._holds_back)
         self._core.bar(ALL_SLOTS)
         layout = topics.known_layout(record.topic)
         if layout is not None:
-            self._follow_layout(layout)  # All ancestors may have left it.
+            self._follow_layout(layout)  # All ancestors may already have left the layout.
 
     def record_changed(self, record: SubscriptionRecord) -> None:
-        """Call it before the cursor applies the record. One that was read from an old state of the store is ignored."""
+        """Notes a new subscription record. Call this before the cursor applies it. A stale record is ignored."""
         self.layout_epoch = max(self.layout_epoch, record.layout_epoch)
         if self._lineage is not None and record.seeks >= self._lineage.subscription.seeks:
             self._lineage.subscription = record
@@ -524,14 +570,21 @@ class Subscription:
             self._assignment.changed()
 
     def _follow_layout(self, layout: TopicRecord) -> None:
-        """A queue that has never kept the order of keys ignores layouts. It reads no records, so it would keep the
-        slots of all ancestors, as if none were drained."""
+        """Passes the layout to the lineage task, unless this is a queue that has never been key-ordered.
+
+        Such a queue reads no `Drained` records, so it would store the slots of every ancestor as if none had been fully
+        consumed.
+        """
         if self._lineage is not None and (self._keeps_order or self._lineage.is_following):
             self._lineage.layout_changed(layout)
 
     def seal(self, on_drained: Callable[[], None]) -> None:
-        """No more messages come. `on_drained` is called when everything is acknowledged, not yet durably, and when a
-        consumer attaches that keeps the order of keys: then single slots count, too."""
+        """Records that the shard will receive no more messages.
+
+        Args:
+            on_drained: Called when everything is acknowledged, though not necessarily durably. Also called when a
+                key-ordered consumer attaches, because progress in individual slots then matters too.
+        """
         self._on_drained = on_drained
         self._task.wake()
         if self.has_ordered_keys:
@@ -545,23 +598,23 @@ class Subscription:
 
     @property
     def has_ordered_keys(self) -> bool:
-        """It is a queue whose consumers get the messages of each key in order."""
+        """Whether this is a queue with attached consumers that receive the messages of each key in order."""
         return bool(self._ports) and isinstance(self._core, KeyOrderedDispatch)
 
     def slots_left(self) -> int | None:
-        """The slots with unacknowledged messages, as bits; None: some messages were not looked at.
+        """Returns the slots with unacknowledged messages as a bit set, or None if some messages were not examined yet.
 
-        What is acknowledged in the others may not be durable yet.
+        Acknowledgements in the other slots may not be durable yet.
         """
         return self._core.slots_left(self._log.end_offset) if isinstance(self._core, KeyOrderedDispatch) else None
 
     def drained(self) -> None:
-        """Everything in the sealed shard is durably acknowledged, and recorded so."""
+        """Notes that everything in the sealed shard is durably acknowledged and that the record of this is stored."""
         self._core.is_drained = True
         self._task.wake()
 
     def unite(self, consumer: str) -> None:
-        """The sealed shard passes to this consumer, if the active one got everything a while ago."""
+        """Moves the sealed shard to this consumer if the active one received the last message UNITED_AFTER_S ago."""
         core, port = self._core, self._named.get(consumer)
         if port is None or self._ended is None or not isinstance(core, StreamDispatch) or core.is_drained:
             return
@@ -582,17 +635,18 @@ class Subscription:
 
     @property
     def is_blocked(self) -> bool:
-        """Its consumers wait until ancestors of the shard are drained."""
+        """Whether the consumers are waiting for the shard's ancestors to be fully consumed."""
         return bool(self.consumers) and self._holds_back()
 
     def _holds_back(self) -> bool:
-        """Consumers wait for ancestors: for a stream, none of them has followed."""
+        """Returns whether consumers wait for ancestors. For a stream, none of them has read the ancestors to the
+        end."""
         return self._core.is_blocked and (not isinstance(self._core, StreamDispatch) or self._core.active is None)
 
     # --- end ---
 
     def close(self, refused: RpcError) -> None:
-        """Ends every consumer with this error: the shard was released, or the subscription deleted."""
+        """Closes every consumer with this error, because the shard was released or the subscription was deleted."""
         self._task.stop()
         if self._lineage is not None:
             self._lineage.end()
@@ -610,13 +664,13 @@ class Subscription:
             self._core.detach(consumer)
             port.end(refused)
         if isinstance(self._core, KeyOrderedDispatch):
-            # It has tables of all slots, and the garbage collector finds a closed subscription late.
+            # Free the dispatcher's per-slot tables now, because a closed subscription is garbage collected late.
             self._core = self._task.core = self._new_queue(key_ordered=False, replaced=self._core)
 
     # --- facts ---
 
     def facts(self) -> SubscriptionFacts:
-        """What can be said about it at this moment."""
+        """Returns a view of the subscription's current state."""
         return SubscriptionFacts(
             self._log,
             self._cursor,
@@ -629,7 +683,7 @@ class Subscription:
         )
 
     def wake(self) -> None:
-        """Look again for something to deliver."""
+        """Makes the dispatch task check again for messages to deliver."""
         self._task.wake()
 
     # --- parts ---
@@ -637,7 +691,7 @@ class Subscription:
     def _carry_out(self, effect: Deliver | Notice) -> None:
         port = self._ports.get(effect.consumer)
         if port is None:
-            return  # It was lost, and is notified when it comes back.
+            return  # The consumer is disconnected, and is notified when it reconnects.
         match effect:
             case Deliver():
                 port.deliver(effect)
@@ -655,10 +709,11 @@ class Subscription:
                 port.end_of_shard(effect.offset, self._cursor.seeks)
 
     def _end_older(self, port: ConsumerPort) -> None:
-        """A client that lost its connection may reconnect before the broker notices that the old connection is gone.
+        """Closes an older consumer with the same name, or rejects this consumer if it is the older one.
 
-        An opening can wait for long, and the newer one pass it: then the older one is refused. Its request can also
-        arrive after the newer one. So the client that is refused may be alive, and opens again.
+        A client that lost its connection may reconnect before the broker notices that the old connection is gone. An
+        open request can also wait so long that a newer request overtakes it, or can arrive after the newer request. The
+        older request is then rejected. The rejected client may still be alive, in which case it reopens the consumer.
         """
         other = self._named.get(port.name)
         newest = other or self._lost.get(port.name)
@@ -675,7 +730,10 @@ class Subscription:
             other.end(replaced)
 
     def _admit(self, key_ordered: bool) -> None:
-        """Raises Refused(CONSUMER_BUSY). The first consumer that attaches decides whether keys are kept in order."""
+        """Checks that another consumer may attach. Raises RpcError(CONSUMER_BUSY).
+
+        The first consumer to attach decides whether the queue is key-ordered.
+        """
         if isinstance(self._core, QueueDispatch) and key_ordered != isinstance(self._core, KeyOrderedDispatch):
             if self._ports:
                 others = str(not key_ordered).lower()
@@ -706,7 +764,7 @@ class Subscription:
         return core
 
     def _checked_held(self, held: Sequence[Range]) -> list[Range]:
-        """Those parts of the ranges that are in the log. Raises Refused(INVALID_ARGUMENT)."""
+        """Returns the parts of the ranges that are in the log. Raises RpcError(INVALID_ARGUMENT) if too many remain."""
         low, high = self._log.start_offset, self._log.end_offset
         ranges = [(max(start, low), min(end, high)) for start, end in held]
         ranges = [(start, end) for start, end in ranges if start < end]
@@ -716,7 +774,7 @@ class Subscription:
 
     @contextmanager
     def _log_errors_refused(self) -> Iterator[None]:
-        """Raises errors of the log as Refused."""
+        """Translates errors from the log into RpcError."""
         try:
             yield
         except AckBeyondEnd as error:
@@ -734,7 +792,7 @@ class Subscription:
 
 
 async def offset_of(shard_log: ManagedLog, position: StartPosition) -> int:
-    """The offset of this position at present; it may be outside the log. Raises ReadFailed, LogReleased."""
+    """Resolves a position to its current offset, which may be outside the log. Raises ReadFailed or LogReleased."""
     if position is Anchor.EARLIEST:
         return shard_log.kept_from
     if position is Anchor.LATEST:

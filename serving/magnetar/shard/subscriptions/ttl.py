@@ -1,6 +1,7 @@
-"""Messages that subscriptions lose by a rule of the topic's policy: its TTL, or its quota (`backlog_quota.py`).
+"""Drops messages from subscriptions according to the topic's TTL or backlog quota (see `backlog_quota.py`).
 
-They are acknowledged for every subscription, with or without consumers. The TTL spares what consumers of a queue have.
+The messages are acknowledged for every subscription, whether or not it has consumers. The TTL does not drop messages
+that queue consumers currently hold.
 """
 
 from __future__ import annotations
@@ -18,10 +19,14 @@ from magnetar.shard.subscriptions.subscription import Subscription
 
 
 class Expiry:
-    """Drops old messages of one shard. `subscriptions`: those with consumers, now or before; others have only a cursor.
+    """Drops the old messages of one shard.
 
-    lost      how many messages each subscription lost here
-    lost_at   the loop's time when this was last the case
+    Args:
+        subscriptions: The subscriptions that have or had consumers. Other subscriptions have only a cursor.
+
+    Attributes:
+        lost: The number of messages that each subscription has lost in this shard.
+        lost_at: The event loop time at which a subscription last lost messages.
     """
 
     def __init__(
@@ -34,7 +39,7 @@ class Expiry:
         self.lost_at = -math.inf
 
     async def expire(self) -> set[str]:
-        """Returns the subscriptions that lost messages. Raises LogReleased."""
+        """Drops messages older than the TTL. Returns the subscriptions that lost messages. Raises LogReleased."""
         rules = self._log.keeping
         cursors = self._log.cursors.values()
         floor = min((cursor.floor for cursor in cursors), default=self._log.end_offset)
@@ -46,9 +51,10 @@ class Expiry:
         return set()
 
     def pass_below(self, offset: int, rules: RetentionRules, *, spares_pending: bool) -> set[str]:
-        """Acknowledges what is below the offset for every subscription. Returns those that lost messages.
+        """Acknowledges everything below the offset for every subscription. Returns the ones that lost messages.
 
-        `rules`: from which the offset follows. If the policy has changed since, nothing is lost.
+        Args:
+            rules: The rules from which the offset was computed. If the policy has changed since, nothing is dropped.
         """
         if rules != self._log.keeping:
             return set()

@@ -1,4 +1,7 @@
-"""Which messages a subscription has not acknowledged in a shard, and where each of them is. Pure."""
+"""Lists a subscription's unacknowledged messages in a shard, with the delivery state of each.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,11 @@ from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.shard.dispatch.offset_set import CHUNK, indices, ones
 
 Holders = Callable[[int], Iterable[tuple[str, int]]]
-"""Returns the consumers that have something of the CHUNK messages from an offset on, with bits for these messages."""
+"""Given a start offset, returns each consumer that holds any of the next CHUNK messages, with a bit set of them."""
 
 
 class DeliveryState(Enum):
-    """Where a message is that is not acknowledged."""
+    """The state of an unacknowledged message."""
 
     WAITING = "waiting"
     PENDING = "pending"
@@ -25,7 +28,7 @@ class DeliveryState(Enum):
 
 
 class Located(NamedTuple):
-    """`consumer`: the one that has it; empty if none has, or if it has no name."""
+    """An unacknowledged message. `consumer` names its holder, and is empty if there is none or it has no name."""
 
     offset: int
     state: DeliveryState
@@ -35,7 +38,11 @@ class Located(NamedTuple):
 def located(
     cursor: Cursor, delayed: BitMap64, holders: Holders, first: int, end: int, wanted: DeliveryState | None = None
 ) -> Iterator[list[Located]]:
-    """Those at first <= offset < end, ascending, in groups that are found in microseconds. `wanted`: in this state."""
+    """Yields the unacknowledged messages with first <= offset < end, in ascending order.
+
+    The messages come in groups that each take microseconds to find. If `wanted` is given, only messages in that state
+    are included.
+    """
     offset = cursor.next_unacked(max(first, cursor.floor))
     while offset < end:
         start = offset - offset % CHUNK
@@ -85,7 +92,7 @@ def end_of(cursor: Cursor, count: int, end: int) -> int:
 
 
 def shares(count: int, backlogs: Mapping[int, int]) -> dict[int, int]:
-    """How many of `count` messages come from each shard: in proportion to what it has."""
+    """Divides `count` messages among the shards in proportion to their backlogs."""
     whole = sum(backlogs.values())
     if count >= whole:
         return dict(backlogs)
