@@ -1,11 +1,12 @@
-"""A broker: its parts put together, started and stopped in order.
+"""The broker: assembles its components, and starts and stops them in order.
 
-It keeps nothing on disk. It listens first, because only then it knows its port; then it registers its session, and
-serves from then on. Until then it refuses every request, to be tried again. A broker that stops answers what it has
-accepted and hands each shard off to another broker before it ends its session, so that new owners recover nothing.
+A broker keeps nothing on disk. It opens its listeners first, because only then does it know its port. It then registers
+its session and starts serving. Until then it rejects every request with a retryable error. A stopping broker responds
+to the requests that it has accepted and hands off each shard before it ends its session, so that the new owners have
+nothing to recover.
 
-The parts are in three packages: `shard` serves producers and consumers, `placement` decides which broker serves a
-shard, and this package answers administration and follows changes (`changes.py`).
+The components are in three packages. `shard` serves producers and consumers, `placement` decides which broker serves a
+shard, and this package handles admin requests and follows metadata changes (`changes.py`).
 """
 
 from __future__ import annotations
@@ -93,28 +94,30 @@ from magnetar.v1 import access_pb2, admin_pb2, broker_pb2, common_pb2, schemas_p
 
 FORGET_INTERVAL_S = 60.0
 REPLACED_INTERVAL_S = 2.0
-"""Between two checks, without a session, whether another broker has replaced this one."""
+"""How often a broker without a session checks whether another broker has taken over its shards."""
 STOP_GRACE_S = 0.5
 
 log = structlog.get_logger("magnetar.broker")
 
 
 class ProtocolHandler(Protocol):
-    """Another protocol for clients, over the same shards."""
+    """A server for an additional client protocol, backed by the same shards."""
 
     async def listen(self, broker: Broker) -> tuple[str, int]:
-        """Returns the address for clients and the number by which they know this broker. Raises ListenError."""
+        """Starts listening, and returns the address and node id by which clients know this broker. Raises
+        ListenError."""
 
     async def serve(self) -> None:
-        """The broker is ready: answers clients from now on."""
+        """Starts responding to clients. Called once the broker is ready."""
 
     async def stop(self) -> None: ...
 
 
 class Broker:
-    """`port` is the one that it listens on, `address` the one for clients and other brokers.
+    """A running broker.
 
-    A single broker may have no address: then its clients stay at the one by which they came.
+    `port` is the port that it listens on, and `address` is the address advertised to clients and other brokers. A
+    single broker may have no address, in which case clients keep using the address they connected to.
     """
 
     group_reports: GroupReports
@@ -140,13 +143,18 @@ class Broker:
         kafka: ProtocolHandler | None = None,
         identity_provider: Authenticate | None = None,
     ) -> Self:
-        """Serves on return. `log_settings` follow from the settings unless given. `encrypted`: what `tls_listen` needs.
-        `authorizer`: who gets in, instead of those with a grant. `kafka`: serves Kafka clients.
-        `identity_provider`: knows the users whose tokens were not created in this cluster.
+        """Starts a broker, which is serving when this method returns.
 
-        `schedule_target` publishes scheduled messages that are due, through the connections that it gets.
+        Args:
+            log_settings: Derived from `settings` unless given.
+            schedule_target: Given the broker's connections, creates the target that publishes scheduled messages when
+                they are due.
+            encrypted: The certificate that `tls_listen` needs.
+            authorizer: Replaces the default authorizer, which admits callers that have a grant.
+            kafka: The protocol handler for Kafka clients.
+            identity_provider: Authenticates users whose tokens were not created in this cluster.
 
-        Raises ListenError, IdInUse, AuditFileError, MetadataError.
+        Raises ListenError, IdInUse, AuditFileError or MetadataError.
         """
         broker = cls(
             settings,
@@ -242,10 +250,10 @@ class Broker:
     def _follow_rules(
         self, store: MetadataStore, keyspace: Keyspace, now_us: Callable[[], int], registry: CollectorRegistry
     ) -> None:
-        """What operators have decided for all brokers."""
+        """Creates the components that track cluster-wide settings: feature level, bookie drains, access and schemas."""
         self.features = EnabledFeatures(store, keyspace, self._level_raised)
         self._greeted_before: set[ServerStream] = set()
-        """Streams of consumers whose clients believe that brokers store no delays."""
+        """Consumer streams whose handshake told the client that brokers do not store delays."""
         self._leaving = LeavingBookies(store, keyspace)
         audit = AuditLog(registry, Path(self.settings.audit_file) if self.settings.audit_file else None)
         self.access = AccessView(store, keyspace, now_us, audit)
@@ -256,7 +264,7 @@ class Broker:
     def _make_hand_off_tasks(
         self, store: MetadataStore, keyspace: Keyspace, ids: IdBlocks, now_us: Callable[[], int], rng: random.Random
     ) -> None:
-        """All that moves shards between brokers: on request, to drain or balance, and for a rebalancing. And cuts."""
+        """Creates the components that move shards (on request, or to drain, balance or rebalance) and reshard them."""
         settings, view, served = self.settings, self.view, self.served
         self.expected_shards = ExpectedShards(
             settings.id, self.ownership, view, served, self.topics, self.peers, self.metrics
@@ -390,7 +398,10 @@ class Broker:
             log.warning("connections are encrypted, but all clients may do everything: see `magnetar access mode`")
 
     async def stop(self) -> None:
-        """Answers what was accepted, hands off every shard, ends the session. Call once, also after a failed start."""
+        """Completes accepted requests, hands off every shard and ends the session.
+
+        Call this exactly once, even after a failed start.
+        """
         self._serving = False
         await self._background.stop()
         await self.takeovers.stop()
@@ -434,7 +445,7 @@ class Broker:
         return self.settings.stop_s or stop_s_for(len(self.served))
 
     async def _hand_off(self, shard: ServedShard) -> bool:
-        """To the broker that is preferred when this one is gone. False if the shard is still open here."""
+        """Hands the shard off to the broker that is preferred without this one. Returns False if it is still open."""
         await self.hand_off_task.wait_while_handing_off(shard.shard_id)
         if shard.released.is_set():
             return True
@@ -448,7 +459,7 @@ class Broker:
         return shard.released.is_set()
 
     def problems(self) -> list[str]:
-        """Why this broker is not ready, in words; empty if it is."""
+        """Returns readable reasons why this broker is not ready, or an empty list if it is ready."""
         if not self._serving:
             return [f"broker {self.settings.id} is starting or stopping"]
         if self.ownership.session is None:
@@ -483,9 +494,9 @@ class Broker:
     # --- what streams and calls use ---
 
     async def shard(self, topic: str, shard_id: int) -> ServedShard:
-        """The shard of this topic, opened here if need be.
+        """Returns a shard of the topic, opening it on this broker if necessary.
 
-        Raises Refused: NOT_OWNER with the address of its broker, UNAVAILABLE, TOPIC_NOT_FOUND.
+        Raises Refused with NOT_OWNER (and the owner's address), UNAVAILABLE or TOPIC_NOT_FOUND.
         """
         shard = self.served.get(shard_id)
         if shard is not None and shard.topic == topic:
@@ -519,7 +530,7 @@ class Broker:
             self._greeted_before.discard(stream)
 
     def _level_raised(self) -> None:
-        """Clients learn in the greeting what the level allows."""
+        """Makes consumers reconnect, because clients learn what the feature level allows only in the handshake."""
         if DELIVERY in self.features:
             for stream in list(self._greeted_before):
                 stream.start_over("the cluster's level was raised: connect again")
@@ -566,7 +577,7 @@ class Broker:
         return [broker.address for broker in self.view.brokers() if not broker.leaving]
 
     def _owner_address(self, shard_id: int) -> str:
-        """Clients of a shard that is being handed off are sent to its new owner already."""
+        """Returns the address of the shard's owner. During a hand-off, this is already the new owner's address."""
         shard = self.served.get(shard_id)
         return self.view.address(shard_id) if shard is None else shard.owner or self.address
 
@@ -583,7 +594,7 @@ class Broker:
             self.served.free_closed()
 
     async def _replaced_loop(self) -> None:
-        """Without a session this broker is not notified when another one takes over its shards: it asks bookies."""
+        """Polls the bookies for fenced shards while there is no session, since no watch reports takeovers then."""
         while True:
             await asyncio.sleep(REPLACED_INTERVAL_S)
             if self.ownership.session is None:

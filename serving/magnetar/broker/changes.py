@@ -1,8 +1,8 @@
-"""Notifies each part of a broker of the changes that concern it: those of watched records, and of the broker's session.
+"""Notifies each component of a broker about relevant changes to watched records and to the broker's session.
 
-Shards of ended sessions, and shards that were handed off to this broker, are taken over in the background, many at a
-time. Watches may miss a change, so a sweep at the start and every minute looks for what is left: shards to take over,
-deletions of topics that another broker began, and schedules that no broker serves.
+Shards of expired sessions, and shards that were handed off to this broker, are taken over in batches in the background.
+Watches may miss a change, so a sweep at startup and once a minute looks for leftover work: shards to take over, topic
+deletions that another broker started, and schedules that no broker serves.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ SWEEP_INTERVAL_S = 60.0
 
 
 class ChangeFanOut:
-    """One method for each kind of change. `is_serving`: before and after, the broker takes over no shards."""
+    """Dispatches changes to the broker's components, with one method for each kind of change.
+
+    The broker takes over shards only while `is_serving` returns True.
+    """
 
     def __init__(
         self,
@@ -65,7 +68,7 @@ class ChangeFanOut:
         self._sweep_wanted = asyncio.Event()
 
     def subscribe(self) -> None:
-        """From now on the watches report here. Call it before they start."""
+        """Registers the callbacks with the watches. Call this before the watches start."""
         self._view.on_owner_change(self._owners_changed)
         self._view.on_broker_change(self._brokers_changed)
         self._topics.on_topic.append(self._topic_changed)
@@ -75,7 +78,7 @@ class ChangeFanOut:
     # --- the session ---
 
     def session_began(self, session: Owner) -> None:
-        """A new session follows one that was lost."""
+        """Handles a new session that replaces a lost one."""
         self._background.spawn(partial(self._served.renew, session), "renew session")
         self._sweep_wanted.set()
 
@@ -86,7 +89,7 @@ class ChangeFanOut:
     # --- shards and brokers ---
 
     def shard_received(self, shard: ServedShard) -> None:
-        """Subscriptions may have been created and deleted while the shard was handed off to this broker."""
+        """Syncs the shard's cursors, because subscriptions may have been created or deleted during the hand-off."""
 
         async def adopt() -> None:
             with suppress(LogReleased):
@@ -124,7 +127,7 @@ class ChangeFanOut:
         self._served.forget_idle(s for s in shards if self._view.recorded_owner(s) != self._ownership.session)
 
     def _is_mine(self, shard_id: int) -> bool:
-        """Open here, idle, or on the way from one to the other."""
+        """Returns whether the shard is open on this broker, idle, or in transition between the two."""
         owner = self._view.recorded_owner(shard_id)
         return self._served.get(shard_id) is not None or (owner is not None and owner == self._ownership.session)
 
@@ -152,8 +155,11 @@ class ChangeFanOut:
             self._background.spawn_until_answered(partial(self._drop_cursors, topic, name), "subscription deleted")
 
     async def _drop_cursors(self, topic: str, subscription: str) -> None:
-        """The subscription was deleted: the topic's shards of this broker drop its cursor, also those that are idle, or
-        just being opened, closed or handed off. Then their new owner does it."""
+        """Drops a deleted subscription's cursor from all of the topic's shards that this broker owns.
+
+        This includes shards that are idle or are being opened, closed or handed off. After a hand-off, the new owner
+        drops the cursor.
+        """
         try:
             record = await self._topics.get(topic)
         except RpcError:
@@ -167,7 +173,7 @@ class ChangeFanOut:
                     if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER:
                         raise
 
-    # --- what watches missed ---
+    # --- changes that the watches missed ---
 
     def _changes_missed(self) -> None:
         self._resolver.everything_changed()
@@ -175,7 +181,7 @@ class ChangeFanOut:
             self._background.spawn_until_answered(self.catch_up, "catch up")
 
     async def catch_up(self) -> None:
-        """Topics may have been split, merged or marked for deletion, and subscriptions changed, without a report."""
+        """Applies the changes that a watch may have missed: splits, merges, topic deletions and subscriptions."""
         if self._served.idle_count:
             await self._read_topics()
             self._sweep_wanted.set()
@@ -192,7 +198,7 @@ class ChangeFanOut:
                     shard.layout_changed(layout)
 
     async def sweep_regularly(self) -> None:
-        """Until it is cancelled. A record that is damaged, or a sweep that fails, does not prevent the next one."""
+        """Sweeps periodically until cancelled. A damaged record or a failed sweep does not prevent the next sweep."""
         await self._background.run(partial(self._background.until_answered, self._read_topics), "read topics")
         self._sweep_wanted.set()
         while True:
@@ -203,15 +209,18 @@ class ChangeFanOut:
             await self._background.run(self.sweep, "sweep")
 
     async def _read_topics(self) -> None:
-        """Finds deletions that are not finished, and schedules."""
+        """Reads all topic records to find schedules and unfinished deletions."""
         async for record in self._topics.all():
             self._schedules.saw(record.topic, record)
             if record.deleting:
                 self._deletions.remember(record.topic)
 
     async def sweep(self) -> None:
-        """Takes over shards whose owner is gone, or that a claim left behind; opens schedules that no broker owns, and
-        resumes deletions of topics."""
+        """Does the work that watches may have missed.
+
+        Takes over shards whose owner is gone or that a claim left behind, opens schedules that no broker owns, and
+        resumes topic deletions.
+        """
         if self._ownership.session is None:
             return
         self._take_over([*self._ownership.mine(), *self._ownership.ended()])

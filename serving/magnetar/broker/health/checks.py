@@ -1,10 +1,10 @@
-"""The health of a cluster, judged by its records: which ledgers miss copies, and which shards no broker can serve.
+"""Derives a cluster's health from its records: which ledgers lack copies, and which shards no broker can serve.
 
-Brokers report which subscriptions without a consumer hold messages.
+Brokers additionally report the subscriptions that retain messages and have no consumer.
 
 A bookie without a session counts as missing, although it may come back or be replaced. A bookie that was restarted with
-an empty directory has a session, but misses every ledger that it still has to copy. Until it knows which these are, all
-older ledgers count as missing there.
+an empty directory has a session, but lacks every ledger that it still has to copy. Until it knows which ledgers those
+are, all older ledgers count as missing on that bookie.
 """
 
 from __future__ import annotations
@@ -49,16 +49,17 @@ REPAIR_IS_OFF = "repair is switched off, so no ledger is re-replicated: run `mag
 
 _COMMAND = re.compile("`(magnetar [^`]+)`")
 _FACTS = re.compile("=`")
-"""They come last, and may be texts of users."""
+"""Marks the start of the key=`value` facts, which come last in a finding and may contain user-supplied text."""
 
 
 class Finding(NamedTuple):
-    """What is wrong or could be better, with what to do about it.
+    """A problem or a possible improvement, together with its remedy.
 
-    text    its commands are in backticks
-    about   bookie, broker, shard, ledger, subscription or cluster
-    name    of that one; empty: of several, or it is in the text alone
-    topic   of a shard or subscription, if it is known
+    Attributes:
+        text: The description. Commands in it are in backticks.
+        about: The kind of object concerned: bookie, broker, shard, ledger, subscription or cluster.
+        name: The name of that object. Empty if there are several, or if the name appears only in the text.
+        topic: The topic of the shard or subscription, if known.
     """
 
     text: str
@@ -68,7 +69,7 @@ class Finding(NamedTuple):
 
 
 class HeldShard(NamedTuple):
-    """A shard that was split or merged so many days ago, and that this subscription has not consumed."""
+    """A shard that was split or merged `days` days ago, and that the subscription has not fully consumed."""
 
     topic: str
     shard_id: int
@@ -78,7 +79,10 @@ class HeldShard(NamedTuple):
 
 @dataclass(slots=True)
 class Findings:
-    """Takes all records of a cluster, one by one. `bookies` have a session; `sessions` are those of brokers."""
+    """Accumulates health findings from all records of a cluster, which are passed in one by one.
+
+    `bookies` are the bookies that have a session, and `sessions` are the live broker sessions.
+    """
 
     bookies: Mapping[str, BookieRegistration]
     sessions: Collection[Owner]
@@ -93,36 +97,36 @@ class Findings:
     unknown_gaps: Counter[str] = field(default_factory=Counter)
     """Bookies that lost entries and do not know yet which, and how many ledgers each may lack."""
     orphans: dict[Owner, set[int]] = field(default_factory=dict)
-    """Sessions that have ended, and their shards."""
+    """The shards of each expired session."""
     unreadable: dict[int, set[int]] = field(default_factory=dict)
     halted: dict[int, set[str]] = field(default_factory=dict)
-    """Shards whose open ledger accepts no entries, and the bookies that it misses."""
+    """Shards whose open ledger accepts no entries, each with the ledger's missing bookies."""
     undecided: dict[int, set[int]] = field(default_factory=dict)
-    """Shards, and their ledgers of which too many copies are lost to know where they end."""
+    """For each shard, the ledgers that have lost too many copies to determine where they end."""
     incomplete: set[int] = field(default_factory=set)
     """Closed ledgers with entries that no bookie returns."""
     lacking_racks: int = 0
     """Closed ledgers that are stored in fewer racks than possible."""
     held_bytes: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """Bytes by topic and subscription, for those without a consumer."""
+    """Backlog bytes of the subscriptions without a consumer, by topic and subscription."""
     held_shards: list[HeldShard] = field(default_factory=list)
     refused_messages: list[str] = field(default_factory=list)
-    """Messages of schedules that their topics refuse, in words."""
+    """Descriptions of scheduled messages that their topics reject."""
     plain_links: list[str] = field(default_factory=list)
-    """Connections between servers that are not encrypted yet, in words."""
+    """Descriptions of the connections between servers that are not encrypted yet."""
     of_bookies: list[str] = field(default_factory=list)
     of_brokers: list[str] = field(default_factory=list)
-    """What brokers report about themselves, in words."""
+    """Notices that brokers report about themselves."""
     overloads: list[str] = field(default_factory=list)
-    """Busy shards that cannot be split, in words."""
+    """Descriptions of busy shards that cannot be split."""
     silent_brokers: dict[str, str] = field(default_factory=dict)
     """Brokers that did not report their shards, and why."""
     stalled: dict[int, tuple[str, str]] = field(default_factory=dict)
-    """Shards whose published messages wait: topic and reason, as their brokers report it."""
+    """Shards whose published messages are waiting to be stored, with the topic and reason that their broker reports."""
     cut_off: dict[tuple[str, str], str] = field(default_factory=dict)
-    """Bookie and broker: the bookie has a session, and does not answer this broker."""
+    """The reason for each (bookie, broker) pair where the bookie has a session but does not respond to the broker."""
     restored: Restored | None = None
-    """The metadata comes from a backup, and bookies keep what it does not know."""
+    """Set if the metadata was restored from a backup, in which case bookies keep ledgers that it does not list."""
     metadata_error: str = ""
     """Why the metadata store accepts no changes; empty if it does."""
     _racks: dict[str, str] = field(init=False)
@@ -194,7 +198,7 @@ class Findings:
         ]
 
     def notices(self) -> list[Finding]:
-        """What is not a problem but could be better, each with what to do about it."""
+        """Returns the findings that are not problems but possible improvements, each with its remedy."""
         notices: list[Finding] = []
         if self.versions.possible_level > self.versions.level:
             notices.append(

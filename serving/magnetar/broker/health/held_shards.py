@@ -1,6 +1,7 @@
-"""Finds shards that were split or merged long ago, and that a subscription still holds, for the health of the cluster.
+"""A health check that finds shards that were split or merged long ago but that a subscription has not fully consumed.
 
-Such a subscription gets nothing new of their keys where it keeps the order of keys, and the shard's records stay.
+If such a subscription preserves key order, it receives no new messages for the shard's keys. The shard's records also
+cannot be deleted.
 """
 
 from __future__ import annotations
@@ -20,11 +21,14 @@ HELD_US = 24 * 3600 * 1_000_000
 """A day: a sealed shard that is held for longer is reported."""
 
 SHARDS_MAX = 100
-"""Shards for which the records of subscriptions are read; the oldest first."""
+"""Maximum number of shards, oldest first, for which subscription records are read."""
 
 
 class SealedShards:
-    """Takes the records of all shards, one by one: children were created by the transaction that sealed the parents."""
+    """Collects the sealed shards from all shard records, which are passed in one by one.
+
+    A child's creation time is its parents' sealing time, because one transaction does both.
+    """
 
     def __init__(self) -> None:
         self._with_messages: dict[int, str] = {}
@@ -37,7 +41,7 @@ class SealedShards:
             self._children[parent] = record
 
     def sealed_before(self, time_us: int) -> list[tuple[int, ShardRecord]]:
-        """Shards with messages that were sealed before, each with one of its children; the oldest first."""
+        """Returns the non-empty shards sealed before `time_us`, oldest first, each with one of its children."""
         found = [(shard_id, self._children[shard_id]) for shard_id in self._with_messages if shard_id in self._children]
         return sorted(
             ((shard_id, child) for shard_id, child in found if child.created_us < time_us),
@@ -65,7 +69,7 @@ class HeldShards:
                 findings.held_shards += [HeldShard(child.topic, shard_id, name, days) for name in names]
 
     async def _holding(self, layout: TopicRecord, shard_id: int, child_id: int) -> list[str]:
-        """The subscriptions that have not drained the shard."""
+        """Returns the subscriptions that have not fully consumed the shard."""
         if not {shard_id, child_id} <= {shard.shard_id for shard in layout.shards}:
             return []  # It has retired since.
         drained = {

@@ -1,4 +1,7 @@
-"""Which brokers Kafka clients cannot reach, although others have a port for them. Pure."""
+"""Finds the brokers that have no Kafka port although other brokers have one.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from magnetar.metadata.model.records import BrokerRegistration
 
 
 def without_kafka_port(brokers: Collection[BrokerRegistration]) -> list[str]:
-    """One line for each; none if no broker has such a port."""
+    """Returns one notice for each broker without a Kafka port, or nothing if no broker has such a port."""
     if not any(broker.kafka_address for broker in brokers):
         return []
     return [

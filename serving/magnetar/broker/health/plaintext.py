@@ -1,4 +1,4 @@
-"""What is plain text in a cluster that has TLS, and what to do about it."""
+"""Reports the connections and ports that are still unencrypted in a cluster that uses TLS, with remedies."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from magnetar.metadata.model.records import BookieRegistration, BrokerRegistrati
 from magnetar.metadata.store import MetadataStore
 
 NAMED_MAX = 20
-"""Servers that are named in one line."""
+"""Maximum number of servers named in one notice."""
 
 
 async def read_plain_links(store: MetadataStore, keyspace: Keyspace) -> list[str]:
-    """The plain links of all registered servers; see `plain_links`. Raises MetadataUnavailable."""
+    """Returns the result of `plain_links` for all registered servers. Raises MetadataUnavailable."""
     brokers = [decode_broker(item.value) async for item in listing.items(store, keyspace.brokers_prefix())]
     bookies = [decode_bookie(item.value) async for item in listing.items(store, keyspace.bookies_prefix())]
     return plain_links(brokers, bookies)
 
 
 def plain_links(brokers: Collection[BrokerRegistration], bookies: Collection[BookieRegistration]) -> list[str]:
-    """At most one line for each remedy; none if all is encrypted, or the whole cluster is one process."""
+    """Returns at most one notice per remedy. Returns none if everything is encrypted or the cluster is one process."""
     servers: dict[str, BrokerRegistration | BookieRegistration] = {
         f"broker {broker.broker_id}": broker for broker in brokers
     }
@@ -43,7 +43,7 @@ def plain_links(brokers: Collection[BrokerRegistration], bookies: Collection[Boo
 
 
 def plain_ports(brokers: Iterable[BrokerRegistration], bookies: Iterable[BookieRegistration]) -> list[str]:
-    """At most one line: servers that could do without, as they have ports with TLS."""
+    """Returns at most one notice, naming the servers that have a TLS port and still have a plaintext port."""
     servers: list[tuple[str, BrokerRegistration | BookieRegistration]]
     servers = [(f"broker {broker.broker_id}", broker) for broker in brokers]
     servers += [(f"bookie {bookie.bookie_id}", bookie) for bookie in bookies]

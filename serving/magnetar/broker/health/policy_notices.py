@@ -1,6 +1,6 @@
-"""What health says about subscriptions that lose messages by the policy of their topic, or will soon.
+"""Health notices about subscriptions that are losing messages because of their topic's policy, or soon will.
 
-A broker reports its own shards, as it last checked them.
+Each broker reports on its own shards, as of its last check.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from magnetar.node.wording import number_of
 from magnetar.shard.shard import ServedShard
 
 NEAR_QUOTA = 0.8
-"""The part of a quota from which on a subscription is named."""
+"""The fraction of its quota at which a subscription is reported."""
 
 LOST_S = 3600.0
-"""How long it is reported that messages were lost."""
+"""How long a loss of messages continues to be reported."""
 
 NOTICES_MAX = 20
 
 
 def policy_notices(served: Iterable[ServedShard]) -> list[str]:
-    """At most NOTICES_MAX of each kind, each with what to do about it. A subscription is in one of them."""
+    """Returns up to NOTICES_MAX notices of each kind, with remedies. A subscription appears in at most one notice."""
     near: dict[tuple[str, str], str] = {}
     lost: Counter[tuple[str, str]] = Counter()
     now = asyncio.get_running_loop().time()

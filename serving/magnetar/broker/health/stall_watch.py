@@ -1,6 +1,7 @@
-"""Notices subscriptions that have messages and consumers with room, and deliver nothing without a reason.
+"""Detects subscriptions that deliver nothing for no reason, although they have messages and consumers with capacity.
 
-That would be a defect of the broker. They are woken, counted in `magnetar_broker_stalled_seconds`, and logged.
+This would be a bug in the broker. Such subscriptions are woken, counted in `magnetar_broker_stalled_seconds`, and
+logged.
 """
 
 from __future__ import annotations
@@ -15,28 +16,29 @@ from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.subscription import Subscription
 
 LOOK_S = 5.0
-"""Between two looks at all subscriptions."""
+"""Interval between checks of all subscriptions."""
 
 STALLED_LOOKS = 3
-"""Looks in a row that must find the same state: the first ones may be from both sides of a pause of the process."""
+"""Number of consecutive checks that must find the same state. The first two may straddle a pause of the process."""
 
 LOOKED_AT_ONCE = 100
-"""Subscriptions after which other work of the broker has its turn."""
+"""Number of subscriptions checked before yielding to the broker's other tasks."""
 
 log = structlog.get_logger("magnetar.dispatch")
 
 
 class StallWatch:
-    """`stalled_seconds` grows for each subscription that stalls."""
+    """Periodically checks for stalled subscriptions, and increments `stalled_seconds` for each."""
 
     def __init__(self, served: Iterable[ServedShard], stalled_seconds: Counter) -> None:
         self._served = served
         self._stalled_seconds = stalled_seconds
         self._seen: dict[Subscription, tuple[tuple[int, ...], int]] = {}
-        """The state of those that should deliver, and how many looks in a row have found it."""
+        """The state of each subscription that should be delivering, and how many consecutive checks found that state.
+        """
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Checks periodically until cancelled."""
         while True:
             await asyncio.sleep(LOOK_S)
             await self.look()

@@ -1,6 +1,6 @@
-"""Whether messages can be stored: brokers report the shards whose messages wait, and bookies that do not answer them.
+"""Checks whether messages can be stored. Brokers report their stalled shards and the bookies that do not respond.
 
-Records do not show either. A bookie may have a session, and a firewall or a proxy between it and a broker.
+The records show neither. A bookie may have a session while a firewall or proxy blocks a broker from reaching it.
 """
 
 from __future__ import annotations
@@ -19,17 +19,22 @@ from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 
 BOOKIE_S = 4.0
-"""For a bookie to answer: a busy one is not a problem."""
+"""Timeout for a bookie's response. It is long enough that a busy bookie is not reported."""
 REPORT_S = 5.0
-"""For a broker to report."""
+"""Timeout for a broker's report."""
 METADATA_S = 4.0
 STALLED_MAX = 100
-"""Shards that a broker reports."""
+"""Maximum number of stalled shards that a broker reports."""
 
 
 class StorageReports:
-    """`served` returns the shards that this broker serves, `notices` what else health says of them: busy ones that
-    cannot be split, and subscriptions that lose messages."""
+    """Produces this broker's storage report and collects the reports of all brokers.
+
+    Args:
+        served: Returns the shards that this broker serves.
+        notices: Returns other health notices about these shards: busy shards that cannot be split, and subscriptions
+            that are losing messages.
+    """
 
     def __init__(
         self,
@@ -46,7 +51,7 @@ class StorageReports:
         self._notices = notices
 
     def methods(self) -> Mapping[str, UnaryHandler]:
-        """Calls of other brokers."""
+        """Returns the RPC methods that other brokers call."""
         return {"ReportStorage": self.report_storage}
 
     async def report_storage(self, data: bytes, _context: Context) -> bytes:
@@ -65,7 +70,7 @@ class StorageReports:
         return response
 
     async def add_to(self, findings: Findings) -> None:
-        """Asks all brokers, and the metadata store whether it accepts changes."""
+        """Adds the reports of all brokers to the findings, and checks that the metadata store accepts writes."""
         findings.metadata_error, reports = await asyncio.gather(
             self._metadata_error(),
             self._reports.collect("ReportStorage", pb.ReportStorageRequest(), self._report, REPORT_S),
@@ -81,7 +86,10 @@ class StorageReports:
                 findings.cut_off[bookie, broker] = reason
 
     async def _metadata_error(self) -> str:
-        """A full store still answers reads, and accepts deletions. A lease is a small write that leaves nothing."""
+        """Probes the store with a lease, a small write that leaves nothing behind. Returns the error, or "".
+
+        A read or a deletion would not do, because a full store still accepts both.
+        """
         try:
             async with asyncio.timeout(METADATA_S):
                 lease = await self._store.grant_lease(TTL_S_MIN)

@@ -1,4 +1,4 @@
-"""Tasks that a broker runs beside its requests. They are cancelled when it stops."""
+"""Background tasks of a broker. They are cancelled when the broker stops."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ log = structlog.get_logger("magnetar.broker")
 
 
 class BackgroundTasks:
-    """`run` logs what fails; `until_answered` repeats what no later event would trigger again."""
+    """Runs a broker's background tasks.
+
+    `run` logs failures. `until_answered` retries work that no later event would trigger again.
+    """
 
     def __init__(self, broker_id: str, rng: random.Random) -> None:
         self._broker_id = broker_id
@@ -42,7 +45,7 @@ class BackgroundTasks:
                 log.exception("background work failed", work=name)
 
     async def until_answered(self, work: Work) -> None:
-        """Repeats the work until metadata store and bookies answer, however long that takes."""
+        """Retries the work until the metadata store and the bookies respond, however long that takes."""
         backoff = ExponentialBackoff(self._rng.random)
         while True:
             try:

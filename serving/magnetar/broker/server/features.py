@@ -1,4 +1,4 @@
-"""Which features the cluster's level allows, as far as this broker knows."""
+"""Tracks which features the cluster's feature level allows, as far as this broker knows."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ READ_INTERVAL_S = 5.0
 
 
 class EnabledFeatures:
-    """A feature stays enabled, because the level never falls. One that the level allows is noticed within seconds, and
-    `on_raised` is called."""
+    """The set of features that the cluster's feature level enables.
+
+    A feature stays enabled because the level never decreases. An increase is noticed within seconds, and `on_raised` is
+    then called.
+    """
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace, on_raised: Callable[[], None]) -> None:
         self._store = store
@@ -35,7 +38,7 @@ class EnabledFeatures:
             self._on_raised()
 
     async def follow(self) -> None:
-        """Ends once the level is the newest that this version knows."""
+        """Polls the feature level until it is the newest that this version knows."""
         while self._level < NEWEST_LEVEL:
             await asyncio.sleep(READ_INTERVAL_S)
             with suppress(MetadataUnavailable):

@@ -22,9 +22,10 @@ def handshake(
     address: str = "",
     features: Iterable[str] = (),
 ) -> common_pb2.HelloReply:
-    """The reply to a client's Hello: the newest protocol that both know. Raises Refused(UNSUPPORTED_VERSION).
+    """Returns the reply to a client's Hello, selecting the newest protocol version that both sides support.
 
-    `features`: what clients may use only because the cluster's level allows it.
+    `features` are the features that clients may use only because the cluster's feature level allows them. Raises
+    Refused(UNSUPPORTED_VERSION).
     """
     offered = (hello.protocol_min, hello.protocol_max)
     problem = too_old("client", offered, "broker", (PROTOCOL_MIN, PROTOCOL_MAX))

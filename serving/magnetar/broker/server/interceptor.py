@@ -1,7 +1,7 @@
-"""Rules for all calls of a broker.
+"""Checks and error handling that apply to all calls to a broker.
 
-A broker that starts or stops refuses calls, and administration needs a session. Operating errors become refusals, and
-refusals are counted.
+A broker that is starting or stopping rejects calls, and admin calls require a session. Operational errors are
+translated into RPC errors, which are counted in the metrics.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from magnetar.shard.metrics import BrokerMetrics
 from magnetar.v1 import common_pb2
 
 StreamHandler = Callable[[ServerStream], Awaitable[None]]
-"""Handles a stream in both directions."""
+"""The handler of a bidirectional stream."""
 
 ResponseHandler = Callable[[bytes, ServerStream], Awaitable[None]]
-"""Handles one request that is answered by a stream."""
+"""The handler of a single request with a streaming response."""
 
 
 class AdminPart(Protocol):
-    """Answers some methods of the admin service."""
+    """A component that implements some methods of the admin service."""
 
     def methods(self) -> Mapping[str, UnaryHandler]: ...
 
@@ -57,7 +57,7 @@ class CallGuard:
         return call
 
     def administration(self, handler: UnaryHandler) -> UnaryHandler:
-        """A broker without a session cannot reach the metadata store: it says so at once."""
+        """Wraps an admin handler so that it fails fast without a session, when the metadata store is unreachable."""
 
         async def call(data: bytes, context: Context) -> bytes:
             if self._ownership.session is None:
@@ -91,7 +91,7 @@ class CallGuard:
                 raise unavailable("the broker is starting or stopping: use another one", retry_after_ms=RETRY_AFTER_MS)
             yield
         except RpcError as refused:
-            # Raised from itself it would be a cycle, which keeps the request in memory until the collector runs.
+            # Chaining the error to itself would create a cycle that keeps the request in memory until collected.
             self._metrics.refused(refused.reason)
             raise
         except Exception as error:

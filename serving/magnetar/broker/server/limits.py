@@ -9,21 +9,21 @@ from typing import Any, TypeVar
 from magnetar.node.rpc import invalid_argument
 
 PAGE_MAX = 1_000
-"""Names or ledgers of one answer."""
+"""Maximum number of names or ledgers in one response."""
 SHARDS_AT_ONCE = 16
 
 T = TypeVar("T")
 
 
 def page_size(limit: int) -> int:
-    """What a request with this limit gets; 0 = PAGE_MAX. Raises Refused(INVALID_ARGUMENT)."""
+    """Returns the page size for a requested limit, where 0 means PAGE_MAX. Raises Refused(INVALID_ARGUMENT)."""
     if limit > PAGE_MAX:
         raise invalid_argument(f"a page has at most {PAGE_MAX} items: request several pages limit=`{limit}`")
     return limit or PAGE_MAX
 
 
 async def for_each_shard(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """The results in order. SHARDS_AT_ONCE are computed at a time."""
+    """Runs the coroutines, SHARDS_AT_ONCE at a time, and returns their results in order."""
     slots = asyncio.Semaphore(SHARDS_AT_ONCE)
 
     async def bounded(one: Coroutine[Any, Any, T]) -> T:
@@ -32,7 +32,7 @@ async def for_each_shard(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
 
     def begin(one: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.create_task(bounded(one))
-        # If the caller goes away, the work that has not had its turn never runs.
+        # If the caller is cancelled, coroutines that have not started never run and must be closed.
         task.add_done_callback(lambda _: one.close())
         return task
 

@@ -17,11 +17,14 @@ from magnetar.rpc.address import split_address
 
 
 class Listeners:
-    """See `cluster_view.Reachable` for the addresses. They are known when the ports are open.
+    """Opens a broker's ports and holds their addresses.
 
-    port       the number of the first port
-    tls_port   that of the port for clients with TLS; 0: there is none
-    links      to other brokers
+    The addresses are described in `cluster_view.Reachable`, and are known once the ports are open.
+
+    Attributes:
+        port: The number of the first port.
+        tls_port: The number of the TLS port for clients, or 0 if there is none.
+        links: The connections to other brokers.
     """
 
     def __init__(
@@ -59,10 +62,10 @@ class Listeners:
             self.tls_address = settings.tls_advertised_address or f"{settings.tls_host}:{clients.port}"
 
     def notices(self, mode: AccessMode) -> list[str]:
-        """What an operator should do about them."""
+        """Returns advice for the operator about the ports and their certificate."""
         found = [] if self._certificate is None else self._certificate.notices()
         settings = self._settings
-        # With a port for servers, too, one line names the plain ports of the whole cluster: see `health/plaintext.py`.
+        # If there is also a port for servers, `health/plaintext.py` reports all plaintext ports in one notice.
         if mode is AccessMode.ENFORCE and settings.listen and settings.tls_listen and not settings.internal_listen:
             found.append(
                 "clients can still connect in plain text: when all of them use TLS, remove its setting `listen` "
@@ -88,7 +91,7 @@ class Listeners:
         return server
 
     def _address_for(self, kind: PortKind, address: str) -> str:
-        """Callers are sent to the ports by whose kind they came. Records and other brokers name any of them."""
+        """Translates any address of a broker to the address of the kind of port that the caller connected through."""
         if is_at(self, address):
             return address_at(self, kind)
         broker = self._view.at(address)
@@ -96,8 +99,11 @@ class Listeners:
 
 
 def _address_for_others(listen: str, port: int) -> str:
-    """Empty if it listens on every interface: clients cannot connect to that, and which address is right depends on
-    the client. `magnetar broker` refuses to start like this, because other brokers need an address."""
+    """Returns the address to advertise, or "" if the broker listens on all interfaces.
+
+    Clients cannot connect to a wildcard address, and the right address depends on the client. `magnetar broker` refuses
+    to start in that case, because other brokers need an address.
+    """
     host = split_address(listen)[0]
     return "" if is_every_interface(host) else f"{host}:{port}"
 

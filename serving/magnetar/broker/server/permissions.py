@@ -1,6 +1,8 @@
-"""Who may call which method of a broker. Pure.
+"""The access rule for each RPC method of a broker.
 
-A new method gets a line here, or no broker starts.
+Every method needs an entry here, or the broker fails to start.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -80,7 +82,7 @@ SCHEMA_SERVICE: Mapping[str, Rule] = {
     "DeleteSubject": Rule.SCHEMAS,
     "ConfigureSubject": Rule.DESCRIBE,
 }
-"""The handlers ask for the right on the topic that a subject names."""
+"""The handlers also check the caller's permission on the topic that a subject names."""
 
 ACCESS_SERVICE: Mapping[str, Rule] = {
     "ChangeGrant": Rule.GRANTS,

@@ -1,7 +1,7 @@
-"""Which existing name was probably meant by one that does not exist.
+"""Suggests the existing name that a caller probably meant when a name does not exist.
 
-At most three pages of names are read, however many there are: those that begin like the wrong one, the first ones of
-its namespace, and the first ones of the cluster.
+At most three pages of names are read, however many names exist: names that start like the wrong name, the first names
+in its namespace, and the first names in the cluster.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from magnetar.wire.names import TopicName
 
 PAGE_NAMES = 200
 COMPARED_MAX = 20
-"""Names that are compared letter by letter: those that share the most at their ends. All of them would take long."""
+"""Maximum number of names compared in full, to save time. Those with the longest common prefix and suffix are chosen.
+"""
 ALIKE = 0.7
-"""How similar a name must be, from 0 to 1. One wrong letter of four is enough."""
+"""Minimum similarity, from 0 to 1. A name with one wrong letter in four still qualifies."""
 
 
 class SimilarNames:
@@ -32,9 +33,9 @@ class SimilarNames:
     async def not_found(
         self, topic: str, subscription: str = "", may_see: Callable[[str], bool] = lambda topic: True
     ) -> NameNotFound:
-        """The refusal for a name that does not exist, with the most similar one if there is one.
+        """Returns the error for a name that does not exist, suggesting the most similar name if there is one.
 
-        It names only topics that the caller may see.
+        Only topics that the caller may see are suggested.
         """
         try:
             if subscription:
@@ -61,7 +62,7 @@ class SimilarNames:
 
 
 def nearest(name: str, known: Iterable[str]) -> str:
-    """The known name that is most similar to this one, in any letter case; empty if none is similar enough."""
+    """Returns the most similar known name, ignoring case, or "" if none is similar enough."""
     wanted = name.lower()
     by_letters = {one.lower(): one for one in known}
     candidates = heapq.nlargest(COMPARED_MAX, by_letters, key=lambda one: _common_ends(wanted, one))
@@ -76,7 +77,7 @@ def _common_ends(one: str, other: str) -> int:
 
 
 def nearest_topic(topic: str, known: Iterable[str]) -> str:
-    """As `nearest`, by the topic's own name; of equal ones that in the same namespace."""
+    """Like `nearest`, but compares topic names without the namespace. Ties go to the topic in the same namespace."""
     namespace = topic.rpartition("/")[0]
     by_name = {
         one.rpartition("/")[2]: one for one in sorted(known, key=lambda one: one.rpartition("/")[0] == namespace)

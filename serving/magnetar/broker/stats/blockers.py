@@ -1,4 +1,5 @@
-"""What holds back messages, between brokers: the owner of a shard reports it, and any broker explains it."""
+"""Exchanges blockers (reasons why messages are held back): a shard's owner reports them, and any broker explains
+them."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ from magnetar.v1 import admin_pb2 as pb
 
 
 async def causes_in_shard(subscription: str, shard: ServedShard, obstacles: Sequence[Blocker]) -> list[pb.Cause]:
-    """The obstacles of a subscription in the shard that this broker serves, or that all is acknowledged there."""
+    """Returns a subscription's blockers in a shard served here, or a cause saying that everything is acknowledged."""
     cursor = shard.log.cursors.get(subscription)
     if cursor is not None and not cursor.backlog(shard.log.end_offset):
         obstacles = [await _idle(shard)]
@@ -22,7 +23,7 @@ async def causes_in_shard(subscription: str, shard: ServedShard, obstacles: Sequ
 
 
 def quota_in_shard(shard: ServedShard) -> list[pb.Cause]:
-    """Why producers have to wait, unless their messages cannot be stored at all."""
+    """Returns the quota blocker if producers must wait for the quota, unless the shard cannot store messages at all."""
     if not shard.quota.is_reached or shard.log.stalled_because():
         return []
     return [encode_blocker(Blocker(WaitReason.QUOTA.value, shard.shard_id, detail=shard.quota.slowest))]

@@ -18,7 +18,7 @@ from magnetar.v1 import admin_pb2, metadata_pb2
 
 
 async def describe_shard(metadata: ShardMetadata, served: ServedShard | None) -> admin_pb2.ShardDescription:
-    """`served` is the shard if this broker serves it: only its log knows the end of the open segment."""
+    """Describes a shard. Pass `served` if this broker serves it, since only its log knows the open segment's end."""
     record = metadata.record
     if served is not None and served.log.record.epoch != record.epoch:
         served = None  # Another broker has taken over, and this one has not noticed it yet.
@@ -57,7 +57,7 @@ def past_cut(cut: Reshard) -> admin_pb2.PastCut:
 
 
 def records_suffice(metadata: ShardMetadata) -> bool:
-    """Without an owner and an open ledger nothing can be appended, so the records are complete."""
+    """Returns whether the records are complete, because with no owner and no open ledger nothing can be appended."""
     return not metadata.ledgers and metadata.record.owner is None
 
 
@@ -78,7 +78,7 @@ def _segment(segment: Segment, ledger: LedgerRecord | None, served: ServedShard 
 
 
 def describe_subscription(description: admin_pb2.SubscriptionDescription, shard: ServedShard) -> Sequence[Blocker]:
-    """Adds the state of the subscription in this shard. Returns why nothing is delivered there."""
+    """Adds the subscription's state in this shard to the description, and returns what blocks delivery there."""
     name = description.subscription
     cursor = shard.log.cursors.get(name)
     if cursor is None:
@@ -113,15 +113,15 @@ def cursor_at(shard: ServedShard, floor: int) -> admin_pb2.CursorDescription:
 
 
 async def oldest_age_s(subscription: str, shard: ServedShard, now_us: int) -> float:
-    """The age of the oldest message that is not acknowledged; 0 if all are."""
+    """Returns the age of the oldest unacknowledged message, or 0 if there is none."""
     cursor = shard.log.cursors.get(subscription)
     return 0.0 if cursor is None else await _age_s(shard.log, lambda: cursor.next_unacked(cursor.floor), now_us)
 
 
 async def _age_s(shard_log: ManagedLog, first: Callable[[], int], now_us: int) -> float:
-    """The age of the first message from this offset on; 0 at the end of the log."""
+    """Returns the age of the first message at or after the offset `first()`, or 0 at the end of the log."""
     while (oldest := max(first(), shard_log.start_offset)) < shard_log.end_offset:
-        with suppress(OffsetTrimmed):  # Trimmed meanwhile: now another one is the oldest.
+        with suppress(OffsetTrimmed):  # If it was trimmed meanwhile, another message is now the oldest.
             return max(0.0, (now_us - await shard_log.publish_time_of(oldest)) / 1e6)
     return 0.0
 
@@ -129,8 +129,11 @@ async def _age_s(shard_log: ManagedLog, first: Callable[[], int], now_us: int) -
 async def describe_position(
     response: admin_pb2.DescribeShardResponse, shard: ServedShard, offset: int, now_us: int, *, exact: bool
 ) -> None:
-    """Adds how much lies behind a position of Kafka clients: it may be older than the log, whose messages are kept by
-    retention alone, and holds nothing back."""
+    """Adds the backlog of a Kafka consumer offset to the response.
+
+    The offset may be before the start of the log. Such an offset does not prevent trimming, so messages are kept by
+    retention alone.
+    """
     floor = min(max(offset, shard.log.start_offset), shard.log.end_offset)
     described = cursor_at(shard, floor)
     described.floor = offset

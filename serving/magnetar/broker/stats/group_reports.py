@@ -1,6 +1,6 @@
-"""The consumer groups of Kafka clients, as operators see them: beside the subscriptions of a topic.
+"""Describes Kafka consumer groups, which operators see alongside the subscriptions of a topic.
 
-A group's coordinator knows its members and offsets, and the owner of each shard how much lies behind an offset.
+A group's coordinator knows its members and offsets, and the owner of each shard knows the backlog at an offset.
 """
 
 from __future__ import annotations
@@ -18,11 +18,15 @@ from magnetar.node.rpc import Context, RpcError, UnaryHandler, parse, unavailabl
 from magnetar.v1 import admin_pb2 as pb
 
 OwnGroups = Callable[[str, str], Awaitable[Sequence[pb.SubscriptionDescription]]]
-"""Takes a topic, and the name of a group or "" for all. The cursors have only the shard and the floor."""
+"""Takes a topic and a group name, or "" for all groups. The returned cursors have only the shard id and `floor` set."""
 
 
 class GroupReports:
-    """`own`: the groups that this broker coordinates. Its door for Kafka clients sets it."""
+    """Collects descriptions of consumer groups from all brokers.
+
+    Attributes:
+        own: Returns the groups that this broker coordinates. The broker's Kafka server sets it.
+    """
 
     def __init__(self, topics: TopicCatalog, owners: ShardOwners, reports: BrokerReports) -> None:
         self.own: OwnGroups = _none
@@ -41,11 +45,11 @@ class GroupReports:
         return pb.ReportGroupsResponse(groups=await self.own(topic, group))
 
     async def of_topic(self, topic: str, *, open_only: bool = False) -> list[pb.SubscriptionDescription]:
-        """Groups that have offsets in the topic, or members that consume it, as far as coordinators answer."""
+        """Returns the groups that have offsets in the topic or members consuming it, from coordinators that respond."""
         return (await self._ask(topic, open_only=open_only))[0]
 
     async def find(self, topic: str, group: str, *, open_only: bool = False) -> pb.SubscriptionDescription | None:
-        """None: no group of this name uses the topic. Raises Refused if that is not certain."""
+        """Returns the group, or None if no group of this name uses the topic. Raises Refused if that is uncertain."""
         groups, problem = await self._ask(topic, group, ages=True, open_only=open_only)
         if groups:
             return groups[0]
@@ -54,7 +58,7 @@ class GroupReports:
         return None
 
     async def no_subscription(self, topic: str, name: str) -> RpcError:
-        """What an order for a subscription is answered if there is none: it may be a group."""
+        """Returns the error for an admin request on a missing subscription, saying so if the name is a group."""
         if await self.find(topic, name) is None:
             return subscription_not_found(topic, name)
         return operation_refused(
@@ -83,7 +87,7 @@ class GroupReports:
     async def measure(
         self, topic: str, groups: Sequence[pb.SubscriptionDescription], *, ages: bool = False, open_only: bool = False
     ) -> None:
-        """Completes the descriptions with what lies behind each offset. `ages`: exact, which reads messages."""
+        """Adds the backlog at each offset to the descriptions. With `ages`, reads messages to get exact ages."""
         positions: dict[int, list[tuple[pb.SubscriptionDescription, pb.CursorDescription]]] = defaultdict(list)
         for group in groups:
             for cursor in group.shards:

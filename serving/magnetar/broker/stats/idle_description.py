@@ -1,7 +1,7 @@
-"""Describes a shard that no broker has open, from its records. So looking at it does not open it.
+"""Describes a shard that no broker has open from its records, so that inspecting the shard does not open it.
 
-A shard that was closed in order has small cursors in its record. Larger ones are in a ledger, which is not read: then
-the messages of its subscriptions are not counted, which is another answer than "none".
+A cleanly closed shard has its cursors in its record if they are small. Larger cursors are in a ledger, which is not
+read. The messages of the shard's subscriptions are then reported as not counted, which is different from zero.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ from magnetar.v1 import admin_pb2 as pb
 
 
 async def describe_idle(metadata: ShardMetadata, request: pb.DescribeShardRequest) -> pb.DescribeShardResponse:
-    """The answer of its owner, as far as the records have it. Ages are those of whole segments: at most too old."""
+    """Returns what the owner would respond, as far as the records allow.
+
+    Ages are based on whole segments, so they may be too high but never too low.
+    """
     shard = await describe_shard(metadata, None)
     response = pb.DescribeShardResponse(idle=True)
     if request.segments:
@@ -42,7 +45,7 @@ async def describe_idle(metadata: ShardMetadata, request: pb.DescribeShardReques
 
 
 def _cursors(metadata: ShardMetadata) -> Mapping[str, Cursor] | None:
-    """None: the record does not have them, or does not know where the log ends."""
+    """Returns the cursors, or None if the record does not contain them or does not show where the log ends."""
     record = metadata.record
     if metadata.ledgers or record.cursor_ledger:
         return None
@@ -86,6 +89,6 @@ def _position(shard: pb.ShardDescription, chain: Sequence[Segment], floor: int) 
 
 
 def _bytes_above(segment: Segment, floor: int) -> int:
-    """About how many bytes of it begin at or above the offset."""
+    """Estimates how many bytes of the segment are at or above the offset."""
     above = min(segment.messages, max(0, segment.end_offset - floor))
     return segment.bytes * above // segment.messages if above else 0

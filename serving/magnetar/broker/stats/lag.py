@@ -1,7 +1,9 @@
-"""Consumer lag: what subscriptions have not acknowledged, by what a broker has in memory of its shards. Pure.
+"""Computes consumer lag (unacknowledged messages) from the shard state that a broker has in memory.
 
-A broker may have many thousands of subscriptions. So a measurement is an iterator of short steps, between which the
+A broker may have many thousands of subscriptions, so a measurement is an iterator of short steps, between which the
 broker does other work.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -18,10 +20,10 @@ if TYPE_CHECKING:
     from magnetar.shard.shard import ServedShard
 
 SHOWN_MAX = 50
-"""Subscriptions that are shown because of each metric of lag: those that are behind most by it."""
+"""Number of subscriptions shown for each lag metric: the ones that are furthest behind by that metric."""
 
 REPORTED_MAX = 1_000
-"""Subscriptions without a consumer that a broker reports."""
+"""Maximum number of subscriptions without a consumer that a broker reports."""
 
 RANKED_PER_STEP = 100
 
@@ -31,10 +33,11 @@ SubscriptionKey = tuple[str, str]
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionLag:
-    """The lag of one subscription, in one or more shards.
+    """The lag of one subscription in one or more shards.
 
-    oldest_us   about when the oldest message that is not acknowledged was published
-    consumers   attached, in all these shards together
+    Attributes:
+        oldest_us: The approximate publish time of the oldest unacknowledged message.
+        consumers: The number of attached consumers, summed over the shards.
     """
 
     messages: int
@@ -56,10 +59,11 @@ Lags = Mapping[SubscriptionKey, SubscriptionLag]
 
 @dataclass(slots=True)
 class LagMeasurement:
-    """Complete after the last of its steps.
+    """One measurement of consumer lag. It is complete once `steps` is exhausted.
 
-    behind_most   SHOWN_MAX subscriptions by messages, by bytes and by age
-    unattended    the REPORTED_MAX subscriptions without a consumer that hold most
+    Attributes:
+        behind_most: The top SHOWN_MAX subscriptions by each of messages, bytes and age.
+        unattended: The REPORTED_MAX subscriptions without a consumer that have the largest backlog.
     """
 
     now_us: int
@@ -67,7 +71,7 @@ class LagMeasurement:
     unattended: dict[SubscriptionKey, SubscriptionLag] = field(default_factory=dict)
 
     def steps(self, served: Iterable[ServedShard], idle: Mapping[int, Lags]) -> Iterator[None]:
-        """`idle`: the lags of idle shards. A shard that is closed after it was measured counts once."""
+        """Measures in short steps. `idle` has the lags of idle shards. A shard that closes meanwhile counts once."""
         lags: dict[SubscriptionKey, SubscriptionLag] = {}
         measured = set()
         for shard in served:
@@ -92,10 +96,10 @@ class LagMeasurement:
 
 
 def lags_of(shard: ServedShard, now_us: int) -> Iterator[tuple[SubscriptionKey, SubscriptionLag]]:
-    """The subscriptions that are behind in this shard. Cursors may come and go meanwhile.
+    """Yields the subscriptions that lag in this shard. Cursors may be added and removed during the iteration.
 
-    That of a schedule is not behind: its messages wait for their time. Nor is that of a table, which holds what the
-    table needs.
+    A schedule's subscription does not count as lagging, because its messages are waiting until they are due. Neither
+    does a table's subscription, which retains the messages that the table needs.
     """
     if shard.schedule is not None or is_internal(shard.topic):
         return

@@ -15,27 +15,28 @@ from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 
 MEASURE_S = 5.0
-"""Between two measurements."""
+"""Interval between measurements."""
 
 TIME_SLICE_S = 0.002
 PAUSE_S = 0.04
-"""After each TIME_SLICE_S of a measurement: it takes at most a twentieth of the broker's time."""
+"""Pause after each TIME_SLICE_S of measuring, which limits measurements to a twentieth of the broker's time."""
 
 IDLE_MAX = 10_000
-"""Idle shards with a lag that count. Beyond it, those that were closed first are left out."""
+"""Maximum number of lagging idle shards that are counted. Beyond this, the earliest closed are dropped."""
 
 NO_SHARD = 0
-"""The number of no shard."""
+"""A placeholder id that no shard has."""
 
 CLOSED = (ServingState.CLOSING, ServingState.IDLE, ServingState.OPENING)
 
 
 class LagTask:
-    """Asks neither bookies nor the metadata store.
+    """Periodically measures consumer lag without calling bookies or the metadata store.
 
-    An idle shard has no log in memory, and nothing in it changes: it counts with the lag that it was closed with.
+    An idle shard has no log in memory and does not change, so it counts with the lag that it had when it was closed.
 
-    notices   what the operator of this broker should know, in words
+    Args:
+        notices: Returns readable notices for the operator of this broker.
     """
 
     def __init__(
@@ -58,7 +59,7 @@ class LagTask:
         return {"ReportUnattended": self.report_unattended}
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Measures periodically until cancelled."""
         while True:
             await self.measure()
             await asyncio.sleep(MEASURE_S)
@@ -82,7 +83,7 @@ class LagTask:
         )
 
     def closing_idle(self, shard: ServedShard) -> None:
-        """The shard refuses clients and is being closed, because it is idle. It stays this broker's."""
+        """Remembers the lag of a shard that is being closed as idle. It rejects clients, but this broker keeps it."""
         self._idle.pop(shard.shard_id, None)
         lags = dict(lags_of(shard, self._now_us()))
         if lags:
@@ -95,8 +96,11 @@ class LagTask:
         return (await self.unattended()).SerializeToString()
 
     async def unattended(self) -> pb.ReportUnattendedResponse:
-        """The subscriptions without a consumer that hold most here, and those that are behind most, as last measured;
-        scheduled messages without a topic that takes them."""
+        """Returns this broker's report, based on the latest measurement.
+
+        It lists the largest subscriptions without a consumer, the subscriptions that are furthest behind, and the
+        scheduled messages that their topic rejects.
+        """
         return pb.ReportUnattendedResponse(
             subscriptions=[
                 pb.UnattendedSubscription(topic=topic, subscription=name, messages=lag.messages, bytes=lag.size_bytes)

@@ -1,4 +1,5 @@
-"""How much bookies store in open ledgers: records have the size of closed ledgers only, the owners know the others."""
+"""Measures how much bookies store in open ledgers. Records have sizes only for closed ledgers, so the owners are
+asked."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 
 SHARDS_PER_TURN = 100
-"""Then other tasks of the broker have their turn."""
+"""Number of shards processed before yielding to the broker's other tasks."""
 
 log = structlog.get_logger("magnetar.broker")
 
@@ -27,7 +28,7 @@ class OpenLedgers:
         self._reports = reports
 
     def methods(self) -> Mapping[str, UnaryHandler]:
-        """Calls of other brokers."""
+        """Returns the RPC methods that other brokers call."""
         return {"ReportOpenLedgers": self.report_open_ledgers}
 
     async def report_open_ledgers(self, data: bytes, _context: Context) -> bytes:
@@ -43,7 +44,7 @@ class OpenLedgers:
         return pb.ReportOpenLedgersResponse(bytes=held)
 
     async def bytes_held(self) -> Counter[str]:
-        """Bytes of each bookie in the open ledgers of all brokers that answer."""
+        """Returns the bytes that each bookie stores in the open ledgers of all brokers that respond."""
         held = Counter[str]()
         reports = await self._reports.collect("ReportOpenLedgers", pb.ReportOpenLedgersRequest(), self._report)
         for broker, report in reports.items():

@@ -13,13 +13,16 @@ from magnetar.placement.cluster_view import ClusterView, LiveBroker
 from magnetar.placement.peers import ADMIN_SERVICE, Peers
 
 REPORT_S = 2.0
-"""For a broker to report. Callers do without the reports of others."""
+"""Timeout for a broker's report. Callers proceed without the reports that do not arrive in time."""
 
 ReportT = TypeVar("ReportT", bound=Message)
 
 
 class BrokerReports:
-    """This broker reports without a call: the address that it announces to clients may not work from its own host."""
+    """Collects a report from every broker.
+
+    This broker's own report is produced without an RPC, because its advertised address may not work from its own host.
+    """
 
     def __init__(self, broker_id: str, view: ClusterView, peers: Peers) -> None:
         self._broker_id = broker_id

@@ -1,9 +1,9 @@
-"""What only the owner of a shard knows or changes: any broker asks the owner.
+"""Lets any broker query or change state that only a shard's owner has, by calling the owner.
 
-A broker answers these calls for shards that it serves itself, else with NOT_OWNER. It never asks another broker on
-behalf of the caller, so two brokers that take each other for the owner do not ask in circles.
+A broker handles these calls for the shards that it serves, and otherwise responds with NOT_OWNER. It never forwards
+such a call, so two brokers that each believe the other is the owner cannot loop.
 
-Where no owner answers, a description is incomplete and says so, and a change is refused.
+If no owner responds, a description is marked as incomplete, and a change is rejected.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2
 
 DESCRIBE_ATTEMPTS = 3
-"""The owner of a shard may change while it is asked."""
+"""Number of attempts per request, because a shard's owner may change during a call."""
 
 CONFIRM_S = 10.0
-"""For the owners of all shards to confirm a new subscription. A crashed owner has to be replaced first."""
+"""Timeout for all shard owners to confirm a new subscription. It allows for replacing a crashed owner first."""
 
 CHANGES_OWNER = (common_pb2.ERROR_REASON_NOT_OWNER, common_pb2.ERROR_REASON_UNAVAILABLE)
-"""Refusals while a shard moves to another broker."""
+"""Errors that occur while a shard is moving to another broker."""
 
 ResponseT = TypeVar("ResponseT", bound=Message)
 OwnerRequest = pb.PeekSubscriptionRequest | pb.SkipMessagesRequest | pb.LocateMessageRequest
@@ -65,15 +65,15 @@ class ShardOwners:
         self._rng = rng
 
     def methods(self) -> Mapping[str, UnaryHandler]:
-        """Calls of other brokers."""
+        """Returns the RPC methods that other brokers call."""
         return {"DescribeShard": self.describe_shard, "SettleSubscription": self.settle_subscription}
 
-    # --- answering as the owner ---
+    # --- responding as the owner ---
 
     async def describe_shard(self, data: bytes, _context: Context) -> bytes:
         request = parse(pb.DescribeShardRequest, data)
         if request.open_only:
-            # Not `shard()`: that is a use of the shard, and would keep it open for as long as a program looks at it.
+            # Avoid `shard()`, which counts as use and would keep the shard open for as long as a program polls it.
             served = self._broker.served.get(request.shard_id)
             if served is None:
                 return pb.DescribeShardResponse(idle=True).SerializeToString()
@@ -112,9 +112,9 @@ class ShardOwners:
     # --- asking the owner ---
 
     async def describe(self, request: pb.DescribeShardRequest) -> pb.DescribeShardResponse | None:
-        """The owner's answer, whether that is this broker or another one. None if no owner answers.
+        """Returns the description from the shard's owner, which may be this broker, or None if no owner responds.
 
-        With `open_only` an idle shard stays closed, and its records answer.
+        With `open_only`, an idle shard stays closed and is described from its records.
         """
         if request.open_only:
             return await self._describe_open(request)
@@ -152,7 +152,10 @@ class ShardOwners:
         return await describe_idle(metadata, request)
 
     async def find(self, topic: str, shard_id: int) -> ServedShard | str:
-        """The shard if this broker serves it or can open it, else its owner's address. Raises Refused without one."""
+        """Returns the shard if this broker serves or can open it, and otherwise the address of its owner.
+
+        Raises Refused if no owner is known.
+        """
         try:
             return await self._broker.shard(topic, shard_id)
         except RpcError as refused:
@@ -175,9 +178,9 @@ class ShardOwners:
         here: Callable[[ServedShard], Awaitable[ResponseT]],
         response: type[ResponseT],
     ) -> ResponseT:
-        """The answer for one shard: by `here` if this broker serves it, else the request is passed on to its owner.
+        """Executes a request on one shard: calls `here` if this broker serves it, or forwards to the owner.
 
-        The owner may change meanwhile, so the request must be one that can be repeated. Raises Refused.
+        The owner may change meanwhile, so the request must be safe to repeat. Raises Refused.
         """
         request.shard_id, request.passed_on = shard_id, True
         for attempt in range(DESCRIBE_ATTEMPTS):
@@ -195,7 +198,7 @@ class ShardOwners:
         raise AssertionError
 
     async def update_cursor(self, topic: str, shard_id: int, subscription: str) -> None:
-        """The shard creates or deletes the subscription's cursor, as the record says, durably. Raises Refused."""
+        """Has the shard durably create or delete the subscription's cursor to match the record. Raises Refused."""
         owner = await self.find(topic, shard_id)
         if isinstance(owner, ServedShard):
             await owner.subscription_changed(subscription)
@@ -204,7 +207,7 @@ class ShardOwners:
             await self.call(owner, "SettleSubscription", request, pb.SettleSubscriptionResponse)
 
     async def ask_ancestor(self, topic: str, shard_id: int, subscription: str, consumer: str) -> AncestorState:
-        """How far a subscription is in a sealed shard, on which another one waits. Raises Refused."""
+        """Returns a subscription's progress in a sealed shard that a descendant is waiting for. Raises Refused."""
         owner = await self.find(topic, shard_id)
         if isinstance(owner, ServedShard):
             return await _update_cursor_here(owner, subscription, consumer)
@@ -215,7 +218,7 @@ class ShardOwners:
         return AncestorState(response.consumer, response.backlog_messages)
 
     async def update_cursor_in_time(self, topic: str, shard_id: int, subscription: str) -> None:
-        """Tries again while the shard changes its owner. Raises Refused(UNAVAILABLE) after CONFIRM_S."""
+        """Like `update_cursor`, but retries while the owner changes. Raises Refused(UNAVAILABLE) after CONFIRM_S."""
         backoff = ExponentialBackoff(self._rng.random)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CONFIRM_S

@@ -1,6 +1,7 @@
-"""How many messages a broker may delay: it has a note of each in memory.
+"""Limits the number of delayed messages on a broker, which tracks each of them in memory.
 
-While there are more, subscriptions and schedules that have few of them go on. Others get nothing new.
+While the limit is exceeded, subscriptions and schedules that have few delayed messages continue normally. The others
+receive no new messages.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ log = structlog.get_logger("magnetar.broker")
 
 
 class DelayLimit:
-    """The limit of one broker. Once it is reached, it holds until a tenth is free."""
+    """The delayed message limit of one broker. Once reached, it applies until the count falls below 90% of it."""
 
     def __init__(self, served: ServedShards) -> None:
         self._served = served
         self.is_reached = False
 
     def check(self) -> None:
-        """Call it every few seconds: meanwhile there may be some more."""
+        """Counts the delayed messages and applies the limit. Call this every few seconds; the count can overshoot."""
         messages = sum(shard.delayed_messages for shard in self._served)
         was_reached = self.is_reached
         self.is_reached = messages >= (MESSAGES_MAX * 9 // 10 if was_reached else MESSAGES_MAX)

@@ -1,14 +1,15 @@
-"""Deleting a topic with its shards, subscriptions and producers.
+"""Deletes a topic with its shards, subscriptions and producers.
 
-1. The topic's record is marked. From then on the topic does not exist for clients.
-2. Each broker that sees the mark deletes the shards that it owns (`changes.py`). The broker that was asked to delete
-   the topic claims and deletes those that no running broker owns.
+1. The topic's record is marked for deletion. From then on the topic does not exist for clients.
+2. Each broker that sees the mark deletes the shards that it owns (`changes.py`). The broker that received the request
+   claims and deletes the shards that no running broker owns.
 3. When no shard is left, one transaction deletes the topic's subscriptions, its producers and its record.
 
-The topic's schedule is deleted before step 2. None can appear after step 1, since its creation compares the record.
+The topic's schedule is deleted before step 2. No schedule can be created after step 1, because creating one compares
+the topic's record.
 
-The mark survives a broker that dies in between: every broker remembers marked topics, and resumes their deletion with
-each sweep.
+The mark survives a broker crash during the deletion. Every broker remembers the marked topics, and resumes their
+deletion in each sweep.
 """
 
 from __future__ import annotations
@@ -26,14 +27,18 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import common_pb2
 
 DELETE_S = 10.0
-"""For other brokers to delete the shards that they serve of a topic that is deleted here."""
+"""How long the broker that deletes a topic waits for other brokers to delete their shards of it."""
 
 UNFINISHED_MAX = 10_000
-"""Marked topics that a broker remembers."""
+"""Maximum number of marked topics that a broker remembers."""
 
 
 class TopicDeletions:
-    """`unfinished` are the topics that were seen marked and whose records are not known to be deleted."""
+    """Runs and resumes topic deletions.
+
+    Attributes:
+        unfinished: The topics that were seen marked for deletion and whose records may still exist.
+    """
 
     def __init__(self, topics: TopicCatalog, served: ServedShards, rng: random.Random) -> None:
         self._topics = topics
@@ -69,12 +74,12 @@ class TopicDeletions:
         await self._topics.finish_deleting(record.topic)
 
     def remember(self, topic: str) -> None:
-        """The topic was seen marked."""
+        """Remembers a topic that was seen marked for deletion."""
         if len(self.unfinished) < UNFINISHED_MAX:
             self.unfinished[topic] = None
 
     def forget(self, topic: str) -> None:
-        """The topic's record is deleted."""
+        """Forgets a topic whose record has been deleted."""
         self.unfinished.pop(topic, None)
 
     async def resume(self, topic: str) -> None:

@@ -1,4 +1,4 @@
-"""Clients ask any broker where a topic's shards are, watch that, and register the names of producers."""
+"""Handles client requests, on any broker, to look up and watch a topic's layout and to register producer names."""
 
 from __future__ import annotations
 
@@ -19,25 +19,36 @@ from magnetar.wire.framing import message_field
 from magnetar.wire.names import REDRIVE
 
 WATCHES_MAX = 10_000
-"""Layout watches that one broker serves."""
+"""Maximum number of layout watches that one broker serves."""
 
 PUSHED_SHARDS_PER_S_MAX = 1_000_000
-"""In all layouts of a topic together that are sent to those who watch it. Each new owner of a shard changes the layout,
-and a takeover has hundreds. What changes until the next one is sent goes with it."""
+"""Rate limit on layout updates for one topic, in shard entries per second summed over all its watchers.
+
+Every change of a shard's owner changes the layout, and a takeover causes hundreds of such changes. Changes that occur
+between two updates are combined into the next update.
+"""
 
 BROKERS_SENT_MAX = 64
-"""Addresses of brokers that are sent with each layout."""
+"""Maximum number of broker addresses sent with each layout."""
 
 SHARED_SHARDS_MIN = 50
 SHARED_S = 0.1
-"""Clients that ask at about the same time share the layout of a topic with so many shards, until a change is reported.
-After a takeover all of them ask, again and again: a new one for each could take most of a broker's time."""
+"""For a topic with at least SHARED_SHARDS_MIN shards, the encoded layout is cached this long or until it changes.
+
+After a takeover all clients request the layout repeatedly, and encoding it for each request could take most of a
+broker's time.
+"""
 SHARED_MAX = 100
-"""Layouts that are kept for others. Beyond that all are dropped."""
+"""Maximum number of cached layouts. When it is exceeded, the cache is cleared."""
 
 
 class Resolver:
-    """`address` returns the address of a shard's owner, empty if it has none; `brokers` those of all brokers."""
+    """Serves layout lookups, layout watches and producer registrations.
+
+    Args:
+        address: Returns the address of a shard's owner, or "" if it has none.
+        brokers: Returns the addresses of all brokers.
+    """
 
     def __init__(
         self,
@@ -52,16 +63,21 @@ class Resolver:
         self._brokers = brokers
         self._by_topic: defaultdict[str, dict[asyncio.Event, None]] = defaultdict(dict)
         self._watched: dict[str, TopicRecord] = {}
-        """The newest records of the watched topics. With an entry for each watch and shard, thousands of clients of a
-        topic with hundreds of shards would take gigabytes."""
+        """The newest record of each watched topic, shared by its watches. An entry per watch and shard would take
+        gigabytes for thousands of clients of a topic with hundreds of shards.
+        """
         self._topic_of: dict[int, str] = {}
         """The topics of the shards in these records."""
         self._watches = 0
         self._shared: dict[tuple[str, AddressFor], tuple[int, float, bytes]] = {}
-        """By topic and the port of the caller: epoch, until when it may be sent, and the layout."""
+        """Maps a topic and the caller's port to the layout epoch, the expiry time and the encoded layout."""
 
     async def resolve(self, data: bytes, context: Context) -> bytes:
-        """Callers who may not publish create no topic: released clients ask for the creation of all that they read."""
+        """Returns a topic's layout, creating the topic if requested.
+
+        The topic is created only if the caller may publish to it, because released clients request the creation of
+        every topic that they read.
+        """
         request = parse(broker_pb2.ResolveRequest, data)
         topic = topic_name(request.topic)
         self._ownership.require_session()
@@ -77,7 +93,8 @@ class Resolver:
         return self._response(record, context)
 
     async def _keep_dead_letters(self, topic: str, context: Context) -> None:
-        """Those who may also consume there create the subscription themselves. Others may publish, and no more."""
+        """Creates the redrive subscription for callers that may only publish. Those that may consume do it
+        themselves."""
         if context.allows(Rule.CONSUME, Resource(topic, REDRIVE)):
             return
         if await self._topics.subscriptions.get(topic, REDRIVE) is None:
@@ -148,14 +165,17 @@ class Resolver:
         return sorted(filter(None, map(context.address_for, self._brokers())))[:BROKERS_SENT_MAX]
 
     async def _send_new(self, record: TopicRecord, stream: ServerStream, sent: int) -> int:
-        """`sent`: the hash of the last answer. Returns that of this one: a copy for each client would take much."""
+        """Sends the layout if it differs from the last response, and returns the hash of the new response.
+
+        `sent` is the hash of the last response. Keeping a full copy for each client would take too much memory.
+        """
         response = self._response(record, stream)
         if hash(response) != sent:
             await stream.write(response)
         return hash(response)
 
     def _watch_shards(self, record: TopicRecord) -> None:
-        """Changes of their owners concern all who watch the topic."""
+        """Tracks the topic's shards, so that a change of their owners notifies all watchers of the topic."""
         known = self._watched.get(record.topic)
         if known is not None and known.created_us == record.created_us and known.layout_epoch >= record.layout_epoch:
             return
@@ -169,7 +189,7 @@ class Resolver:
             del self._topic_of[shard.shard_id]
 
     def _response(self, record: TopicRecord, context: Context) -> bytes:
-        """A ResolveResponse, and a WatchLayoutResponse too: they have the same fields."""
+        """Returns an encoded ResolveResponse, which is also a valid WatchLayoutResponse: the fields are the same."""
         brokers = broker_pb2.ResolveResponse(brokers=self._some_brokers(context)).SerializeToString()
         layout = message_field(broker_pb2.ResolveResponse.LAYOUT_FIELD_NUMBER, [self._layout(record, context)])
         return b"".join([*layout, brokers])

@@ -1,7 +1,9 @@
-"""Which topics match a client's patterns, and what of that the client does not know yet. Pure.
+"""Tracks which topics match a client's patterns, and which changes the client has not been sent yet.
 
-A client gets the TOPICS_MAX oldest topics that match. So all consumers of a group have the same ones, and one more
-topic takes none away.
+A client receives the TOPICS_MAX oldest matching topics. All consumers in a group therefore have the same topics, and a
+new topic never displaces an existing one.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,7 +18,12 @@ TOPICS_MAX = 1_000
 
 
 class News(NamedTuple):
-    """`created`: names with the revisions at which their records were created. `left_out`: beyond the limit."""
+    """The changes to send to a client.
+
+    Attributes:
+        created: The new topics, each with the revision at which its record was created.
+        left_out: The number of matching topics beyond the limit.
+    """
 
     created: dict[str, int]
     deleted: list[str]
@@ -24,7 +31,7 @@ class News(NamedTuple):
 
 
 class MatchingTopics:
-    """Topics are known by name and by the revision at which their record was created."""
+    """The topics that match a client's patterns, identified by name and the creation revision of their record."""
 
     def __init__(self, patterns: TopicPatterns) -> None:
         self._patterns = patterns
@@ -33,11 +40,11 @@ class MatchingTopics:
         self._left_out = 0
 
     def listed(self, topics: Mapping[str, int]) -> None:
-        """These are all that exist; others may be among them."""
+        """Replaces the known topics with a complete listing, which may include topics that do not match."""
         self._existing = {topic: revision for topic, revision in topics.items() if self._patterns.match(topic)}
 
     def changed(self, topic: str, revision: int | None) -> bool:
-        """The topic exists, since this revision; None: it does not. Returns whether that is new."""
+        """Records that the topic was created at `revision`, or deleted if it is None. Returns whether that is new."""
         if not self._patterns.match(topic) or self._existing.get(topic) == revision:
             return False
         if revision is None:
@@ -54,7 +61,7 @@ class MatchingTopics:
         return dict(nsmallest(TOPICS_MAX, self._existing.items(), key=lambda item: (item[1], item[0])))
 
     def take_news(self) -> News | None:
-        """What the client does not know. It knows it from now on."""
+        """Returns the changes that the client has not been sent, or None, and marks them as sent."""
         chosen = self.chosen
         left_out = len(self._existing) - len(chosen)
         created = {topic: revision for topic, revision in chosen.items() if self._sent.get(topic) != revision}

@@ -1,10 +1,10 @@
-"""The schedules in which messages wait for their time, as far as this broker is concerned.
+"""This broker's handling of schedules, the topics in which scheduled messages wait until they are due.
 
-The owner of a schedule's shard publishes what is due there. No client opens the shard for that, so brokers do:
+The owner of a schedule's shard publishes the messages that are due. No client opens the shard for that, so brokers do:
 
-1. A shard without an owner, as after a clean stop of all brokers, is opened at the next sweep.
-2. A shard that this broker has claimed is opened once, to learn when its next message is due.
-3. One that is idle is opened again a minute before that (`idle_shards.py`).
+1. A shard without an owner, for example after a clean stop of all brokers, is opened at the next sweep.
+2. A shard that this broker has claimed is opened once, to find out when its next message is due.
+3. An idle shard is reopened a minute before its next message is due (`idle_shards.py`).
 """
 
 from __future__ import annotations
@@ -29,7 +29,11 @@ CLOSED = (ServingState.CLOSING, ServingState.IDLE)
 
 
 class Schedules:
-    """`target`: through it messages are published; None: this broker has none, and schedules stay as they are."""
+    """Starts a scheduler for each schedule shard that this broker serves.
+
+    Attributes:
+        target: Publishes the messages that are due. If None, this broker leaves schedules untouched.
+    """
 
     def __init__(
         self, served: ServedShards, ownership: Ownership, view: ClusterView, now_us: Callable[[], int]
@@ -50,14 +54,14 @@ class Schedules:
             shard.schedule.start()
 
     def saw(self, topic: str, record: TopicRecord | None) -> None:
-        """The topic has this record; None: it was deleted."""
+        """Notes a topic's current record, which is None if the topic was deleted."""
         if record is not None and record.purpose is TopicPurpose.SCHEDULE and not record.deleting:
             self._shards[topic] = tuple(shard.shard_id for shard in record.shards)
         else:
             self._shards.pop(topic, None)
 
     async def open_unowned(self) -> None:
-        """Opens the shards of schedules that no broker owns, and this one should. The next sweep repeats what fails."""
+        """Opens the unowned schedule shards for which this broker is preferred. The next sweep retries failures."""
 
         async def one(shard_id: int) -> None:
             with suppress(RpcError, ShardNotFound, MetadataUnavailable):
@@ -83,7 +87,7 @@ class Schedules:
 
     @property
     def messages(self) -> int:
-        """That wait in the shards of this broker."""
+        """The number of scheduled messages that wait in this broker's shards."""
         for shard_id in [one for one in self._idle if self._served.state(one) not in CLOSED]:
             del self._idle[shard_id]
         return sum(task.messages for task in self._tasks()) + sum(self._idle.values())
@@ -94,7 +98,7 @@ class Schedules:
 
 
 def refused_messages(served: ServedShards) -> Iterator[pb.RefusedMessages]:
-    """Messages that are due, and that their topic refuses."""
+    """Yields reports of scheduled messages that are due but that their topic rejects."""
     for shard in served:
         if shard.schedule is not None and (refused := shard.schedule.refused()):
             offset, problem = next(iter(refused.items()))

@@ -1,4 +1,4 @@
-"""Clients that watch which topics match their patterns. `patterns.py` decides what each is sent."""
+"""Serves clients that watch for topics matching their patterns. `patterns.py` decides what each client is sent."""
 
 from __future__ import annotations
 
@@ -16,22 +16,27 @@ from magnetar.wire.names import InvalidName
 from magnetar.wire.topic_patterns import TopicPatterns, full_pattern, literal_start
 
 WATCHES_MAX = 1_000
-"""That one broker serves. Each knows all topics that match."""
+"""Maximum number of topic watches that one broker serves. Each watch holds all of its matching topics."""
 
 PATTERNS_MAX = 1_000
-"""Patterns of one watch."""
+"""Maximum number of patterns in one watch."""
 
 LISTED_AGAIN_S = 300.0
-"""Some versions of etcd drop an event now and then, and the rights of a client change."""
+"""Interval for listing topics again. Some etcd versions occasionally drop an event, and permissions can change."""
 
 CHANGES_MAX = 10_000
-"""That wait for a client which does not read. Beyond it, topics are listed again."""
+"""Maximum number of changes queued for a client that is not reading. Beyond this, the topics are listed again."""
 
 READS_AT_ONCE = 50
 
 
 class _WatchedTopics:
-    """`changes`: what came since the last answer; None: topics have to be listed."""
+    """The state of one client's watch.
+
+    Attributes:
+        is_listed: False if the topics have to be listed again.
+        changes: The changes received since the last response.
+    """
 
     def __init__(self, patterns: TopicPatterns, subscription: str, stream: ServerStream) -> None:
         self.patterns = patterns
@@ -54,11 +59,11 @@ class _WatchedTopics:
         self.wake.set()
 
     def check_permissions(self) -> None:
-        """Raises Refused if the client has no right on any topic."""
+        """Raises Refused if the client has no permission on any topic."""
         self._stream.check(Rule.TOPIC, None)
 
     def shows(self, topic: str) -> bool:
-        """The client may consume it. Others would be errors there."""
+        """Returns whether the client may consume the topic. Any other topic would only cause errors in the client."""
         return self._stream.allows(Rule.CONSUME, Resource(topic, self.subscription))
 
 
@@ -99,7 +104,7 @@ class TopicWatches:
             del self._watches[watch]
 
     def end_all(self) -> None:
-        """Every watch checks whether this broker has a session."""
+        """Wakes every watch, so that it ends if this broker has no usable session."""
         for watch in self._watches:
             watch.wake.set()
 
@@ -109,7 +114,7 @@ class TopicWatches:
         self._ownership.require_session()
         if not watch.is_listed:
             watch.check_permissions()
-            # Changes that come meanwhile are applied after it: the listing may be older.
+            # Changes that arrive during the listing are applied after it, because the listing may be older.
             watch.is_listed = True
             watch.changes.clear()
             listed: dict[str, int] = {}
@@ -145,7 +150,10 @@ class TopicWatches:
 
 
 def _is_offered(record: TopicRecord) -> bool:
-    """Consumers of a pattern would otherwise get their own dead letters, and messages that are not due."""
+    """Returns whether patterns may match the topic. Dead-letter topics and schedules are excluded.
+
+    Pattern consumers would otherwise receive their own dead letters, and messages that are not due yet.
+    """
     return record.purpose is None and not record.deleting
 
 
