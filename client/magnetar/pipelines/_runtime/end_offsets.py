@@ -1,7 +1,10 @@
-"""Whether shards have more messages than came here, as their owners say. Pure.
+"""Tracks whether shards hold messages that this process has not received, according to the shard owners.
 
-A connection that breaks without notice looks like a shard without new rows, and so does one whose messages wait while
-this process stands still. Windows must not close then. So the owners are asked again and again, by any broker.
+A connection that breaks silently looks like a shard without new rows, and so does a connection whose messages are
+waiting while this process is stalled. Windows must not close in either case, so the pipeline polls the owners for their
+end offsets, through any broker.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -10,27 +13,31 @@ from collections.abc import Mapping
 from typing import NamedTuple, TypeAlias
 
 GIVEN_UP_S = 20.0
-"""By then the client has noticed that a connection is broken. What has not come over one that works was deleted."""
+"""Time after which missing messages are assumed to be deleted. The client detects a broken connection before then."""
 
 TopicShard: TypeAlias = tuple[str, int]
 
 
 class MissingEnd(NamedTuple):
-    """An offset up to which messages are stored that did not come here. since: of a monotonic clock."""
+    """A shard's end offset that this process has not reached, and the monotonic time at which it was first seen."""
 
     offset: int
     since: float
 
 
 class KnownEnds:
-    """known_at: all shards had no more messages then than `has_more` says. Of a monotonic clock."""
+    """The end offsets that the shard owners last reported.
+
+    Attributes:
+        known_at: The monotonic time at which `has_more` was known to be accurate for all shards.
+    """
 
     def __init__(self, now_s: float) -> None:
         self.known_at = now_s
         self._missing: dict[TopicShard, MissingEnd] = {}
 
     def answered(self, asked_at: float, ends: Mapping[TopicShard, int]) -> None:
-        """All owners have answered. ends: of the shards that have more than was handled."""
+        """Records a response from all owners. `ends` has the end offsets of the shards with unprocessed messages."""
         former, self.known_at = self._missing, asked_at
         self._missing = {
             shard: known if (known := former.get(shard)) and known.offset == end else MissingEnd(end, asked_at)
@@ -38,6 +45,6 @@ class KnownEnds:
         }
 
     def has_more(self, shard: TopicShard) -> bool:
-        """Messages are on their way, or cannot come now."""
+        """Returns whether the shard has messages that are in flight or cannot be delivered at the moment."""
         missing = self._missing.get(shard)
         return missing is not None and self.known_at - missing.since < GIVEN_UP_S

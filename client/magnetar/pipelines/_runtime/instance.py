@@ -1,8 +1,8 @@
-"""What an instance of a pipeline does while no other one runs: takes rows, lets steps work, commits, publishes results.
+"""The active instance of a pipeline: reads rows, runs the steps, commits, and publishes the results.
 
-Why each row counts once: the new positions, what changed in the state, and the results are one commit. Results are
-published after it, with their numbers, and a topic takes each number once. So after a crash the next instance takes
-rows from the committed positions on, and publishes again what may not have arrived.
+Each row is processed exactly once because the new positions, the state changes and the results form a single commit.
+Results are published after the commit, with sequence numbers, and a topic accepts each number only once. After a crash,
+the next instance reads from the committed positions and republishes the results that may not have arrived.
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ from magnetar.pipelines._state.store import PIPELINE, POSITIONS, TABLES, Pipelin
 from magnetar.pipelines.pipeline import Pipeline
 
 IDLE_S = 1.0
-"""How long positions alone wait for their commit."""
+"""How long a commit is deferred if only positions have changed."""
 
 ACK_S = 1.0
-"""Between two acknowledgements: the cluster stores each one, and positions are in commits already."""
+"""Interval between acknowledgements. The cluster stores each of them, and commits already hold the positions."""
 
 TRIM_S = 30.0
 
 DEAD_LETTERS_S = 60.0
-"""Between two lines about dead letters."""
+"""Minimum interval between reports about dead letters."""
 
 AHEAD_S = 60.0
 """Rows that are further ahead of this machine's clock are reported."""
@@ -52,7 +52,7 @@ T = TypeVar("T")
 
 
 class PipelineInstance:
-    """After each failure a new one takes its place: only the log is trusted."""
+    """One attempt to run a pipeline. After a failure, a new instance replaces it and trusts only the changelog."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class PipelineInstance:
         return self._log.state
 
     async def run(self) -> None:
-        # Others see by this consumer that an instance runs. It takes no message.
+        # This consumer tells other processes that an instance is running. It receives no messages.
         presence = self._client.stream_consumer(self._log.topic, subscription=RUN, create=False)
         with self._waiting.on("its state was read"):
             await self._stack.enter_async_context(presence)
@@ -91,7 +91,7 @@ class PipelineInstance:
         streams = [topic for topic in self._pipeline.topics if topic not in tables]
         await self._sources.open(tables, EARLIEST)
         await self._sources.open(streams, EARLIEST if self._options.start is None else self._options.start)
-        # After the subscriptions: while a target is away, they keep the rows and show the lag.
+        # Opened after the subscriptions, which retain the rows and show the lag while a target is unavailable.
         await self._publishing.open(self._commit)
         self._statistics.starts += 1
         await self._publishing.publish()
@@ -122,7 +122,7 @@ class PipelineInstance:
         await self._finish()
 
     async def _finish(self) -> None:
-        """What waits for databases and lakes is written at the end."""
+        """Writes the results that are still pending for sinks, then commits and acknowledges."""
         await self._publishing.finish()
         await self._commit()
         self._acknowledge()
@@ -130,7 +130,7 @@ class PipelineInstance:
         self._statistics.has_open_windows = self._steps.has_open_windows
 
     async def _learn_columns(self) -> bool:
-        """Wait until each topic of a query has shown its columns. False: the run ends before."""
+        """Waits until the columns of every topic that a query reads are known. Returns False if the run ends first."""
         from magnetar.pipelines._runtime.samples import registered_columns, sample_of
         from magnetar.pipelines._sql.queries import Queries
 
@@ -160,7 +160,7 @@ class PipelineInstance:
         return True
 
     async def _read_tables(self, topics: Sequence[str]) -> None:
-        """Up to their present ends, before any stream: else the first rows would find nothing to join."""
+        """Reads tables to their current ends before any stream, so that the first stream rows have rows to join."""
         new = [one for one in topics if not self._state.rows(POSITIONS + one) and not self._state.rows(TABLES + one)]
         for topic in await self._sources.trimmed(new):
             self._options.report(
@@ -177,14 +177,14 @@ class PipelineInstance:
         return messages
 
     async def _begin(self, drop: Collection[str]) -> None:
-        """Names of producers and subscriptions are stored before they are used."""
+        """Prepares the run. The names of producers and subscriptions are stored before they are used."""
         if not self._state.rows(PIPELINE):
             with self._waiting.on("it is known whether its state was deleted"):
                 await report_lost_state(self._client, self._pipeline, self._options.report)
             self._state.put(PIPELINE, "life", StateRow(secrets.token_hex(4).encode()))
             self._state.put(PIPELINE, "generation", StateRow(b"1"))
         elif self._options.start is not None and not self._statistics.starts:
-            # No error: a program that is started again, or stands by, has the arguments of the first start.
+            # Not an error: a process that is restarted or on standby has the same arguments as at the first start.
             self._options.report(
                 f"{self._pipeline.name} goes on where it stopped: --from counts for new topics alone, and "
                 f"`magnetar pipelines reset {self._pipeline.name} --from ...` for all"
@@ -204,7 +204,7 @@ class PipelineInstance:
             await self._store()
         drop_steps(self._pipeline, self._state, drop)
         self._publishing.check_targets(drop)
-        if drop:  # Once: after an outage this run starts again, and what waits then are new results.
+        if drop:  # Drop only once. The run restarts after an outage, and results that are pending then are new.
             if self._state.has_changed:
                 await self._store()
             self._options.drop = ()
@@ -216,9 +216,10 @@ class PipelineInstance:
     # --- rows ---
 
     async def _work_on(self, messages: Sequence[Message]) -> None:
-        """Calls functions, runs queries, commits and publishes, in groups. Raises StepFailed.
+        """Calls the functions, runs the queries, commits and publishes, one group of rows at a time.
 
-        What came before a row for which a function fails is done.
+        Raises:
+            StepFailed: A step failed. If a function failed on a row, all earlier rows have been completed.
         """
         at = 0
         while at < len(messages) and not self._options.stopping:
@@ -237,9 +238,10 @@ class PipelineInstance:
                 raise failure
 
     async def _in_thread(self, work: Callable[..., T], *arguments: object) -> T:
-        """A slow function must not keep connections from answering.
+        """Runs `work` in a thread, so that a slow function does not make connections unresponsive.
 
-        Before it raises StepFailed, earlier results arrive: they are committed, and what the step has changed is not.
+        Before StepFailed propagates, earlier results are delivered. Those results are committed, whereas the changes of
+        the failed step are not.
         """
         try:
             return await asyncio.to_thread(work, *arguments)
@@ -249,10 +251,10 @@ class PipelineInstance:
             raise
 
     async def _close_windows(self) -> None:
-        """All messages that were received have been handled."""
+        """Closes the windows that are due. All received messages must have been processed."""
         if self._options.stopping or not self._steps.has_windows:
             return
-        # Not the present time: while slow steps worked, a shard that was at its end may have got rows.
+        # Not the current time: a shard that was at its end may have received rows while slow steps ran.
         self._steps.received(self._sources.looked_at)
         self._report_clock()
         while not self._options.stopping and await self._in_thread(
@@ -278,7 +280,7 @@ class PipelineInstance:
         self._report_dead_letters(DEAD_LETTERS_S)
 
     def _acknowledge(self) -> None:
-        """All positions are stored: else rows could be lost."""
+        """Acknowledges processed messages. All positions must be committed first, or rows could be lost."""
         self._acked_at = time.monotonic()
         for topic, id in self._steps.passed():
             self._sources.ack(topic, id)
@@ -288,7 +290,7 @@ class PipelineInstance:
             await self._log.commit()
 
     def _report_clock(self) -> None:
-        """Once, until the clocks have agreed again."""
+        """Reports rows that are ahead of the local clock, only once until the clocks agree again."""
         ahead_s = self._steps.ahead_s
         if ahead_s >= AHEAD_S and not self._rows_are_ahead:
             self._rows_are_ahead = True

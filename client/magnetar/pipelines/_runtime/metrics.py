@@ -15,7 +15,7 @@ HOST = "127.0.0.1"
 
 
 class RunCollector(Collector):
-    """Reads the numbers of a run when they are asked for."""
+    """Reads the statistics of a run on each scrape."""
 
     def __init__(self, run: PipelineRun) -> None:
         self._run = run
@@ -53,7 +53,7 @@ class RunCollector(Collector):
 
 
 def serve_metrics(run: PipelineRun, port: int) -> int:
-    """Serves them on this port of 127.0.0.1; 0: on a free one. Returns the port. Raises OSError."""
+    """Serves the metrics on a port of 127.0.0.1 (0 picks a free port) and returns the port. Raises OSError."""
     registry = CollectorRegistry()
     registry.register(RunCollector(run))
     server, _ = start_http_server(port, HOST, registry)

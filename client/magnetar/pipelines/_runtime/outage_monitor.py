@@ -1,6 +1,6 @@
-"""Notices when the cluster does not answer. A run says so within seconds, and does not wait for it when it ends.
+"""Detects that the cluster is unresponsive, so that a run reports it within seconds and can stop without waiting.
 
-That loses nothing: the next start takes the rows again whose results were not committed.
+Stopping during an outage loses nothing: the next run reads the rows again whose results were not committed.
 """
 
 from __future__ import annotations
@@ -11,22 +11,25 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 
 RESPONSE_S = 3.0
-"""A cluster that has answered nothing for so long is away. It needs milliseconds."""
+"""A cluster that is silent for this long is considered unavailable. It normally responds in milliseconds."""
 
 CLOSE_S = 1.0
-"""A run that ends waits so long for consumers and producers, which close when all is confirmed."""
+"""How long a stopping run waits for its consumers and producers, which close once everything is confirmed."""
 
 REPORT_S = 60.0
-"""Between two lines about an outage."""
+"""Minimum interval between reports about an outage."""
 
 LOOK_S = 0.2
 
 
 class OutageMonitor:
-    """What a run waits for, and since when.
+    """Tracks what a run is waiting for from the cluster, and for how long.
 
-    what     what is true when the cluster has answered; empty: the run waits for nothing that the cluster does
-    report   gets a line when the cluster is away, and when it answers again
+    Args:
+        report: Receives a line of text when the cluster becomes unavailable and when it responds again.
+
+    Attributes:
+        what: The condition that holds once the cluster has responded. Empty if the run is not waiting for the cluster.
     """
 
     def __init__(self, report: Callable[[str], None]) -> None:
@@ -39,19 +42,19 @@ class OutageMonitor:
 
     @contextmanager
     def on(self, what: str) -> Iterator[None]:
-        """Within the block the cluster has to answer. what: what is true then."""
+        """Expects the cluster to respond within the block. `what` describes the condition being waited for."""
         self.begin(what)
         yield
         self.answered()
 
     def begin(self, what: str, response_s: float | None = None) -> None:
-        """From now on the cluster has to answer, within this time."""
+        """Starts waiting for the cluster, which is expected to respond within `response_s`."""
         if not self.what:
             self._answered_at = time.monotonic()
         self.what, self._response_s = what, RESPONSE_S if response_s is None else response_s
 
     def progressed(self) -> None:
-        """It has answered in part, and what is waited for goes on."""
+        """Records a partial response. The wait continues."""
         self._answered_at = time.monotonic()
 
     def answered(self) -> None:
@@ -61,7 +64,7 @@ class OutageMonitor:
             self._report("the cluster answers again")
 
     def failed(self, error: Exception) -> None:
-        """It does not answer, for this reason."""
+        """Reports that the cluster is unavailable because of this error."""
         if time.monotonic() - self._reported_at >= REPORT_S:
             self._is_reported, self._reported_at = True, time.monotonic()
             self._report(f"waiting for the cluster: {error}")
@@ -71,7 +74,7 @@ class OutageMonitor:
         return bool(self.what) and time.monotonic() - self._answered_at >= self._response_s
 
     async def run(self, work: Coroutine[None, None, None], is_ending: Callable[[], bool]) -> bool:
-        """Do the work. False: it ended before, since the run ends and the cluster is away."""
+        """Runs `work`. Returns False if it was cancelled because the run is stopping during an outage."""
         task, is_cut = asyncio.create_task(work), False
         try:
             while not (await asyncio.wait([task], timeout=LOOK_S))[0]:
@@ -80,7 +83,7 @@ class OutageMonitor:
                 if not self._is_reported:
                     self._is_reported = True
                     self._report(f"the cluster does not answer: waiting until {self.what}")
-                if is_ending():  # Again and again: each consumer and producer would wait when it closes.
+                if is_ending():  # Cancel repeatedly, because each consumer and producer would wait while closing.
                     is_cut = task.cancel()
         except asyncio.CancelledError:
             task.cancel()

@@ -1,6 +1,6 @@
-"""Brings committed results to their targets: topics, databases and lakes.
+"""Delivers committed results to their targets: topics, databases and data lakes.
 
-The state keeps a result until its target has it. What is noted here is stored by the next commit.
+A result stays in the state until its target has stored it. Deliveries recorded here are saved by the next commit.
 """
 
 from __future__ import annotations
@@ -22,27 +22,29 @@ from magnetar.pipelines._state.store import AWAY, PIPELINE, RESULTS, PipelineSta
 from magnetar.pipelines.pipeline import Pipeline
 
 PUBLISHED_BYTES = 16 << 20
-"""Bytes of results that are under way at once, well below what a producer buffers."""
+"""Maximum bytes of results in flight, well below the size of a producer's buffer."""
 
 TURNS = 3
-"""Turns of the event loop until results are sent. Else the thread that handles the next rows would hold them up: the
-interpreter runs one thread at a time."""
+"""Event loop iterations needed to send results. Without yielding for them, the thread that processes the next rows
+would delay the results, because the interpreter runs one thread at a time.
+"""
 
 AT_ONCE_S = 1.0
-"""How long the next rows wait for a write to a database, which may be away."""
+"""How long the next rows wait for a write to a database, which may be unavailable."""
 
 END_S = 30.0
-"""How long a pipeline that ends waits for its last writes."""
+"""How long a stopping pipeline waits for its last writes."""
 
 
 class Publishing:
-    """For the instance that runs the pipeline.
+    """Delivers the results of the active pipeline instance.
 
-    writer   name of the pipeline and of its state: topics and sinks know its numbers by it
-    stack    closes the producers and writers
-    report   gets a line when something happens that the operator should know
-    ends     whether the run ends: then no database and no lake that is away is waited for
-    waiting  notices when topics do not answer
+    Args:
+        writer: Identifies the pipeline and its state. Topics and sinks track result numbers under this name.
+        stack: Closes the producers and sink writers.
+        report: Receives a line of text for each event that the operator should know about.
+        ends: Returns whether the run is stopping, in which case unavailable sinks are not waited for.
+        waiting: Detects that topics are not responding.
     """
 
     def __init__(
@@ -60,17 +62,21 @@ class Publishing:
         self._report, self._ends, self._waiting = report, ends, waiting
         self._producers: dict[str, Producer] = {}
         self._sending: asyncio.Task[dict[str, list[int]]] | None = None
-        """Results that are under way to topics."""
+        """The task that is sending results to topics."""
         self.columns = ResultColumns(state, pipeline.sinks)
         self._sinks = [SinkWriter(sink, writer, state, self.columns, report, ends) for sink in pipeline.sinks.values()]
 
     @property
     def pending(self) -> int:
-        """How many results wait for databases and lakes."""
+        """The number of results that are pending for sinks."""
         return sum(writer.pending for writer in self._sinks)
 
     def check_targets(self, drop: Collection[str]) -> None:
-        """Raises InvalidArgument for results that no step writes. drop: targets whose waiting results are deleted."""
+        """Deletes the pending results of the sinks named in `drop`.
+
+        Raises:
+            InvalidArgument: Results are pending for another sink that no step writes to.
+        """
         names = {writer.sink.name for writer in self._sinks}
         for target in filter(is_sink, results_waiting(self._state)):
             numbers = [int(number) for number in self._state.rows(RESULTS + target)]
@@ -83,14 +89,17 @@ class Publishing:
                 )
 
     async def open(self, commit: Callable[[], Awaitable[None]]) -> None:
-        """Ask databases and lakes what they have. While one is away, it commits that and waits. Raises SinkRejected."""
+        """Asks each sink for its last result number. Raises SinkRejected.
+
+        If a sink is unavailable, commits that fact and waits for the sink.
+        """
         self._stack.push_async_callback(self._cancel)
         for writer in self._sinks:
             self._stack.push_async_callback(writer.close)
             await writer.open(commit)
 
     def note_arrivals(self) -> None:
-        """Note which writes have ended, and which targets are away. Raises SinkRejected, and what a producer raises."""
+        """Records finished writes and unavailable targets. Raises SinkRejected, or the error of a producer."""
         if self._sending is not None and self._sending.done():
             task, self._sending = self._sending, None
             for target, numbers in task.result().items():
@@ -102,17 +111,17 @@ class Publishing:
             self._state.put(PIPELINE, AWAY, StateRow(json.dumps(away).encode()) if away else None)
 
     async def arrived(self) -> None:
-        """Wait until topics have all results that were sent. Raises as `note_arrivals`."""
+        """Waits until the topics have stored all results that were sent. Raises the errors of `note_arrivals`."""
         if self._sending is not None:
             with self._waiting.on("results have arrived in their topics"):
                 await asyncio.wait([self._sending])
                 self.note_arrivals()
 
     async def publish(self) -> None:
-        """Send the results that may not have arrived. All are committed. Lakes get theirs now and then.
+        """Sends the unconfirmed results, all of which must be committed. Data lakes are written only periodically.
 
-        On return those for topics are under way, while the next rows are handled and committed. The call after this one
-        waits for them: behind a result that failed there must be no other.
+        On return, the results for topics are still in flight while the next rows are processed and committed. The next
+        call waits for them first, because no result may be stored after a result that failed.
         """
         await self.arrived()
         if topics := [target for target in results_waiting(self._state) if not is_sink(target)]:
@@ -125,11 +134,11 @@ class Publishing:
             await self._write(AT_ONCE_S)
 
     async def _publish_to_all(self, results: Mapping[str, Sequence[tuple[int, StateRow]]]) -> dict[str, list[int]]:
-        """Returns the numbers that have arrived. It does not touch the state, which steps use meanwhile."""
+        """Returns the delivered result numbers by target. Does not touch the state, which steps use concurrently."""
         sending = [asyncio.create_task(self._publish_to(target, some)) for target, some in results.items()]
         try:
             await asyncio.gather(*sending)
-        finally:  # Else a producer that opens after a failure would fence that of the next instance.
+        finally:  # A producer that opened after a failure would fence the producer of the next instance.
             for task in sending:
                 task.cancel()
             await asyncio.gather(*sending, return_exceptions=True)
@@ -140,10 +149,10 @@ class Publishing:
             self._sending.cancel()
             await asyncio.wait([self._sending])
             if not self._sending.cancelled():
-                self._sending.exception()  # Else asyncio logs it as forgotten.
+                self._sending.exception()  # Otherwise asyncio logs the exception as never retrieved.
 
     async def finish(self) -> None:
-        """Wait for topics, and write what waits for databases and lakes. Raises as `note_arrivals`."""
+        """Waits for the topics and writes the results pending for sinks. Raises the errors of `note_arrivals`."""
         await self.arrived()
         while waiting := [writer for writer in self._sinks if writer.pending]:
             former = [writer.has for writer in waiting]
@@ -160,7 +169,7 @@ class Publishing:
         await self._wait(self._sinks, timeout_s)
 
     async def _wait(self, writers: Sequence[SinkWriter], timeout_s: float) -> None:
-        """For their writes, and note those that have ended. Raises SinkRejected."""
+        """Waits for the writes of these writers and records the finished ones. Raises SinkRejected."""
         if writes := [writer.task for writer in writers if writer.task is not None]:
             await asyncio.wait(writes, timeout=timeout_s)
             self.note_arrivals()
@@ -178,12 +187,12 @@ class Publishing:
                 receipts.append(self._producers[target].send_nowait(row.value, sequence=number, **_message(row)))
                 size += row.size_bytes
                 at += 1
-            for receipt in receipts:  # Without a task for each.
+            for receipt in receipts:  # Awaiting in order avoids creating a task for each receipt.
                 await receipt
 
 
 def _message(row: StateRow) -> dict[str, Any]:
-    """The arguments of `send_nowait` for a result, beside payload and number."""
+    """Returns the arguments of `send_nowait` for a result, other than the payload and the sequence number."""
     return {
         "key": row.message_key,
         "event_time": None if row.event_time_us is None else from_microseconds(row.event_time_us),

@@ -1,4 +1,4 @@
-"""What a pipeline's file had before: the topics, tables and steps that the state still knows."""
+"""Handles topics, tables and steps that were removed from a pipeline's definition but remain in its state."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from magnetar.pipelines.pipeline import Pipeline
 
 
 async def report_lost_state(client: Client, pipeline: Pipeline, report: Callable[[str], None]) -> None:
-    """A pipeline without state that has subscriptions: its state topic was deleted, and they hold back messages."""
+    """Reports subscriptions that outlived the pipeline's state topic, because they keep messages from being deleted."""
     former = re.compile(rf"{re.escape(pipeline.name)}\.[0-9a-f]{{8}}\.\d+")
     for topic in pipeline.topics:
         with suppress(TopicNotFound, NotAuthorized):
@@ -40,7 +40,10 @@ async def report_lost_state(client: Client, pipeline: Pipeline, report: Callable
 def report_needless_drops(
     pipeline: Pipeline, state: PipelineState, drop: Collection[str], report: Callable[[str], None]
 ) -> None:
-    """Call it before anything is dropped. No errors: a program that is started again has the same arguments."""
+    """Reports `--drop` names that delete nothing. Must be called before anything is dropped.
+
+    Such names are not errors, because a restarted process has the same arguments.
+    """
     held = {*topics_in(state), *(target for target in results_waiting(state) if is_sink(target))}
     for kind, _, rest in (space.partition("/") for space in state.spaces):
         if f"{kind}/" in ("state/", WINDOWS, POSITIONS, TABLES):
@@ -55,9 +58,9 @@ def report_needless_drops(
 
 
 async def drop_topics(client: Client, pipeline: Pipeline, state: PipelineState, drop: Collection[str]) -> None:
-    """Delete what the pipeline has of these topics, if no step reads them: their subscriptions, and then their state.
+    """Deletes the subscriptions and then the state of the topics in `drop` that no step reads.
 
-    In this order a crash in between loses no rows of a table that comes back.
+    With this order, a crash between the two loses no rows of a table that is added back later.
     """
     spaces = [space for space in state.spaces if space.startswith((POSITIONS, TABLES, VERSIONS))]
     held = {*topics_in(state), *map(_topic_of, spaces)}
@@ -76,9 +79,10 @@ def _topic_of(space: str) -> str:
 
 
 async def note_topics(client: Client, pipeline: Pipeline, state: PipelineState, report: Callable[[str], None]) -> None:
-    """Put into the state which topics the pipeline reads from now on.
+    """Records in the state which topics the pipeline reads from now on.
 
-    Raises InvalidArgument for a table whose older rows were read when it was no table.
+    Raises:
+        InvalidArgument: A topic is now a table, but its earlier rows were not read as a table.
     """
     topics = [*pipeline.topics, *await _topics_without_step(client, pipeline, state, report)]
     known = topics_in(state, "tables")
@@ -88,7 +92,7 @@ async def note_topics(client: Client, pipeline: Pipeline, state: PipelineState, 
                 f"the pipeline has read {topic} before, but not as a table: give it another name, or let it begin "
                 f"again: magnetar pipelines reset {pipeline.name} --from earliest"
             )
-    # A table that no query reads now may come back: what the state has of it stays true until it is a stream.
+    # A table that no query reads now may be added back. Its stored rows stay valid until it is read as a stream.
     former = [topic for topic in known if topic not in pipeline.topics and state.rows(POSITIONS + topic)]
     tables = [*pipeline.tables, *former]
     for key, value in (("topics", topics), ("tables", tables)):
@@ -100,7 +104,7 @@ async def note_topics(client: Client, pipeline: Pipeline, state: PipelineState, 
 async def _topics_without_step(
     client: Client, pipeline: Pipeline, state: PipelineState, report: Callable[[str], None]
 ) -> list[str]:
-    """The topics where the pipeline still has a subscription."""
+    """Returns the topics that no step reads but on which the pipeline still has a subscription."""
     subscription, found = names_in(state, pipeline.name)[1], []
     for topic in topics_in(state):
         if topic not in pipeline.topics:
@@ -112,8 +116,11 @@ async def _topics_without_step(
 
 
 def drop_steps(pipeline: Pipeline, state: PipelineState, drop: Collection[str]) -> None:
-    """Delete the state of steps that are gone. Raises InvalidArgument if a function has state and `drop` does not name
-    it: it may have another name now."""
+    """Deletes the state of removed steps.
+
+    Raises:
+        InvalidArgument: A removed function has state and is not named in `drop`. It may only have been renamed.
+    """
     names = {step.name for step in pipeline.steps}
     histories = {f"{step.name}/{table.topic}" for step in pipeline.queries for table in step.histories}
     with_windows = {step.name for step in pipeline.queries if step.every_us is not None}

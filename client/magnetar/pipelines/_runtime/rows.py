@@ -1,4 +1,4 @@
-"""Messages as rows."""
+"""Converts messages to input rows."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from magnetar.pipelines.pipeline import SAMPLE_ROWS
 
 
 def row_of(message: Message, *, is_new: bool = True) -> InputRow:
-    """The message as a step reads it."""
+    """Converts a message to the row that a step reads."""
     batch, index = message.batch, message.index
     times = batch.event_time_column
     sent = message.payload if schema_id_of(message.payload) else None
@@ -26,18 +26,18 @@ def row_of(message: Message, *, is_new: bool = True) -> InputRow:
 
 
 SAMPLE_BYTES = 32 << 20
-"""Fewer rows than `SAMPLE_ROWS` decide about the columns if they have this many bytes."""
+"""Size limit of the sample from which columns are inferred, even if it has fewer than `SAMPLE_ROWS` rows."""
 
 
 class ReceivedRows(RowGroup):
-    """Messages of a topic. Each becomes a row when it is asked for: most are used as columns alone."""
+    """Messages of one topic. They are converted to rows on demand, because most are used only in columnar form."""
 
     def __init__(self) -> None:
         super().__init__()
         self._messages: list[Message] = []
 
     def add(self, messages: Sequence[Message], old: int) -> None:
-        """Consecutive ones of one batch. old: so many of them were handled by an earlier start."""
+        """Adds consecutive messages of one batch. The first `old` of them were processed by an earlier run."""
         batch, count = messages[0].batch, len(messages)
         part = slice(messages[0].index, messages[0].index + count)
         times = batch.event_time_column
@@ -55,7 +55,7 @@ class ReceivedRows(RowGroup):
 
 
 async def first_rows(client: Client, topic: str) -> list[InputRow]:
-    """The first ones that are stored: they decide about the columns."""
+    """Reads the first stored rows of a topic, from which its columns are inferred."""
     found: list[InputRow] = []
     size = 0
     async with client.reader(topic, start=EARLIEST, stop=LATEST, schema=Schema.any()) as reader:

@@ -1,4 +1,4 @@
-"""Runs a pipeline: one instance at a time works, others stand by. `instance.py` has what it does then."""
+"""Runs a pipeline with one active instance while others stand by. See `instance.py` for the active instance."""
 
 from __future__ import annotations
 
@@ -24,23 +24,27 @@ from magnetar.pipelines._state.changelog import create_state_topic, is_running
 from magnetar.pipelines.pipeline import Pipeline
 
 STANDBY_LOOKS = 3
-"""Looks in a row that must find no other instance: while a shard is handed off, it is away for a moment."""
+"""Consecutive checks that must find no other instance. An instance disappears briefly during a shard handoff."""
 STANDBY_S = 2.0
 OTHER_ENDS_S = 30.0
-"""With `wait=False`, how long another instance may go on: one whose host has vanished seems to run for some seconds."""
+"""With `wait=False`, how long to wait for another instance to exit. An instance whose host has vanished appears to be
+running for some seconds.
+"""
 RETRY_S = 1.0
 
 log = logging.getLogger("magnetar.pipelines")
 
 
 class PipelineRun:
-    """One instance of a pipeline.
+    """Runs a pipeline in this process, as the active instance or on standby.
 
-    start    where it begins to read, at its first start; None: with the first message that is stored
-    drop     steps and topics that were taken out of the pipeline: their state is deleted
-    memory   for tables and open windows of queries, such as `2GB`; None: a quarter of the machine's
-    wait     False: it ends when it has done what is stored, and does not stand by
-    report   gets a line when something happens that its operator should know
+    Args:
+        start: Where to start reading on the pipeline's first run. Defaults to the first stored message.
+        drop: Steps and topics that were removed from the pipeline and whose state is to be deleted.
+        memory: The memory limit for the tables and open windows of queries, such as `2GB`. Defaults to a quarter of the
+            machine's memory.
+        wait: If False, the run finishes once it has processed the stored messages, and does not stand by.
+        report: Receives a line of text for each event that the operator should know about.
     """
 
     def __init__(
@@ -71,14 +75,17 @@ class PipelineRun:
         return self.statistics.counts[RESULTS]
 
     def stop(self) -> None:
-        """End after the rows that are under way. It can be called in a signal handler."""
+        """Stops the run after the rows in progress. Safe to call from a signal handler."""
         self.options.stopping = True
 
     async def run(self) -> None:
-        """Returns after `stop`, or at the end with `wait=False`. Outages are waited for.
+        """Runs until `stop` is called or, with `wait=False`, until the end of the input. Waits through outages.
 
-        Raises StepFailed, InvalidArgument, OrderRefused if `wait=False` and another instance goes on, and MagnetarError
-        for what waiting does not change.
+        Raises:
+            StepFailed: A step failed.
+            InvalidArgument: The pipeline does not fit its input or its stored state.
+            OrderRefused: `wait` is False and another instance keeps running.
+            MagnetarError: Another error occurred for which retrying does not help.
         """
         if not await self.waiting.run(self._run(), lambda: self.options.stopping):
             self.options.report("ended while the cluster is away: the next start goes on from what is stored")
@@ -108,7 +115,7 @@ class PipelineRun:
         self.waiting.answered()
 
     async def _is_free(self) -> bool:
-        """Waits until no other instance runs. False: it was stopped meanwhile. Raises OrderRefused."""
+        """Waits until no other instance runs. Returns False if this run is stopped first. Raises OrderRefused."""
         with self.waiting.on("it is known who runs the pipeline"):
             await create_state_topic(self.client, self.pipeline.name)
             if not await is_running(self.client, self.pipeline.name):

@@ -1,4 +1,4 @@
-"""Asks the cluster for what decides about the columns of a topic: its schema and its first rows."""
+"""Fetches the schema and the first rows of a topic, from which its columns are inferred."""
 
 from __future__ import annotations
 
@@ -13,14 +13,18 @@ from magnetar.pipelines._runtime.rows import first_rows
 
 
 class TopicSample(NamedTuple):
-    """What decides about the columns of a topic. registered: those of its schema; empty: it has none."""
+    """The first rows of a topic, and the columns of its registered schema (empty if it has no schema)."""
 
     rows: Sequence[InputRow]
     registered: Mapping[str, ValueType]
 
 
 async def sample_of(client: Client, topic: str) -> TopicSample:
-    """A schema counts if messages were written with it, or if there is none yet. Raises TopicNotFound."""
+    """Samples a topic. Its schema is used if messages were written with one, or if it has no messages yet.
+
+    Raises:
+        TopicNotFound: The topic does not exist.
+    """
     rows = await first_rows(client, topic)
     full = [row for row in rows if row.payload]
     has_schema = not full or any(row.sent is not None for row in full)
@@ -28,6 +32,6 @@ async def sample_of(client: Client, topic: str) -> TopicSample:
 
 
 async def registered_columns(client: Client, topic: str) -> Mapping[str, ValueType]:
-    """Name and type of each column that the newest schema of the topic has."""
+    """Returns the name and type of each column in the topic's newest schema."""
     newest = await client.admin.schemas._newest_of(topic)
     return {} if newest is None else columns_in(*newest)

@@ -1,8 +1,8 @@
-"""Writes the results of a pipeline to one database or lake.
+"""Writes the results of a pipeline to one database or data lake.
 
-1. A result is committed with its number before it is written. So a number means the same row for all instances.
-2. The sink writes only while it is at the number that the writer knows. So an instance that was replaced does no harm.
-3. After an error it is unknown whether the rows are stored. The next write finds out: it is a Conflict if they are.
+1. A result is committed with its number before it is written, so a number identifies the same row for all instances.
+2. The sink writes only if its stored number is the one that the writer expects, so a replaced instance does no harm.
+3. After an error, it is unknown whether the rows were stored. If they were, the next write raises Conflict.
 """
 
 from __future__ import annotations
@@ -21,27 +21,32 @@ from magnetar.pipelines._state.store import RESULTS, PipelineState
 from magnetar.pipelines.sinks import Conflict, Sink, SinkRejected, SinkUnavailable
 
 WRITE_BYTES_MAX = 128 << 20
-"""Bytes of results in one write. A lake gets them before its pause is over."""
+"""Maximum bytes of results in one write. With this much pending, a data lake is written before its pause is over."""
 
 PENDING_BYTES_MAX = 256 << 20
-"""Bytes of results that wait for one target. Then the pipeline takes no more rows."""
+"""Maximum bytes of results pending for one target. Above this limit, the pipeline stops reading rows."""
 
 RETRY_S = 1.0
 PAUSES_MAX = 32
-"""The pause after a failure is RETRY_S, then twice as long, up to so many. Some lakes keep files of failed writes."""
+"""The backoff after a failure starts at RETRY_S and doubles up to this multiple. Some lakes keep the files of failed
+writes.
+"""
 
 REPORT_S = 60.0
-"""Between two lines about a target that is away."""
+"""Minimum interval between reports about an unavailable target."""
 
 
 class SinkWriter:
-    """For the instance that runs the pipeline. All but the write itself happens between its groups of rows.
+    """Writes to one sink for the active instance. Everything except the write itself runs between groups of rows.
 
-    has         number of the last result that the target has
-    is_unavailable     the last attempt to reach the target has failed
-    is_ending   whether the pipeline ends: then a target that is away is not waited for
-    task        the write that is under way
-    _counted    the last number whose size is in `pending_bytes`
+    Args:
+        is_ending: Returns whether the pipeline is stopping, in which case an unavailable target is not waited for.
+
+    Attributes:
+        has: The number of the last result that the target has stored.
+        is_unavailable: Whether the last attempt to reach the target failed.
+        task: The write in progress.
+        _counted: The last result number whose size is included in `pending_bytes`.
     """
 
     def __init__(
@@ -67,7 +72,7 @@ class SinkWriter:
 
     @property
     def pending(self) -> int:
-        """How many results the target may not have."""
+        """The number of results that the target may not have stored yet."""
         return len(self._rows)
 
     @property
@@ -79,9 +84,10 @@ class SinkWriter:
         return self.pending_bytes > PENDING_BYTES_MAX
 
     async def open(self, when_unavailable: Callable[[], Awaitable[None]]) -> None:
-        """Ask the target for its last number, behind which results are numbered. Waits while it is away.
+        """Asks the target for its last result number, from which numbering continues. Waits while it is unavailable.
 
-        Raises SinkRejected.
+        Raises:
+            SinkRejected: The target cannot be read, and retrying will not help.
         """
         name = self.sink.name
         given = last_number(self._state, name)
@@ -98,13 +104,13 @@ class SinkWriter:
         self._note(has)
 
     def note_arrivals(self) -> None:
-        """Note what has been written. Raises SinkRejected."""
+        """Records the outcome of a finished write. Raises SinkRejected."""
         if self.task is not None and self.task.done():
             task, self.task = self.task, None
             self._note(task.result())
 
     def start(self, *, at_once: bool = False) -> bool:
-        """Begin a write if it is due, and none is under way. All results are committed."""
+        """Starts a write if one is due and none is in progress. All results must be committed."""
         given = last_number(self._state, self.sink.name)
         rows = self._rows
         for number in range(self._counted + 1, given + 1):
@@ -119,12 +125,12 @@ class SinkWriter:
         return True
 
     async def close(self) -> None:
-        """A write that is under way may still succeed: the next instance asks the target."""
+        """Cancels the write in progress. The write may still succeed, so the next instance asks the target."""
         if self.task is not None:
             self.task.cancel()
             await asyncio.wait([self.task])
             if not self.task.cancelled():
-                self.task.exception()  # Else asyncio logs it as forgotten.
+                self.task.exception()  # Otherwise asyncio logs the exception as never retrieved.
 
     def _note(self, has: int) -> None:
         rows = self._rows
@@ -143,7 +149,7 @@ class SinkWriter:
         return found
 
     async def _write(self, results: list[tuple[int, StateRow]]) -> int:
-        """Returns the number of the last result that the target has then. Raises SinkRejected."""
+        """Writes the results and returns the target's last result number afterwards. Raises SinkRejected."""
         types, last, has = dict(self._columns.types(self.sink.name)), results[-1][0], self.has
         while has < last:
             try:
@@ -154,7 +160,7 @@ class SinkWriter:
                 found = await self._ask()
                 if found is None:
                     break
-                if found == has:  # Others write to the table, too.
+                if found == has:  # The conflict was with another writer of the same table.
                     await asyncio.sleep(random.uniform(0, RETRY_S))
                 self._look_for_gap(found, has)
                 has = found
@@ -168,7 +174,7 @@ class SinkWriter:
         try:
             rows = self._table(types, [row.value for number, row in results if number > has])
             self.sink.write(self._writer, has, results[-1][0], rows)
-        except SinkRejected as error:  # Each start would end with it.
+        except SinkRejected as error:  # Every restart would fail with the same error.
             raise SinkRejected(
                 f"{error}; change the table, or delete the results that wait: --drop '{self.sink.name}'"
             ) from None
@@ -187,7 +193,7 @@ class SinkWriter:
             )
 
     async def _ask(self, when_unavailable: Callable[[], Awaitable[None]] | None = None) -> int | None:
-        """The number of the last result that the target has; None: the pipeline ends, and the target is away."""
+        """Returns the target's last result number, or None if the pipeline stops while the target is unavailable."""
         while True:
             try:
                 has = await asyncio.to_thread(self.sink.last, self._writer)
@@ -203,7 +209,7 @@ class SinkWriter:
                     return None
 
     async def _wait(self, error: SinkUnavailable) -> bool:
-        """False: the pipeline ends."""
+        """Backs off before a retry. Returns False without waiting if the pipeline is stopping."""
         if self._is_ending():
             return False
         if time.monotonic() - self._reported_at >= REPORT_S:

@@ -1,4 +1,4 @@
-"""The topics that an instance of a pipeline reads: their messages, and how far they go."""
+"""The input topics of a pipeline instance: receives their messages and tracks their end offsets."""
 
 from __future__ import annotations
 
@@ -29,15 +29,16 @@ from magnetar.pipelines._state.cursors import describe_all_shards
 GROUP_ROWS_MAX = 10_000
 
 COUNT_S = 2.0
-"""Between two looks how far behind it is."""
+"""Interval between measurements of the lag."""
 
 
 class PipelineSources:
-    """For the instance that runs the pipeline.
+    """The consumers of the active pipeline instance.
 
-    subscription   its name in all topics
-    steps          know how far each shard was handled, and get the shards that there are
-    stack          closes the consumers
+    Args:
+        subscription: The name of the pipeline's subscription on every topic.
+        steps: Tracks how far each shard was processed, and is told which shards exist.
+        stack: Closes the consumers.
     """
 
     def __init__(
@@ -46,9 +47,9 @@ class PipelineSources:
         self._client, self._subscription, self._steps = client, subscription, steps
         self._waiting, self._stack = waiting, stack
         self._sources: dict[str, StreamConsumer] = {}
-        """Consumers by topic. Tables of queries have one of their own: they are read first."""
+        """Consumers by topic. The tables of queries have a separate consumer because they are read first."""
         self.behind: int | None = None
-        """Messages that the topics have and the steps have not handled, as counted last."""
+        """The number of messages that the steps have not processed, as last counted."""
         self.looked_at = self._counted_at = time.monotonic()
         self._ends = KnownEnds(self.looked_at)
         self._counting: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -64,7 +65,7 @@ class PipelineSources:
                 self._sources |= dict.fromkeys(topics, await self._stack.enter_async_context(source))
 
     async def receive(self, *topic: str, timeout_s: float) -> list[Message]:
-        """Messages of the topics that are read together with this one."""
+        """Receives messages from all topics that share a consumer with the given topic."""
         if not topic:
             return []
         found = await self._sources[topic[0]].receive_batch(GROUP_ROWS_MAX, timeout=timeout_s)
@@ -77,7 +78,7 @@ class PipelineSources:
         return found
 
     def look(self) -> None:
-        """Note which shards the topics have, and which of them are read to their ends."""
+        """Records which shards the topics have, and which shards have been read to the end."""
         self.looked_at = time.monotonic()
         self._steps.layout({topic_consumer.topic: self._received(topic_consumer) for topic_consumer in self._intakes})
 
@@ -89,7 +90,8 @@ class PipelineSources:
 
     @property
     def ends_known_at(self) -> float:
-        """Until then, shards that are read to their ends had no other messages. Of the monotonic clock."""
+        """The monotonic time up to which the shards that were read to the end are known to have had no more
+        messages."""
         return self._ends.known_at
 
     @property
@@ -101,7 +103,7 @@ class PipelineSources:
         ]
 
     def _is_reached(self) -> bool:
-        """Whether all shards are open, and the cluster answers how far they go, which it is asked now and then."""
+        """Returns whether all shards are open and the cluster responds to the periodic requests for end offsets."""
         now = time.monotonic()
         if self._counting.done():
             responses = self._counting.result()
@@ -114,15 +116,15 @@ class PipelineSources:
         )
 
     def ack(self, topic: str, id: MessageId) -> None:
-        """No start needs the shard up to this message again."""
+        """Acknowledges a shard up to this message, which no later run needs to read again."""
         self._sources[topic].ack(id)
 
     async def ends(self, topics: Sequence[str]) -> dict[tuple[str, int], int]:
-        """The next offset of each shard that has messages to handle."""
+        """Returns the end offset of each shard that has messages to process."""
         return {(topic, cursor.shard): cursor.end_offset for topic, cursor in await self._cursors(topics)}
 
     async def trimmed(self, topics: Sequence[str]) -> list[str]:
-        """The topics that have deleted messages. None was handled yet."""
+        """Returns the topics whose first messages were deleted. Requires that no message has been processed yet."""
         return list(dict.fromkeys(topic for topic, cursor in await self._cursors(topics) if cursor.floor))
 
     async def _cursors(self, topics: Sequence[str]) -> list[tuple[str, CursorDescription]]:
@@ -134,14 +136,14 @@ class PipelineSources:
             ]
 
     async def _count_behind(self) -> bool:
-        """False: the cluster does not answer."""
+        """Measures the lag. Returns False if the cluster does not respond."""
         asked_at, behind, ends = time.monotonic(), 0, {}
         for topic in self._sources:
             try:
                 shards = (await describe_all_shards(self._client, topic, self._subscription)).shards
             except RetriableError:
                 return False
-            except MagnetarError:  # No broker will say more, such as about a topic that was deleted.
+            except MagnetarError:  # Retrying would not help, for example because the topic was deleted.
                 continue
             for one in shards:
                 place = max(one.floor, self._steps.next_in(topic, one.shard))

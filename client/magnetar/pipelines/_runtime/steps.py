@@ -1,4 +1,4 @@
-"""Lets the steps of a pipeline handle messages, and knows how far each shard was handled. Changes go to the state."""
+"""Applies the steps of a pipeline to messages, tracks the position in each shard, and updates the state."""
 
 from __future__ import annotations
 
@@ -29,24 +29,27 @@ if TYPE_CHECKING:
     from magnetar.pipelines._sql.queries import Queries
 
 GROUP_S = 0.2
-"""A group ends after the row with which its functions have taken so long."""
+"""A group of rows ends once its functions have run for this long."""
 
 GROUP_BYTES = 32 << 20
-"""It also ends after the row with which their results have so many bytes: all of a group are in memory at once."""
+"""A group also ends once its results reach this size, because they are all held in memory."""
 
 RETIRED_S = 7 * 86_400
-"""How long the position in a deleted shard is kept: an old layout may still name it."""
+"""How long the position in a deleted shard is kept. An old layout may still list the shard."""
 
 ROWS, RESULTS = "rows", "results"
 DEAD_LETTERS, LATE_ROWS, MISSING_ROWS = "dead_letters", "late_rows", "missing_rows"
-"""These are counted in the state, too. Missing rows were deleted before the pipeline could read them."""
+"""These counters are also kept in the state. Missing rows were deleted before the pipeline could read them."""
 
 
 class StepsOfRun:
-    """All steps, for one instance.
+    """Runs all steps of a pipeline for one instance.
 
-    queries   None: the pipeline has functions alone
-    counts    of this process
+    Args:
+        counts: The counters of this process.
+
+    Attributes:
+        queries: The SQL steps, or None if the pipeline has only functions.
     """
 
     def __init__(
@@ -58,34 +61,37 @@ class StepsOfRun:
             topic: [step for step in pipeline.functions if step.topic == topic] for topic in pipeline.topics
         }
         self._targets = {step.target for step in pipeline.steps}
-        """Without the topics of dead letters."""
+        """The targets of the steps, excluding dead-letter topics."""
         self._subscription, self._counts = subscription, counts
         self._next: dict[tuple[str, int], int] = {}
-        """The next offset of each shard: messages below it were handled by an earlier instance, or by this one."""
+        """The next offset of each shard. Earlier messages were processed by this instance or an earlier instance."""
         self._moved: set[tuple[str, int]] = set()
-        """Shards of which messages were handled since the last commit."""
+        """Shards from which messages were processed since the last commit."""
         self._taken: dict[tuple[str, int], int] = {}
-        """The last offset of each shard that came here."""
+        """The last offset received from each shard."""
         self._passed: dict[tuple[str, int], int] = {}
         self._needed: dict[tuple[str, int], int] = {}
-        """The first offset of each shard that open windows need, as the state has it."""
+        """The first offset of each shard that open windows need, as recorded in the state."""
         self._received: Mapping[str, Mapping[int, ReceivedShard]] = {}
         self._ends, self._bytes = 0.0, 0
-        """Until when functions are called for the present group of rows, and the bytes of their results."""
+        """The deadline for calling functions on the current group of rows, and the size of the group's results."""
         self.last_dead = ""
         """Topic and reason of the last dead letter."""
 
     # --- positions ---
 
     def next_in(self, topic: str, shard: int) -> int:
-        """Also for the event loop while steps handle messages in a thread: what these have noted stays."""
+        """Returns the next offset to process in a shard.
+
+        The event loop may call this while steps run in a thread: it never overwrites an offset that the steps recorded.
+        """
         if (following := self._next.get((topic, shard))) is None:
             row = self._state.rows(f"position/{topic}").get(str(shard))
             following = self._next.setdefault((topic, shard), 0 if row is None else json.loads(row.value)["next"])
         return following
 
     def save(self) -> None:
-        """Put into the state how far the shards were handled."""
+        """Writes the position in each shard to the state."""
         for topic, shard in self._moved:
             position = json.dumps({"next": self._next[topic, shard]})
             self._state.put(f"position/{topic}", str(shard), StateRow(position.encode()))
@@ -100,7 +106,7 @@ class StepsOfRun:
         self._moved = set()
 
     def forget_retired(self, now_s: float) -> None:
-        """Positions in shards that were split or merged long ago. now_s: Unix time."""
+        """Deletes the positions in shards that were split or merged long ago. `now_s` is Unix time."""
         for topic, shards in self._received.items():
             space = f"position/{topic}"
             for shard, row in list(self._state.rows(space).items()):
@@ -116,9 +122,10 @@ class StepsOfRun:
                     self._state.put(space, shard, StateRow(json.dumps(kept).encode()))
 
     def passed(self) -> list[tuple[str, MessageId]]:
-        """Messages up to which no start needs their shard again, now that the positions are stored. Each once.
+        """Returns the messages up to which shards can be acknowledged, once the positions are committed.
 
-        A window that has closed without results is not stored yet: the next start opens it again, and needs its rows.
+        Each message is returned only once. The closing of a window without results is not committed yet, so the next
+        run reopens that window and needs its rows.
         """
         found = []
         for (topic, shard), taken in self._taken.items():
@@ -136,24 +143,31 @@ class StepsOfRun:
         return self._needed.get((topic, shard), 0 if in_windows else self.next_in(topic, shard))
 
     def has_reached(self, ends: Mapping[tuple[str, int], int]) -> bool:
-        """Whether everything below these offsets was handled, or is no longer there."""
+        """Returns whether all messages below these offsets were processed or no longer exist."""
         return all(self.next_in(*shard) >= end or self._has_no_more(*shard) for shard, end in ends.items())
 
     def _has_no_more(self, topic: str, shard: int) -> bool:
         received = self._received[topic]
-        if shard not in received:  # It was deleted, or it is newer than what the client knows of the topic.
+        if shard not in received:  # The shard was deleted, or is newer than the client's layout of the topic.
             return shard < max(received, default=0)
         return received[shard].at_end or received[shard].finished
 
     def _above(self, topic: str, shard: int) -> Sequence[int]:
-        """Shards that this one continues, and those above them: an acknowledgement counts for them, too."""
+        """Returns the ancestors of a shard. Acknowledging a message of the shard also acknowledges its ancestors."""
         shards = self._received.get(topic, {})
         return ancestors_of(shard, {id: one.parents for id, one in shards.items()}) if shard in shards else ()
 
     # --- rows ---
 
     def handle(self, messages: Sequence[Message], start: int) -> tuple[int, StepFailed | None]:
-        """Returns the index of the next message, and why a function cannot handle it. Raises StepFailed for a query."""
+        """Processes one group of messages, starting at index `start`.
+
+        Returns:
+            The index of the next message, and the error if a function failed on that message.
+
+        Raises:
+            StepFailed: A query failed.
+        """
         results: dict[str, list[StepResult]] = {}
         for_queries = {topic: ReceivedRows() for topic in self.queries.topics} if self.queries else {}
         failure, has_functions = None, bool(self._pipeline.functions)
@@ -164,7 +178,7 @@ class StepsOfRun:
             some = _of_one_batch(messages, at)
             topic, shard, offsets = some[0].topic, some[0].batch.shard, _offsets_of(some)
             if again := bisect_right(offsets, self._taken.get((topic, shard), -1)):
-                # They come again after a seek. Open windows have them, and they have to be acknowledged again.
+                # Redelivered after a seek. Open windows already hold these rows, but they must be acknowledged again.
                 self._passed.pop((topic, shard), None)
                 at += again
                 continue
@@ -185,11 +199,11 @@ class StepsOfRun:
 
     @property
     def _is_full(self) -> bool:
-        """The group of rows that is being handled ends here."""
+        """Whether the current group of rows has reached its size or time limit."""
         return self._bytes >= GROUP_BYTES or time.monotonic() >= self._ends
 
     def _note(self, topic: str, shard: int, offsets: Sequence[int], old: int) -> None:
-        """These messages were handled. An earlier start has handled the first `old` ones."""
+        """Records that these messages were processed. An earlier run processed the first `old` of them."""
         if (topic, shard) not in self._taken:
             first = min(offsets[0], self.next_in(topic, shard))
             self._count(MISSING_ROWS, max(0, first - self._read_again_from(topic, shard, first)))
@@ -202,7 +216,7 @@ class StepsOfRun:
         self._taken[topic, shard] = offsets[-1]
 
     def _read_again_from(self, topic: str, shard: int, default: int) -> int:
-        """The first offset that open windows need from this start."""
+        """Returns the first offset that this run must read again to refill open windows."""
         needed = [step.needed(topic).get(shard) for step in (self.queries.windows if self.queries else ())]
         return min((row.offset for row in needed if row is not None and row.watermark != NEVER), default=default)
 
@@ -228,7 +242,11 @@ class StepsOfRun:
         old: int,
         results: dict[str, list[StepResult]],
     ) -> tuple[int, StepFailed | None]:
-        """For the messages behind the first `old` ones. Returns how many are done, and why the next one cannot be."""
+        """Calls the functions for all but the first `old` messages.
+
+        Returns:
+            The number of completed messages, and the error if the next message failed.
+        """
         for at in range(old, len(messages)):
             try:
                 self._call_for_row(functions, row_of(messages[at]), results)
@@ -239,7 +257,7 @@ class StepsOfRun:
         return len(messages), None
 
     def _call_for_row(self, functions: Sequence[EachStep], row: InputRow, results: dict[str, list[StepResult]]) -> None:
-        """All functions of a row, or none."""
+        """Applies all functions to a row atomically: if one fails, none takes effect."""
         found: list[tuple[str, list[StepResult]]] = []
         changed: list[tuple[str, dict[str, bytes | None]]] = []
         for step in functions:
@@ -254,7 +272,7 @@ class StepsOfRun:
                 self._state.put(space, key, None if value is None else StateRow(value))
 
     def _call(self, step: EachStep, row: InputRow) -> tuple[tuple[str, list[StepResult]], dict[str, bytes | None]]:
-        """Target and results, and changes of the state."""
+        """Calls one function. Returns the target with its results, and the state changes."""
         state = FunctionState(StoredValues(self._state, f"state/{step.name}"))
         try:
             results, changes = call(step, row, state, self._columns.check)
@@ -285,14 +303,14 @@ class StepsOfRun:
         return self.queries is not None and bool(self.queries.windows)
 
     def layout(self, received: Mapping[str, Mapping[int, ReceivedShard]]) -> None:
-        """The shards of each topic. Call it before `handle` gets messages of new ones."""
+        """Sets the shards of each topic. Must be called before `handle` receives messages from new shards."""
         self._received = received
         for step in self.queries.windows if self.queries else ():
             for topic, shards in received.items():
                 step.layout(topic, {shard: one.parents for shard, one in shards.items()})
 
     def received(self, now_s: float) -> None:
-        """All that was received when `layout` was called has been handled."""
+        """Tells windowed steps that everything received before the last call of `layout` has been processed."""
         for step in self.queries.windows if self.queries else ():
             step.marks.clock_us = wall_clock_us()
             for topic, shards in self._received.items():
@@ -301,7 +319,7 @@ class StepsOfRun:
 
     @property
     def ahead_s(self) -> float:
-        """How far rows of windows are ahead of this machine's clock."""
+        """How far the rows of windowed steps are ahead of this machine's clock."""
         return max((step.marks.ahead_us for step in self.queries.windows), default=0) / SECOND_US if self.queries else 0
 
     @property
@@ -311,11 +329,11 @@ class StepsOfRun:
 
     @property
     def event_time(self) -> datetime | None:
-        """The windows of all queries up to here have closed; None: there are none, or none has."""
+        """The time up to which the windows of all queries have closed. None if there are no closed windows."""
         return closed_at(step.marks.closed_us for step in self.queries.windows) if self.queries else None
 
     def close_windows(self, now_s: float) -> bool:
-        """Add the results of the next windows that can close. False: there is none left. Raises StepFailed."""
+        """Adds the results of the next windows that can close. Returns False if there are none. Raises StepFailed."""
         closed = self.queries.close_windows(now_s) if self.queries else []
         for target, results in closed:
             self._add({target: results})
@@ -329,7 +347,7 @@ def _offsets_of(messages: Sequence[Message]) -> Sequence[int]:
 
 
 def _of_one_batch(messages: Sequence[Message], start: int) -> Sequence[Message]:
-    """The messages from this one on that follow each other in its batch; perhaps not all."""
+    """Returns a run of consecutive messages of one batch, starting at `start`. The run may not be the longest."""
     batch, first = messages[start].batch, messages[start].index
     count = min(len(batch) - first, len(messages) - start)
     while messages[start + count - 1].batch is not batch or messages[start + count - 1].index != first + count - 1:
@@ -338,6 +356,6 @@ def _of_one_batch(messages: Sequence[Message], start: int) -> Sequence[Message]:
 
 
 def counted(state: PipelineState, what: str) -> int:
-    """Since the pipeline's first start."""
+    """Returns a counter's total since the pipeline first started."""
     row = state.rows(COUNTS).get(what)
     return 0 if row is None else int(row.value)
