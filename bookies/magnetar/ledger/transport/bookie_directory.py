@@ -1,7 +1,7 @@
-"""The bookies that are registered in the metadata store, and a connection to each.
+"""Tracks the bookies that are registered in the metadata store and keeps a connection to each.
 
-The directory is a hint for placing ledgers and reaching bookies. It proves nothing about a ledger. While the metadata
-store does not answer, it stays as it was.
+The directory is only a hint for placing ledgers and reaching bookies; it proves nothing about a ledger. While the
+metadata store is unavailable, the directory keeps its last known state.
 """
 
 from __future__ import annotations
@@ -35,14 +35,15 @@ from magnetar.metadata.watch_prefix import LISTED_AGAIN_S
 from magnetar.runtime.backoff import ExponentialBackoff
 
 LOST_CONNECTIONS_MAX = 64
-"""Connections kept to bookies without a session: such a bookie may still answer."""
+"""The maximum number of connections kept to bookies without a session. Such a bookie may still respond."""
 
 FREE_SPACE_CHANGE = 0.1
-"""Writers learn by how much the free space of a bookie has changed when it is this part of it: bookies report it each
-minute, and it only decides how often one is chosen."""
+"""Writers are notified of a change in a bookie's free space only if it changed by more than this fraction. Bookies
+report their free space every minute, and it only affects how often a bookie is chosen.
+"""
 
 NOTIFIED_AT_ONCE = 256
-"""Writers, before others run. A broker has one or two for each of its shards."""
+"""The number of writers notified before yielding to the event loop. A broker has one or two writers per shard."""
 
 log = structlog.get_logger("magnetar.ledger")
 
@@ -50,10 +51,13 @@ T = TypeVar("T")
 
 
 class BookieDirectory:
-    """See `bookie_rpc.Bookies`. `start` it before use; `stop` ends its task and its connections.
+    """Implements `bookie_rpc.Bookies` by watching the metadata store.
 
-    connect      opens the connection to a bookie; must not block
-    disconnect   closes a connection when the bookie has a new session, or when the directory stops
+    Call `start` before use. `stop` cancels the background task and closes the connections.
+
+    Args:
+        connect: Opens the connection to a bookie. It must not block.
+        disconnect: Closes a connection when the bookie has a new session or when the directory stops.
     """
 
     def __init__(
@@ -75,7 +79,7 @@ class BookieDirectory:
         self._lost: OrderedDict[str, None] = OrderedDict()
         self._callbacks: dict[object, Callable[[], None]] = {}
         self._notified: dict[str, tuple[BookieRegistration, int]] = {}
-        """What the callbacks have seen."""
+        """The registrations as of the last time the callbacks were notified."""
         self._task: asyncio.Task[None] | None = None
         self._listed = asyncio.Event()
 
@@ -133,7 +137,10 @@ class BookieDirectory:
     # Following the store.
 
     async def _follow(self) -> None:
-        """Lists and watches, and starts again at each gap. Only a defect ends it, or a refusal of the first listing."""
+        """Lists and watches the bookies, and starts over after each gap in the watch.
+
+        The loop only exits because of a bug, or if the metadata store rejects the first listing.
+        """
         backoff = ExponentialBackoff(self._rng.random)
         prefix = self._keyspace.bookies_prefix()
         while True:
@@ -144,7 +151,7 @@ class BookieDirectory:
                 backoff = ExponentialBackoff(self._rng.random)
                 await self._watch(prefix, found.revision + 1)
             except MetadataError as error:
-                # A refusal is only lasting at the start: later, an operator is changing the users of etcd.
+                # A rejection is only permanent at startup. Later, it means that an operator is changing etcd's users.
                 if not (self._listed.is_set() or isinstance(error, MetadataUnavailable)):
                     raise
                 await asyncio.sleep(backoff.next_s())
@@ -193,7 +200,9 @@ class BookieDirectory:
             self._drop_connection(self._lost.popitem(last=False)[0])
 
     async def _notify(self) -> None:
-        """If it is cancelled, the next call notifies all of them again."""
+        """Calls the callbacks if anything relevant changed. If it is cancelled, the next call notifies all of them
+        again.
+        """
         if _matters(self._notified, self._registered):
             news = dict(self._registered)
             for number, key in enumerate(list(self._callbacks), 1):
@@ -212,7 +221,7 @@ class BookieDirectory:
 def _matters(
     before: Mapping[str, tuple[BookieRegistration, int]], after: Mapping[str, tuple[BookieRegistration, int]]
 ) -> bool:
-    """Whether writers would choose or judge a bookie differently."""
+    """Returns whether the change could affect which bookies writers choose or replace."""
 
     def seen(bookie: BookieRegistration, session: int) -> tuple[object, ...]:
         return session, bookie.address, bookie.rack, bookie.state, bookie.ledger_floor
@@ -234,7 +243,7 @@ def _decode(item: KeyValue) -> BookieRegistration | None:
 
 
 class Unreachable:
-    """A bookie that is not registered: all its calls complete at once, without an answer."""
+    """Stands in for a bookie that is not registered. All calls complete immediately with NO_RESPONSE or UNKNOWN."""
 
     def __init__(self, bookie_id: str) -> None:
         self._bookie_id = bookie_id

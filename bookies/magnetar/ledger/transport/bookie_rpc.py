@@ -1,8 +1,9 @@
-"""The boundary to a bookie: the calls of one storage node, over any transport.
+"""The transport-independent interface for calls to a single bookie.
 
-Implementations: gRPC streams (`grpc_bookie.py`), a bookie in the same process (`magnetar.bookie.local`), the simulator.
-All of them run the same handlers at the far end. Calls never raise for failures of a bookie or a network: every
-outcome, a lost connection and a timeout included, is a value, because the protocol must count it.
+It is implemented by gRPC streams (`grpc_bookie.py`), by an in-process bookie (`magnetar.bookie.local`) and by the
+simulator. All of them run the same handlers on the bookie's side. Calls never raise for bookie or network failures.
+Every outcome, including a lost connection or a timeout, is returned as a value, because the replication protocol has to
+count it.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class AddStatus(Enum):
     MALFORMED = 9
     IO_ERROR = 10
     NO_RESPONSE = 11
-    """The connection was lost or the call timed out: the entries may be stored."""
+    """The connection was lost or the call timed out. The entries may or may not have been stored."""
 
 
 class EntryOutcome(Enum):
@@ -44,10 +45,13 @@ class EntryOutcome(Enum):
 
 
 class AddGroup(NamedTuple):
-    """Entries of one ledger, judged, stored and answered as one. At most 1 MiB of envelopes, or exactly one entry.
+    """Entries of one ledger that a bookie checks, stores and acknowledges as a unit.
 
-    recovery   written by recovery or repair
-    reserve    they may use the space that a read-only bookie keeps: see `magnetar.bookie.storage.disk`
+    A group holds at most 1 MiB of envelopes, or exactly one entry.
+
+    Attributes:
+        recovery: Whether recovery or repair is writing the entries.
+        reserve: Whether the entries may use a read-only bookie's reserved space. See `magnetar.bookie.storage.disk`.
     """
 
     ledger_id: int
@@ -64,16 +68,19 @@ class AddResult(NamedTuple):
 
 
 STORED = AddResult(AddStatus.OK)
-"""The answer to almost every add."""
+"""The response to almost every add."""
 DELETED_HERE = "the ledger was deleted here"
-"""The message of UNKNOWN answers about a ledger that the metadata did not assign to the bookie any longer."""
+"""The message in UNKNOWN responses for a ledger that the bookie deleted because it was no longer assigned to it."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadGroup:
-    """Entries first_entry..last_entry (inclusive). With `fence`, raises the ledger's epoch and fences it first.
+    """A request for the entries first_entry..last_entry (inclusive).
 
-    headers_only   the bookie verifies the envelopes and returns their headers only: enough to compare copies
+    Attributes:
+        fence: Whether the bookie first raises the ledger's epoch and fences the ledger.
+        headers_only: Whether the bookie verifies the envelopes and returns only their headers, which is enough to
+            compare copies.
     """
 
     ledger_id: int
@@ -88,7 +95,7 @@ class ReadGroup:
 
 @dataclass(frozen=True, slots=True)
 class EntryReply:
-    """`entry`, the envelope or its header as requested, is set exactly if the outcome is HAVE."""
+    """The reply for one entry. `entry` (the envelope or its header) is set if and only if the outcome is HAVE."""
 
     outcome: EntryOutcome
     entry: bytes | None = None
@@ -96,9 +103,10 @@ class EntryReply:
 
 @dataclass(frozen=True, slots=True)
 class ReadResult:
-    """Answers for first_entry, first_entry + 1, ...: a prefix of the requested entries, at least one.
+    """The replies for a non-empty prefix of the requested entries, starting at first_entry.
 
-    A lost connection or timeout is one UNKNOWN. The envelopes are not verified: the reader does that.
+    A lost connection or a timeout is reported as a single UNKNOWN. The reader is responsible for verifying the
+    envelopes.
     """
 
     responses: tuple[EntryReply, ...]
@@ -115,9 +123,13 @@ class LacQuery:
 
 @dataclass(frozen=True, slots=True)
 class LacResult:
-    """HAVE: `lac` and `last_entry` are valid. PROVABLY_NOT: the ledger has no entries here. UNKNOWN: neither is known.
+    """The response to a query for a ledger's last add confirmed (LAC).
 
-    `lac` is the highest LAC in any stored envelope, `last_entry` the highest stored id; -1 = none.
+    Attributes:
+        outcome: HAVE if `lac` and `last_entry` are valid, PROVABLY_NOT if the bookie has no entries of the ledger, and
+            UNKNOWN if the bookie cannot tell.
+        lac: The highest LAC in any stored envelope, or -1 if there is none.
+        last_entry: The highest stored entry id, or -1 if there is none.
     """
 
     outcome: EntryOutcome
@@ -129,7 +141,7 @@ class LacResult:
 
 
 class PendingResult(Protocol[T_co]):
-    """The coming answer to an add: a future, or something cheaper. Awaiting it returns the result."""
+    """The pending response to an add, as a future or a cheaper equivalent. Awaiting it returns the result."""
 
     def add_done_callback(self, callback: Callable[[Any], object], /) -> None: ...
 
@@ -141,9 +153,9 @@ class PendingResult(Protocol[T_co]):
 
 
 class BookieRpc(Protocol):
-    """One bookie. Every call is answered, within the connection's timeout, and never with an exception.
+    """A connection to one bookie. Every call completes within the connection's timeout, and never raises.
 
-    Adds to one ledger over one connection are judged in the order of their calls.
+    The bookie processes adds to the same ledger over the same connection in the order in which they were called.
     """
 
     @property
@@ -160,14 +172,17 @@ class Bookies(Protocol):
     """The registered bookies, which are a hint for placement, and a connection to each."""
 
     def registered(self) -> Sequence[BookieRegistration]:
-        """Those with a session, in any state."""
+        """Returns the bookies that have a session, regardless of their state."""
         ...
 
     def rpc(self, bookie_id: str) -> BookieRpc:
-        """Never fails; calls of an unregistered bookie complete with NO_RESPONSE or UNKNOWN."""
+        """Returns the connection to a bookie. Never fails; calls to an unregistered bookie get NO_RESPONSE or
+        UNKNOWN."""
         ...
 
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Calls back after each change of registered() by which writers choose or judge bookies differently. Returns a
-        function that ends the subscription."""
+        """Subscribes to changes of registered() that could affect which bookies writers choose or replace.
+
+        Returns a function that cancels the subscription.
+        """
         ...

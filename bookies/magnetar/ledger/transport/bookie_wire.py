@@ -1,7 +1,7 @@
-"""The wire format of a bookie's calls: pairs of functions between `bookie_rpc` and `magnetar.v1.bookie_pb2`.
+"""The wire format of bookie calls: converts between the types of `bookie_rpc` and `magnetar.v1.bookie_pb2`.
 
-Messages are encoded into pieces, so that envelopes are copied once, into their frame. Columns are read as slices: to
-protobuf, the end of an iteration costs as much as ten values.
+Messages are encoded as lists of byte strings, so that envelopes are copied only once, into their frame. Repeated fields
+(columns) are read as slices, because in protobuf finishing an iteration costs as much as reading ten values.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from magnetar.wire.framing import Pieces, bytes_fields, message_field
 PROTOCOL_MIN = 2
 PROTOCOL_MAX = 2
 FRAME_BYTES_MAX = 1 << 20
-"""A frame is at most this large, or has exactly one item."""
+"""The maximum size of a frame, unless the frame has exactly one item."""
 GROUPS_PER_FRAME_MAX = 1024
-"""Groups in a frame of adds. A frame could name millions of groups without an entry, and each costs memory."""
+"""The maximum number of groups in a frame of adds. A frame could list millions of empty groups, each using memory."""
 ITEM_OVERHEAD_BYTES = 64
-"""Upper bound for an item without its envelopes, in a frame."""
+"""An upper bound for the size of an item in a frame, not counting its envelopes."""
 _ITEMS_FIELD = 2
-"""The field of reads, queries and their results, in their requests and responses."""
+"""The protobuf field number of the reads, LAC queries and results in their requests and responses."""
 _ADDED_ENTRIES_FIELD = 8
 _READ_ENTRIES_FIELD = 3
 
@@ -45,20 +45,20 @@ _OUTCOMES: Mapping[int, EntryOutcome] = {outcome.value: outcome for outcome in E
 
 
 class UnexpectedFrame(ValueError):
-    """A request that contradicts itself."""
+    """A request is internally inconsistent."""
 
 
 class UnexpectedResponse(ValueError):
-    """An answer that contradicts itself: all of it is ignored."""
+    """A response is internally inconsistent, and is ignored entirely."""
 
 
 def frame_of_items(items: Sequence[Pieces]) -> bytes:
-    """A request or response with these items, encoded by functions of this module."""
+    """Returns a request or response frame containing the items, which were encoded by functions of this module."""
     return b"".join([piece for item in items for piece in message_field(_ITEMS_FIELD, item)])
 
 
 def frame_of_adds(first_request: int, groups: Sequence[AddGroup]) -> bytes:
-    """A request with these groups; their ids count on from the first one's."""
+    """Returns a request frame containing the groups, with consecutive request ids starting at `first_request`."""
     first = pb.AddEntriesRequest(request_id=first_request).SerializeToString()
     columns = [
         _columns_of_add(ledger_id, epoch, token, len(entries), recovery, reserve)
@@ -70,9 +70,10 @@ def frame_of_adds(first_request: int, groups: Sequence[AddGroup]) -> bytes:
 
 @lru_cache(maxsize=4096)
 def _columns_of_add(ledger_id: int, epoch: int, token: bytes, count: int, recovery: bool, reserve: bool) -> bytes:
-    """The columns of one group without its entries: joined messages are read as one, with longer columns.
+    """Encodes the columns of one group, without its entries.
 
-    Three bookies get the same group, and the next one of its ledger mostly has as many entries.
+    Protobuf parses concatenated messages as one message with longer columns. The result is cached because three bookies
+    receive the same group, and a ledger's next group usually has the same number of entries.
     """
     columns = pb.AddEntriesRequest(
         ledger_ids=[ledger_id], epochs=[epoch], tokens=[token], recovery=[recovery], counts=[count], reserve=[reserve]
@@ -81,7 +82,7 @@ def _columns_of_add(ledger_id: int, epoch: int, token: bytes, count: int, recove
 
 
 def adds_from_frame(frame: pb.AddEntriesRequest) -> list[AddGroup]:
-    """The groups in order. Raises UnexpectedFrame if there are too many, or the columns do not fit together."""
+    """Returns the frame's groups in order. Raises UnexpectedFrame if there are too many or the columns do not match."""
     ledger_ids = frame.ledger_ids
     if len(ledger_ids) > GROUPS_PER_FRAME_MAX:
         raise UnexpectedFrame(f"too many groups in a frame: groups=`{len(ledger_ids)}` max=`{GROUPS_PER_FRAME_MAX}`")
@@ -109,7 +110,8 @@ def adds_from_frame(frame: pb.AddEntriesRequest) -> list[AddGroup]:
 
 
 def frame_of_add_results(responses: Iterable[tuple[int, Sequence[AddResult]]]) -> bytes:
-    """A response with the answers to whole frames: the id of each one's first group, and the results in its order."""
+    """Returns a response frame for whole request frames, each given as its first request id and its results in
+    order."""
     frame = pb.AddEntriesResponse()
     stored = []
     for first_request, results in responses:
@@ -123,18 +125,18 @@ def frame_of_add_results(responses: Iterable[tuple[int, Sequence[AddResult]]]) -
 
 
 def add_results_from_frame(frame: pb.AddEntriesResponse) -> Iterable[tuple[int, AddResult]]:
-    """The answers by request id."""
+    """Returns the frame's results as (request id, result) pairs."""
     others = [(message.request_id, add_result_from_message(message)) for message in frame.results[:]]
     return chain(zip(frame.stored[:], repeat(STORED), strict=False), others)
 
 
 def add_result_from_message(message: pb.AddResult) -> AddResult:
-    """An unknown status counts as a failure of the bookie."""
+    """Decodes the result of an add. An unknown status is treated as a bookie failure (IO_ERROR)."""
     return AddResult(_STATUSES.get(message.status, AddStatus.IO_ERROR), message.message)
 
 
 def frame_of_reads(first_request: int, groups: Sequence[ReadGroup]) -> bytes:
-    """A request with these reads; their ids count on from the first one's."""
+    """Returns a request frame containing the reads, with consecutive request ids starting at `first_request`."""
     frame = pb.ReadEntriesRequest()
     for request_id, group in enumerate(groups, first_request):
         frame.groups.add(
@@ -175,7 +177,7 @@ def encode_read_result(request_id: int, result: ReadResult) -> Pieces:
 
 
 def read_results_from_frame(frame: pb.ReadEntriesResponse) -> Iterator[tuple[int, ReadResult]]:
-    """The answers by request id; one that contradicts itself becomes UNKNOWN."""
+    """Yields the frame's results as (request id, result) pairs. An inconsistent result becomes UNKNOWN."""
     for message in frame.results:
         try:
             yield message.request_id, read_result_from_message(message)
@@ -184,7 +186,7 @@ def read_results_from_frame(frame: pb.ReadEntriesResponse) -> Iterator[tuple[int
 
 
 def read_result_from_message(message: pb.ReadResult) -> ReadResult:
-    """Raises UnexpectedResponse if there are no outcomes, or not one entry for each HAVE."""
+    """Decodes a read result. Raises UnexpectedResponse unless it has outcomes and exactly one entry per HAVE."""
     outcomes = [_OUTCOMES.get(outcome, EntryOutcome.UNKNOWN) for outcome in message.outcomes]
     if not outcomes or outcomes.count(EntryOutcome.HAVE) != len(message.entries):
         raise UnexpectedResponse(
@@ -198,7 +200,7 @@ def read_result_from_message(message: pb.ReadResult) -> ReadResult:
 
 
 def frame_of_lac_queries(first_request: int, queries: Sequence[LacQuery]) -> bytes:
-    """A request with these queries; their ids count on from the first one's."""
+    """Returns a request frame containing the queries, with consecutive request ids starting at `first_request`."""
     frame = pb.ReadLacRequest()
     for request_id, query in enumerate(queries, first_request):
         frame.queries.add(
@@ -225,7 +227,7 @@ def encode_lac_result(request_id: int, result: LacResult) -> Pieces:
 
 
 def lac_results_from_frame(frame: pb.ReadLacResponse) -> Iterator[tuple[int, LacResult]]:
-    """The answers by request id."""
+    """Returns the frame's results as (request id, result) pairs."""
     return ((message.request_id, lac_result_from_message(message)) for message in frame.results)
 
 

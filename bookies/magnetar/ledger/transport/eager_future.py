@@ -1,5 +1,8 @@
-"""An answer that calls its one listener at once. A future does so in a later turn of the event loop, and each entry has
-several answers."""
+"""A lightweight future that calls its single listener as soon as the result is set.
+
+An asyncio future defers its callbacks to a later iteration of the event loop, a cost that adds up because each entry
+has several responses.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,10 @@ ResultT = TypeVar("ResultT")
 
 
 class EagerFuture(Generic[ResultT]):
-    """See `bookie_rpc.PendingResult`.
+    """Implements `bookie_rpc.PendingResult` with a single listener that is called synchronously.
 
-    An exception of the listener goes to the loop's handler, so that later answers are delivered.
+    An exception in the listener goes to the event loop's exception handler, so that later responses are still
+    delivered.
     """
 
     __slots__ = ("_listener", "_loop", "_result")

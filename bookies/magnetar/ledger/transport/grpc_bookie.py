@@ -1,8 +1,9 @@
-"""A bookie of another process: three streams, each of which packs all queued calls into as few frames as possible.
+"""The gRPC client for a bookie in another process.
 
-A stream is opened when there is something to send, and again after it broke. Then calls that were sent and not answered
-complete without an answer; the others go with the next stream, unless that cannot be opened. Pauses between attempts
-grow.
+The client uses three streams, each of which packs its queued calls into as few frames as possible. A stream is opened
+when there is something to send, and is reopened after it breaks. When a stream breaks, calls that were in flight
+complete without a response. Calls that were still queued are sent on the next stream, unless that stream cannot be
+opened. The delay between attempts grows.
 """
 
 from __future__ import annotations
@@ -54,14 +55,16 @@ CALL_TIMEOUT_S = 5.0
 PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 2.0
 ITEMS_PER_FRAME_MAX = 128
-"""So that the bookie works on some of many small groups while this side encodes others."""
+"""Limits the items per frame, so that the bookie can process some small groups while the client encodes the rest."""
 SMALL_FRAMES_MAX = 2
-"""Unanswered frames of adds: the bookie stores one and has the next. Adds that come meanwhile form one frame."""
+"""The maximum number of small frames of adds in flight: one that the bookie is storing, and the next. Adds that arrive
+in the meantime are batched into one frame.
+"""
 SMALL_FRAME_BYTES = FRAME_BYTES_MAX // 2
 HELD_BYTES_MAX = 64 << 20
-"""Bytes of queued and unanswered calls of a stream: beyond it, calls are refused at once."""
+"""The maximum size of a stream's queued and in-flight calls, in bytes. Further calls are rejected immediately."""
 RESPONSE_BYTES = 1024
-"""Counted for an answer in addition to its envelopes."""
+"""The memory accounted for a response in addition to its envelopes."""
 LATE = "the bookie did not answer in time"
 PROGRAM = "magnetar-ledger"
 
@@ -70,20 +73,21 @@ ResultT = TypeVar("ResultT")
 
 
 class StreamLost(Exception):
-    """The stream ended, or cannot be opened; the message has the reason."""
+    """The stream was closed or cannot be opened. The message gives the reason."""
 
 
 class _Call(EagerFuture[ResultT], Generic[ItemT, ResultT]):
-    """A call from when it is queued until it is answered. It also holds the answer, which saves an object.
+    """A call that is queued or in flight. It doubles as the future for its response, which saves an allocation.
 
-    frame_bytes   size of its item in a frame
-    held_bytes    memory for the item and its answer
+    Attributes:
+        frame_bytes: The size of the call's item in a frame.
+        held_bytes: The memory accounted for the item and its response.
     """
 
     __slots__ = ("frame_bytes", "held_bytes", "item", "since")
 
     def __init__(self, loop: asyncio.AbstractEventLoop, item: ItemT, frame_bytes: int, held_bytes: int) -> None:
-        self._loop, self._listener, self._result = loop, None, None  # As EagerFuture.__init__, without a call.
+        self._loop, self._listener, self._result = loop, None, None  # Inlines EagerFuture.__init__.
         self.item = item
         self.frame_bytes = frame_bytes
         self.held_bytes = held_bytes
@@ -115,7 +119,7 @@ class _Kind(Generic[ItemT, ResultT]):
     request: Callable[..., Any]
     response: Callable[[], Any]
     encode: Callable[[int, Sequence[ItemT]], bytes]
-    """A frame of these items, with consecutive request ids from the given one on."""
+    """Encodes the items as a frame, with consecutive request ids starting at the given id."""
     results: Callable[[Any], Iterable[tuple[int, ResultT]]]
     lost: Callable[[str], ResultT]
     refused: Callable[[str], ResultT]
@@ -169,7 +173,10 @@ _LACS: _Kind[LacQuery, LacResult] = _Kind(
 
 
 class GrpcBookie:
-    """See `bookie_rpc.BookieRpc`. Created and closed on a running event loop; connects at the first call."""
+    """Implements `bookie_rpc.BookieRpc` over gRPC. It connects on the first call.
+
+    It must be created and closed on a running event loop.
+    """
 
     def __init__(
         self,
@@ -181,7 +188,7 @@ class GrpcBookie:
         held_bytes_max: int = HELD_BYTES_MAX,
         connect: Callable[[str], Channel] = open_channel,
     ) -> None:
-        """`cluster`: the one that the bookie must belong to; empty = any."""
+        """Creates the client. `cluster` is the cluster that the bookie must belong to; an empty string accepts any."""
         self._loop = asyncio.get_running_loop()
         self._bookie_id = bookie_id
         self._channel = connect(address)
@@ -213,16 +220,16 @@ class GrpcBookie:
         return call.future
 
     async def close(self) -> None:
-        """Ends the streams; waiting calls complete without an answer."""
+        """Closes the streams. Pending calls complete without a response."""
         for pipe in (self._adds, self._reads, self._lacs):
             await pipe.close()
         await self._channel.close()
 
 
 class _Pipe(Generic[ItemT, ResultT]):
-    """One kind of calls to one bookie. A task runs from the first call on, with one stream at a time.
+    """Carries one kind of call to one bookie. The first call starts a task, which uses one stream at a time.
 
-    Calls are queued and sent in their order, so the oldest one is the next to time out.
+    Calls are queued and sent in order, so the oldest call is always the next to time out.
     """
 
     def __init__(
@@ -242,7 +249,7 @@ class _Pipe(Generic[ItemT, ResultT]):
         self._queue: deque[_Call[ItemT, ResultT]] = deque()
         self._sent: dict[int, _Call[ItemT, ResultT]] = {}
         self._small_frames: deque[int] = deque()
-        """The last request id of each that may be unanswered."""
+        """The last request id of each small frame that may still be in flight."""
         self._answered = Wakeup()
         self._held_bytes = 0
         self._next_request = 1
@@ -253,7 +260,7 @@ class _Pipe(Generic[ItemT, ResultT]):
         self._closed = False
 
     def submit(self, call: _Call[ItemT, ResultT]) -> None:
-        """The call completes with the bookie's answer, or without one after the timeout or when the stream is lost."""
+        """Queues the call. It completes with the bookie's response, or without one on a timeout or a lost stream."""
         if self._closed:
             call.set_result(self._kind.lost("the connection is closed"))
             return
@@ -289,7 +296,7 @@ class _Pipe(Generic[ItemT, ResultT]):
             one.set_result(self._kind.lost(reason))
 
     def _end_late(self) -> None:
-        """Completes calls that wait longer than the timeout, without an answer."""
+        """Completes the calls that have exceeded the timeout, without a response."""
         late = self._loop.time() - self._timeout_s
         while self._sent and next(iter(self._sent.values())).since <= late:
             self._lose([self._sent.pop(next(iter(self._sent)))], LATE)
@@ -306,7 +313,7 @@ class _Pipe(Generic[ItemT, ResultT]):
             try:
                 stream = await self._open()
             except StreamLost as lost:
-                # A caller may send its next call at once: that one waits for the next attempt.
+                # A caller may submit its next call immediately. That call must wait for the next attempt.
                 waiting, self._queue = self._queue, deque()
                 self._lose(waiting, str(lost))
             else:
@@ -316,7 +323,7 @@ class _Pipe(Generic[ItemT, ResultT]):
             self._pause_s = min(self._pause_s * 2, PAUSE_MAX_S)
 
     async def _open(self) -> Any:
-        """A stream after the exchange of Hello. Raises StreamLost."""
+        """Opens a stream and completes the Hello handshake. Raises StreamLost."""
         stream = self._channel.stream_stream(f"/magnetar.v1.BookieService/{self._kind.method}")()
         hello = common_pb2.Hello(protocol_min=PROTOCOL_MIN, protocol_max=PROTOCOL_MAX, name=PROGRAM)
         try:
@@ -337,7 +344,7 @@ class _Pipe(Generic[ItemT, ResultT]):
             raise
 
     async def _converse(self, stream: Any) -> None:
-        """Sends and receives until the stream is lost; then unanswered calls complete without an answer."""
+        """Sends and receives until the stream is lost, then completes the in-flight calls without a response."""
         reason = "the connection was lost"
         tasks = [asyncio.create_task(self._send(stream)), asyncio.create_task(self._receive(stream))]
         try:
@@ -367,7 +374,7 @@ class _Pipe(Generic[ItemT, ResultT]):
         return len(frames) < self._kind.small_frames_max
 
     def _next_frame(self) -> bytes | None:
-        """All queued calls that fit, without those whose callers have stopped waiting."""
+        """Encodes as many queued calls as fit in a frame, skipping calls whose callers have stopped waiting."""
         items: list[ItemT] = []
         size_bytes = 0
         first_request = self._next_request
@@ -402,7 +409,7 @@ class _Pipe(Generic[ItemT, ResultT]):
             self._answered.notify()
 
     def _parse(self, data: Any) -> Any:
-        """Raises StreamLost at the end of the stream, for an error frame, and for a malformed one."""
+        """Parses a frame. Raises StreamLost at the end of the stream, and for an error frame or a malformed frame."""
         if data is grpc.aio.EOF:
             raise StreamLost("the bookie ended the stream")
         frame = self._kind.response()
@@ -417,7 +424,10 @@ class _Pipe(Generic[ItemT, ResultT]):
 
 
 def _check_handshake(bookie_id: str, cluster: str, hello: common_pb2.HelloReply) -> None:
-    """The address may belong to another bookie now, even of another cluster: it must not store these entries."""
+    """Verifies the bookie's identity.
+
+    The address may now belong to another bookie, possibly of another cluster, which must not store these entries.
+    """
     if hello.node_id != bookie_id or (cluster and hello.cluster != cluster):
         raise StreamLost(
             f"another bookie answers at this address: id=`{hello.node_id}` cluster=`{hello.cluster}` "

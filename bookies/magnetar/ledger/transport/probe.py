@@ -1,4 +1,4 @@
-"""Asks a bookie whether it answers. A session in the metadata store does not show that calls reach it."""
+"""Checks whether a bookie responds. A session in the metadata store does not prove that calls reach the bookie."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import asyncio
 from magnetar.ledger.transport.bookie_rpc import Bookies, EntryOutcome, LacQuery
 
 NO_LEDGER = (1 << 63) - 1
-"""An id that no ledger has: every bookie can deny its entries, also one with an incomplete store."""
+"""An id that no ledger has. Every bookie can deny having its entries, even a bookie with an incomplete store."""
 
 
 async def why_silent(bookies: Bookies, bookie_id: str, timeout_s: float) -> str:
-    """Why no answer came; empty if the bookie answers."""
+    """Returns the reason why the bookie did not respond, or an empty string if it responded."""
     try:
         async with asyncio.timeout(timeout_s):
             result = await bookies.rpc(bookie_id).read_lac(LacQuery(NO_LEDGER, 0, b"-"))
