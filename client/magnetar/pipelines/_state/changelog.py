@@ -1,8 +1,8 @@
-"""The state topic: one instance of a pipeline opens it, reads the state, and alone can commit from then on.
+"""The state topic (changelog). An instance opens it, reads the state, and is from then on the only one that can commit.
 
-1. Open the topic's producer `run`: brokers refuse commits of every older instance from now on.
-2. Send a `begin` with a random mark.
-3. Read until it comes back. All before it is the state.
+1. Open the topic's producer `run`. From now on, brokers reject commits from every older instance.
+2. Send a `begin` message with a random mark.
+3. Read the topic up to that message. Everything before it makes up the state.
 """
 
 from __future__ import annotations
@@ -43,28 +43,29 @@ from magnetar.pipelines._state.summary import StateSummary
 
 NAMESPACE = "public/pipelines"
 RUN = "run"
-"""The subscription that keeps the log, and the name of the producer."""
+"""The name of the producer, and of the subscription that retains the log."""
 
 READ_TIMEOUT_S = 30.0
-"""Without a message for so long, the instance begins again."""
+"""If no message arrives for this long while the state is read, the instance restarts."""
 
 READ_MESSAGES = 100
 
 ROWS_AT_ONCE = 1000
-"""A commit with more is prepared in a thread: else connections would not be answered meanwhile."""
+"""A commit with more rows is prepared in a thread, so that connections stay responsive."""
 
 T = TypeVar("T")
 
 
 def state_topic(pipeline: str) -> str:
-    """The topic that has the state of this pipeline."""
+    """Returns the name of the topic that holds a pipeline's state."""
     return f"{NAMESPACE}/{pipeline}"
 
 
 async def create_state_topic(client: Client, pipeline: str) -> None:
-    """Does nothing if it exists. The policy keeps it whole: one shard, and nothing expires.
+    """Creates the state topic unless it exists. Its policy keeps it at one shard and lets nothing expire.
 
-    The subscription comes last, so it shows that the rest was done. Later starts need no `admin` right.
+    The subscription is created last, so its existence shows that setup is complete. Later runs do not need the `admin`
+    permission.
     """
     topic = state_topic(pipeline)
     with suppress(TopicNotFound, SubscriptionNotFound):
@@ -72,7 +73,7 @@ async def create_state_topic(client: Client, pipeline: str) -> None:
         return
     with suppress(AlreadyExists):
         await client.admin.topics.create(topic)
-    with suppress(OrderRefused):  # A cluster that knows no such policy splits nothing by itself.
+    with suppress(OrderRefused):  # A cluster that does not support this policy never splits shards automatically.
         await client.admin.topics.policy(topic, auto="off", ttl=0, quota_bytes=0, expire_subscriptions=0)
     with suppress(AlreadyExists):
         await client.admin.subscriptions.create(topic, RUN, type="stream", start=EARLIEST)
@@ -87,11 +88,12 @@ async def is_running(client: Client, pipeline: str) -> bool:
 
 
 class PipelineLog:
-    """The state and its log, for the instance that runs the pipeline. Use it with `async with`.
+    """The state and the changelog of the active pipeline instance. Use it with `async with`.
 
-    After an error of `commit` it is unknown whether the commit is stored: open the log again.
+    If `commit` raises an error, it is unknown whether the commit was stored, and the log must be reopened.
 
-    progressed   called whenever a part of the state was read, which takes minutes if it is large
+    Args:
+        progressed: Called whenever a part of the state has been read. Reading a large state takes minutes.
     """
 
     def __init__(self, client: Client, pipeline: str, progressed: Callable[[], None] = lambda: None) -> None:
@@ -103,13 +105,13 @@ class PipelineLog:
         self._number = 0
         self._shard = 0
         self._stored_oldest = 0
-        """What the last stored commit names as the oldest message that is needed."""
+        """The offset of the oldest needed message, according to the last stored commit."""
         self._kept_from = 0
         self._stack = AsyncExitStack()
         self._producer: Producer | None = None
 
     async def __aenter__(self) -> Self:
-        """Raises MagnetarError, StateUnreadable."""
+        """Fences older instances and reads the state. Raises MagnetarError or StateUnreadable."""
         async with AsyncExitStack() as stack:
             producer = self._client.producer(self.topic, name=RUN, create=False)
             self._producer = await stack.enter_async_context(producer)
@@ -125,11 +127,11 @@ class PipelineLog:
         await self._stack.__aexit__(kind, error, traceback)
 
     async def commit(self) -> None:
-        """Store what has changed in the state, as one unit. It is durable on return."""
+        """Stores the state changes atomically. They are durable on return."""
         assert self._producer is not None
         rows = self.state.changed_rows
         changes, oldest, messages = await _computed(rows, self._prepare)
-        # Flushed: else it would wait a moment for the answer to the results before it, which go to the same broker.
+        # Without the flush, the commit would briefly wait for the response to earlier results sent to the same broker.
         ids, _ = await asyncio.gather(self._producer.send_many(messages), self._producer.flush())
         offset = ids[0].offset
         if offset is None:
@@ -144,7 +146,7 @@ class PipelineLog:
         return changes, oldest, encode(COMMIT, self._mark, self._number, oldest, changes, summary._asdict())
 
     async def trim(self) -> None:
-        """Let the broker delete what the state needs no more."""
+        """Lets the broker delete the messages that the state no longer needs."""
         if self._stored_oldest > self._kept_from:
             self._kept_from = self._stored_oldest
             await self._client.admin.subscriptions.seek(self.topic, RUN, MessageId(self._shard, self._kept_from))
@@ -154,7 +156,7 @@ class PipelineLog:
         async with self._client.reader(self.topic, start=EARLIEST) as reader:
             while messages := await reader.receive_batch(READ_MESSAGES, timeout=READ_TIMEOUT_S):
                 self._progressed()
-                # In a thread: a large state must not keep connections from answering.
+                # Replay in a thread, so that a large state does not make connections unresponsive.
                 if await asyncio.to_thread(replay.add_until, self._mark, messages):
                     self.state = replay.whole()
                     return
@@ -162,12 +164,12 @@ class PipelineLog:
 
 
 async def _computed(rows: int, work: Callable[[], T]) -> T:
-    """What the work returns, which takes longer with more rows."""
+    """Returns the result of `work`, running it in a thread if it covers many rows."""
     return work() if rows <= ROWS_AT_ONCE else await asyncio.to_thread(work)
 
 
 class StateReplay:
-    """Makes the state from the messages of its topic, in their order."""
+    """Rebuilds the state from the messages of the state topic, in order."""
 
     def __init__(self, topic: str) -> None:
         self.topic = topic
@@ -175,12 +177,12 @@ class StateReplay:
         self._assembly = CommitAssembly()
         self._first: int | None = None
         self._oldest = 0
-        """What the last commit names as the oldest message that is needed."""
+        """The offset of the oldest needed message, according to the last commit."""
         self._start = self._size_bytes = 0
-        """First offset and bytes of the commit whose parts are being read."""
+        """The first offset and the size of the commit whose parts are being read."""
 
     def add(self, message: Message) -> CommitPart:
-        """Raises StateUnreadable."""
+        """Applies one message and returns it decoded. Raises StateUnreadable."""
         part, offset = decode_part(message.payload), message.id.offset or 0
         if self._first is None:
             self._first = offset
@@ -193,11 +195,12 @@ class StateReplay:
         return part
 
     def add_until(self, mark: str, messages: Iterable[Message]) -> bool:
-        """Stops behind the `begin` with this mark. Whether it was there. Raises StateUnreadable."""
+        """Applies messages up to the `begin` with this mark and returns whether it was found. Raises
+        StateUnreadable."""
         return any(part.kind == BEGIN and part.mark == mark for part in map(self.add, messages))
 
     def whole(self) -> PipelineState:
-        """Raises StateUnreadable if the beginning of what is needed is gone."""
+        """Returns the state. Raises StateUnreadable if the oldest needed messages were deleted."""
         if self._first is not None and self._first > self._oldest:
             raise StateUnreadable(
                 f"a part of the state was deleted, so the pipeline cannot go on: `magnetar pipelines delete` lets it "

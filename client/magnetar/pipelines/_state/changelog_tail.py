@@ -1,4 +1,4 @@
-"""Reads the end of a pipeline's log, for commands: a state may have gigabytes, and its newest commit has a summary."""
+"""Reads the tail of a pipeline's changelog for commands. A state can be gigabytes, but each commit has a summary."""
 
 from __future__ import annotations
 
@@ -14,14 +14,16 @@ from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines._state.summary import StateSummary
 
 MORE_MESSAGES = 8
-"""Behind the newest commit there may be parts of one that was interrupted. Each look goes so many times as far back."""
+"""Factor by which each search step reaches further back. Parts of an interrupted commit may follow the newest commit.
+"""
 
 
 class NewestCommit(NamedTuple):
-    """The last one that is complete.
+    """The last complete commit.
 
-    start    offset of its first message
-    oldest   offset of the oldest message that the state needs
+    Attributes:
+        start: The offset of the commit's first message.
+        oldest: The offset of the oldest message that the state needs.
     """
 
     start: int
@@ -31,15 +33,20 @@ class NewestCommit(NamedTuple):
 
 
 async def newest_commit(client: Client, pipeline: str, end: MessageId | None = None) -> NewestCommit | None:
-    """None: there is none. end: only those before this message count. Raises TopicNotFound, StateUnreadable."""
+    """Returns the last complete commit (before the message `end`, if given), or None if there is none.
+
+    Raises:
+        TopicNotFound: The pipeline has no state topic.
+        StateUnreadable: The commit cannot be read.
+    """
     topic = state_topic(pipeline)
     try:
         [cursor] = (await describe_all_shards(client, topic, RUN)).shards
-    except SubscriptionNotFound:  # Its first start was interrupted.
+    except SubscriptionNotFound:  # The pipeline's first start was interrupted.
         return None
     end = end or MessageId(cursor.shard, cursor.end_offset)
     upper, count = end.offset or 0, 1
-    while upper > cursor.floor:  # What is below it may be deleted.
+    while upper > cursor.floor:  # Messages below the ack floor may have been deleted.
         found = None
         start = max(cursor.floor, upper - count)
         async with client.reader(topic, start=MessageId(end.shard, start), stop=LATEST) as reader:
@@ -62,9 +69,11 @@ def _newest(topic: str, last: MessageId, part: CommitPart) -> NewestCommit:
 
 
 async def read_columns(client: Client, pipeline: str) -> PipelineState:
-    """What the state has of names, positions and columns. It is empty if there is none.
+    """Returns a partial state with only the names, positions and columns. It is empty if nothing was committed.
 
-    Raises TopicNotFound, StateUnreadable.
+    Raises:
+        TopicNotFound: The pipeline has no state topic.
+        StateUnreadable: A commit cannot be read.
     """
     newest = await newest_commit(client, pipeline)
     if newest is None:
@@ -78,7 +87,7 @@ async def read_columns(client: Client, pipeline: str) -> PipelineState:
         start = MessageId(newest.shard, offset)
         async with client.reader(state_topic(pipeline), start=start, stop=LATEST) as reader:
             async for message in reader:
-                # In a thread, and without rows that are not asked for: a commit may have many, and other requests wait.
+                # Decode in a thread and discard unwanted rows: a commit may be large, and other requests are waiting.
                 part = await asyncio.to_thread(decode_part, message.payload)
                 some = [change for change in part.changes if change[0] == PIECE or change[:2] in keys]
                 changes = assembly.add(part._replace(changes=some))

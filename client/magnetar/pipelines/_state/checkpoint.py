@@ -1,8 +1,10 @@
-"""The format of the state topic: commits, each in one or more messages. Pure.
+"""The format of the state topic: a sequence of commits, each stored in one or more messages.
 
-A message is an Arrow IPC stream. Its rows are changes of the state, and its metadata says to which commit it belongs. A
-commit counts when its last part is there, which also has a summary of the state. A row that no message has room for is
-stored in pieces.
+A message is an Arrow IPC stream. Its rows are state changes, and its metadata identifies its commit. A commit takes
+effect once its last part is stored, and that part also carries a summary of the state. A row that is too large for one
+message is stored in pieces.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,19 +19,19 @@ from magnetar.client.errors import MagnetarError
 
 FORMAT = 1
 PART_BYTES_MAX = 1 << 20
-"""Bytes of the rows of a part, unless a single row has more."""
+"""Maximum size of the rows in one part, unless a single row is larger."""
 
 WHOLE_BYTES_MAX = 1 << 20
-"""A row that has more is stored in pieces of this size: with its key and columns it may have more than a message."""
+"""A larger row is stored in pieces of this size, because with its key and columns it might not fit in a message."""
 
 ROW_BYTES = 64
-"""Counted for each row beside its values."""
+"""Overhead counted for each row in addition to its values."""
 
 PIECE = "piece"
-"""Space of a piece. Its key is `more`, or `last` for the last one of the row."""
+"""The space of a piece. The key is `last` for the final piece of a row, and `more` for the others."""
 
 BEGIN, COMMIT, RESET = "begin", "commit", "reset"
-"""A reset is a commit that first empties the spaces which `store.py` names."""
+"""A reset is a commit that first empties the spaces listed in `store.FORGOTTEN`."""
 
 SCHEMA = pa.schema(
     [
@@ -44,11 +46,11 @@ SCHEMA = pa.schema(
 
 
 class StateUnreadable(MagnetarError):
-    """The state topic has what this version cannot read, or a part of the state is missing."""
+    """The state topic contains data that this version cannot read, or part of the state is missing."""
 
 
 class StateRow(NamedTuple):
-    """A value of the state; for a result, its payload and the rest of its message. properties: a JSON object."""
+    """A value in the state. For a result, the payload and the other message fields. `properties` is a JSON object."""
 
     value: bytes
     message_key: bytes | None = None
@@ -61,17 +63,18 @@ class StateRow(NamedTuple):
 
 
 Change: TypeAlias = tuple[str, str, StateRow | None]
-"""Space, key, and the new row; None: it is deleted."""
+"""The space, the key, and the new row (None for a deletion)."""
 
 
 class CommitPart(NamedTuple):
     """One message of the state topic.
 
-    mark      of the instance that wrote it
-    number    of the commit, by this instance
-    part      from 0 on, of `parts`
-    oldest    offset of the oldest message that the state needs
-    summary   of the state after the commit: see `summary.py`. Its last part has it
+    Attributes:
+        mark: Identifies the instance that wrote the message.
+        number: The sequence number of the commit within that instance.
+        part: The zero-based index of this part among the commit's `parts`.
+        oldest: The offset of the oldest message that the state needs.
+        summary: A summary of the state after the commit (see `summary.py`). Only the last part has it.
     """
 
     kind: str
@@ -85,7 +88,7 @@ class CommitPart(NamedTuple):
 
     @property
     def ends_commit(self) -> bool:
-        """Whether the commit is complete with this part: brokers store none without those before it."""
+        """Whether this part completes its commit. Brokers never store a part without the preceding parts."""
         return self.kind != BEGIN and self.part + 1 == self.parts
 
 
@@ -97,7 +100,7 @@ def encode(
     changes: Sequence[Change],
     summary: Mapping[str, Any] | None = None,
 ) -> list[bytes]:
-    """The messages of a commit."""
+    """Encodes a commit as messages."""
     groups = list(_groups(changes)) or [[]]
     last = len(groups) - 1
     return [
@@ -124,7 +127,7 @@ def _stream(changes: Sequence[Change], facts: str) -> bytes:
 
 
 def decode_part(payload: bytes, *, with_changes: bool = True) -> CommitPart:
-    """Raises StateUnreadable. Without its changes it is read much faster."""
+    """Decodes a message, much faster if `with_changes` is False. Raises StateUnreadable."""
     try:
         with pa.ipc.open_stream(payload) as reader:
             facts = json.loads((reader.schema.metadata or {})[b"magnetar"])
@@ -142,13 +145,13 @@ def _changes(reader: pa.ipc.RecordBatchStreamReader) -> list[Change]:
 
 
 class CommitAssembly:
-    """Joins parts. A commit that an instance did not finish is dropped."""
+    """Assembles parts into commits. A commit that an instance did not finish is dropped."""
 
     def __init__(self) -> None:
         self._parts: list[CommitPart] = []
 
     def add(self, part: CommitPart) -> list[Change] | None:
-        """The changes of the commit that this part completes."""
+        """Adds a part. Returns the changes of the commit if this part completes it, and None otherwise."""
         continued = bool(self._parts) and (part.mark, part.number) == (self._parts[-1].mark, self._parts[-1].number)
         if not continued:
             self._parts = []

@@ -1,4 +1,4 @@
-"""How far the subscriptions of a pipeline are."""
+"""Reads the positions of a pipeline's subscriptions."""
 
 from __future__ import annotations
 
@@ -7,8 +7,14 @@ from magnetar.client._admin.results import SubscriptionDescription
 
 
 async def describe_all_shards(client: Client, topic: str, subscription: str) -> SubscriptionDescription:
-    """Raises RetriableError if the owner of a shard does not answer: else its messages and consumers would seem to be
-    none. Raises TopicNotFound, SubscriptionNotFound."""
+    """Describes a subscription, requiring a response for every shard.
+
+    Raises:
+        RetriableError: The owner of a shard did not respond. The shard would otherwise appear to have no messages and
+            no consumers.
+        TopicNotFound: The topic does not exist.
+        SubscriptionNotFound: The subscription does not exist.
+    """
     found = await client.admin.subscriptions.describe(topic, subscription)
     if found.uncounted_shards or not found.shards:
         raise ClusterUnavailable(

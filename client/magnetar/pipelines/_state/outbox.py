@@ -1,4 +1,7 @@
-"""Numbers results, and keeps them in the state until their topic has them. Pure."""
+"""The outbox: numbers results and keeps them in the state until their target has stored them.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +21,15 @@ TARGETS = "target"
 
 
 def is_sink(target: str) -> bool:
-    """Whether it is a database or a lake. Names of topics have no colon."""
+    """Returns whether a target is a database or data lake. Topic names never contain a colon."""
     return ":" in target
 
 
 def add_results(state: PipelineState, target: str, results: Sequence[StepResult]) -> None:
-    """Give each result the next number of its target.
+    """Adds results to the outbox, giving each the next number of its target.
 
-    Those for a topic are sorted by slot first, since a batch has consecutive numbers: else each would be a batch of its
-    own. The order of a key stays.
+    Results for a topic are first sorted by slot. A batch needs consecutive numbers, so without sorting each result
+    would form its own batch. The order within each key is preserved.
     """
     if not results:
         return
@@ -40,7 +43,7 @@ def add_results(state: PipelineState, target: str, results: Sequence[StepResult]
 
 
 def last_number(state: PipelineState, target: str) -> int:
-    """The number of the last result for this target; 0: there was none."""
+    """Returns the number of the last result for a target, or 0 if there has been none."""
     row = state.rows(TARGETS).get(target)
     return 0 if row is None else json.loads(row.value)
 
@@ -50,7 +53,7 @@ def set_last_number(state: PipelineState, target: str, number: int) -> None:
 
 
 def results_waiting(state: PipelineState) -> list[str]:
-    """Targets that may not have all their results."""
+    """Returns the targets that have unconfirmed results."""
     return [space.removeprefix(RESULTS) for space in state.spaces if space.startswith(RESULTS)]
 
 
@@ -60,19 +63,19 @@ def unconfirmed(state: PipelineState, target: str) -> list[tuple[int, StateRow]]
 
 
 def confirm(state: PipelineState, target: str, numbers: Sequence[int]) -> None:
-    """The target has these results."""
+    """Removes results from the outbox because the target has stored them."""
     for number in numbers:
         state.put(RESULTS + target, str(number), None)
 
 
 def dead_letter(row: InputRow, id: MessageId, *, topic: str, subscription: str, reason: str, time: str) -> StepResult:
-    """The row as it was, with why it was given up. `time`: ISO 8601 text."""
+    """Builds a dead letter: the original row, with the reason in its properties. `time` is ISO 8601 text."""
     properties = copied_properties(
         row.properties, topic=topic, subscription=subscription, id=id, deliveries=1, reason=reason, time=time
     )
     payload = row.payload if row.sent is None else row.sent
     if size_with_key(payload, row.key) + properties_size(properties) > MESSAGE_BYTES_MAX:
-        properties = dict(row.properties)  # With these alone it was a message before.
+        properties = dict(row.properties)  # The original message fit with only these properties.
     return StepResult(payload, row.key, row.event_time_us, properties)
 
 

@@ -1,7 +1,9 @@
-"""Columns of the tables that results go to. The results decide about them, and the state keeps them. Pure.
+"""The columns of sink tables, which are inferred from the results and kept in the state.
 
-A value that does not fit its column is found before its result is committed: then the function's row is at fault, and
-the step says what happens to it.
+A value that does not fit its column is detected before its result is committed. The failure is then attributed to the
+function's input row, and the step's `errors` setting decides what happens to that row.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -38,14 +40,15 @@ class ResultColumns:
         return self._types.get(target, {})
 
     def fix(self, target: str) -> None:
-        """The table exists. If it cannot change its columns, they keep their types from now on."""
+        """Records that the table exists. If the sink cannot widen columns, their types are fixed from now on."""
         if not self._sinks[target].widens:
             self._fixed.add(target)
 
     def declare(self, target: str, columns: Mapping[str, str | None]) -> None:
-        """Columns of a query's results. None: the first value decides about the type.
+        """Declares the columns of a query's results. A type of None is inferred from the first value.
 
-        Raises InvalidArgument if they do not fit those of the table, or its key.
+        Raises:
+            InvalidArgument: The columns do not match the table's columns, or lack its key.
         """
         sink = self._sinks.get(target)
         if sink is None:
@@ -63,7 +66,7 @@ class ResultColumns:
         self._keep(target, {**types, **known})
 
     def check(self, target: str, results: Sequence[Mapping[str, Any]]) -> None:
-        """Learn new columns from results of a function. Raises ValueError if one does not fit, and learns nothing."""
+        """Infers new columns from a function's results. If a result does not fit, raises ValueError and adds none."""
         sink = self._sinks.get(target)
         if sink is None:
             return
@@ -84,7 +87,7 @@ class ResultColumns:
             self._keep(target, types)
 
     def _fitting(self, target: str, name: str, type: str, value: object) -> str:
-        """The type of the column when it has this value, too."""
+        """Returns the type that the column needs to also hold this value. Raises ValueError if there is none."""
         found = _type_of(name, value)
         if found == type or type == "JSON" or (found, type) == (_TIMESTAMP, _VARCHAR):
             return type
@@ -104,7 +107,7 @@ class ResultColumns:
 
 
 def to_table(types: Mapping[str, str], payloads: Sequence[bytes]) -> pa.Table:
-    """Results as a table with these columns. Times are in UTC."""
+    """Converts results to a table with these columns. Times are in UTC."""
     rows = [json.loads(payload) for payload in payloads]
     fields, columns = [], []
     for name, type in types.items():
@@ -130,11 +133,13 @@ _ARROW: Mapping[str, tuple[pa.DataType, Callable[[Any], Any] | None]] = {
     _TIMESTAMP: (pa.timestamp("us"), _time),
     "JSON": (pa.string(), lambda value: json.dumps(value, ensure_ascii=False)),
 }
-"""DuckDB's type -> Arrow's, and what makes its values from JSON, if Arrow does not take them. All have been checked."""
+"""Maps a DuckDB type to its Arrow type and, where needed, a converter for JSON values. The values are already
+validated.
+"""
 
 
 def _is_plain(type: str | None, value: Any) -> bool:
-    """Whether it fits at first sight, as most values do."""
+    """Fast path: returns whether the value obviously fits the type, as most values do."""
     kind = value.__class__
     if kind is str:
         return type == _VARCHAR and "\0" not in value
@@ -144,7 +149,7 @@ def _is_plain(type: str | None, value: Any) -> bool:
 
 
 def _type_of(name: str, value: object) -> str:
-    """Raises ValueError for what no column can have."""
+    """Returns the column type for a value. Raises ValueError if no column can hold the value."""
     match value:
         case bool():
             return _BOOLEAN

@@ -1,6 +1,6 @@
-"""Rows of a state that has outgrown memory, in a temporary file of SQLite.
+"""Spills the rows of a state that has outgrown memory to a temporary SQLite file.
 
-The file needs no safety: each start rebuilds it from the state's log. It is deleted with its connection.
+The file need not be durable, because each run rebuilds it from the changelog. It is deleted when its connection closes.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _SETUP = f"""
 
 
 class StateFull(MagnetarError):
-    """The state of a pipeline has no room."""
+    """The state of a pipeline exceeds its size limit or the available temporary space."""
 
 
 def _no_capacity(error: sqlite3.OperationalError) -> StateFull:
@@ -39,23 +39,23 @@ class StateFile:
     """Rows by space and key, each with its age: the offset at which it was committed last."""
 
     def __init__(self) -> None:
-        # SQLite deletes a database without a name itself. It is in TMPDIR.
+        # SQLite creates an unnamed database in TMPDIR and deletes it automatically.
         self._connection = sqlite3.connect("", isolation_level=None, check_same_thread=False)
         self._connection.executescript(_SETUP)
-        self.run("BEGIN")  # Without an end: only this process reads the file.
+        self.run("BEGIN")  # Never committed, because only this process reads the file.
 
     def __del__(self) -> None:
         self._connection.close()
 
     def run(self, statement: str, *values: object) -> sqlite3.Cursor:
-        """Raises StateFull."""
+        """Executes a statement. Raises StateFull."""
         try:
             return self._connection.execute(statement, values)
         except sqlite3.OperationalError as error:
             raise _no_capacity(error) from None
 
     def fill(self, space: str, rows: Iterable[tuple[str, StateRow, int | None]]) -> None:
-        """New rows, each with its key and age, in the order of their keys. Raises StateFull."""
+        """Inserts new rows, given as (key, row, age) in key order. Raises StateFull."""
         values = ((space, key, *row, age) for key, row, age in rows)
         try:
             self._connection.executemany("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?)", values)
@@ -67,12 +67,12 @@ class StateFile:
 
     @property
     def oldest(self) -> int | None:
-        """The lowest age; None: no row was committed."""
+        """The lowest age, or None if no row has been committed."""
         [[age]] = self.run("SELECT min(age) FROM rows WHERE age IS NOT NULL")
         return None if age is None else int(age)
 
     def by_age(self) -> Iterator[tuple[int, tuple[str, str]]]:
-        """Age, space and key, the oldest first."""
+        """Yields the age, space and key of each committed row, oldest first."""
         for age, space, key in self.run("SELECT age, space, key FROM rows WHERE age IS NOT NULL ORDER BY age"):
             yield age, (space, key)
 
@@ -109,7 +109,7 @@ class RowsInFile(MutableMapping[str, StateRow]):
             raise KeyError(key)
 
     def __iter__(self) -> Iterator[str]:
-        """In pages, so that rows may change meanwhile."""
+        """Iterates over the keys in pages, so that rows may change during iteration."""
         last, page = "", self._page("", ">=")
         while page:
             yield from page

@@ -1,19 +1,22 @@
-"""The state of a pipeline in memory, and which part of its log is needed. Pure.
+"""The in-memory state of a pipeline, which also tracks how much of the changelog is still needed.
 
-Spaces:
+The state is divided into these spaces:
 
-    pipeline          life, generation: names of its producers and subscriptions; topics that it reads, tables; host
-    position/<topic>  shard id -> the next offset
-    state/<step>      key of the function's dict -> value, both in JSON
-    columns           topic -> its columns, as queries see them
-    result-columns    database or lake -> the columns of its results
-    table/<topic>     key -> the newest row
-    windows/<step>    shard -> the first row that an open window has; `closed` -> end of the last closed window;
-                      `begins` -> see `_sql/first_windows.py`
-    versions/<step>/<topic>   time and key -> a row in the history of a table
-    counts            what `magnetar pipelines list` shows
-    target            topic -> number of the last result
-    result/<target>   number -> a result that may not have arrived
+- `pipeline`: `life` and `generation`, which name the producers and subscriptions; the input topics and tables; the
+  host.
+- `position/<topic>`: The next offset, by shard id.
+- `state/<step>`: The function's `state` dict, with keys and values as JSON.
+- `columns`: The columns that queries see, by topic.
+- `result-columns`: The columns of the results, by sink.
+- `table/<topic>`: The newest row, by key.
+- `windows/<step>`: The first row that an open window contains, by shard. The key `closed` holds the end of the last
+  closed window. For the key `begins`, see `_sql/first_windows.py`.
+- `versions/<step>/<topic>`: The rows in a table's history, by time and key.
+- `counts`: The counters that `magnetar pipelines list` shows.
+- `target`: The number of the last result, by target.
+- `result/<target>`: The results that may not have been delivered, by number.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -32,39 +35,41 @@ COUNTS, RESULTS = "counts", "result/"
 COLUMNS, RESULT_COLUMNS = "columns", "result-columns"
 
 CLOSED = "closed"
-"""Key of the end of the last closed window, beside the shards with the first row that each needs."""
+"""Key of the end of the last closed window. The same space holds the first needed row of each shard."""
 
 BEGINS = "begins"
-"""Key of what `_sql/first_windows.py` stores."""
+"""Key of the data that `_sql/first_windows.py` stores."""
 
 AWAY = "away"
-"""Key of the names of the targets that cannot be reached, beside the other facts of the pipeline."""
+"""Key, in the `pipeline` space, of the names of the unavailable targets."""
 
 LOG_BYTES_MIN = 64 << 20
-"""A smaller log is not shortened."""
+"""A smaller log is not compacted."""
 
 BESIDE_ROWS_MAX = 64 << 10
-"""A commit has so many bytes beside its rows at most. What is more are their keys."""
+"""Upper bound on the overhead of a commit beyond its rows. Any excess is due to the keys of the rows."""
 
 MEMORY_BYTES_MAX = 64 << 20
-"""Bytes of rows in memory; small ones take up to ten times as much. Beyond it, those that users make many of are in a
-file."""
+"""Bytes of rows kept in memory. Small rows use up to ten times their size. Above this limit, the spaces that grow with
+user data are spilled to a file.
+"""
 
 STATE_BYTES_MAX = 10 << 30
 
 LARGE = ("state/", TABLES, VERSIONS)
-"""What the names of spaces begin with that grow with the users' data."""
+"""Name prefixes of the spaces that grow with user data."""
 
 FORGOTTEN = (POSITIONS, "state/", WINDOWS)
-"""What a reset empties. Tables stay, since their topics may have deleted their rows."""
+"""The spaces that a reset empties. Tables are kept, because their topics may have deleted the rows."""
 
 
 class PipelineState:
-    """Rows by space and key. What changes is collected for the next commit.
+    """Rows by space and key. Changes are collected for the next commit.
 
-    _sizes  bytes of the rows of each space
-    _ages   offset at which each row was committed last, the oldest first. Those in the file have it there
-    _log    offset and size of each commit, from the oldest on that is needed
+    Attributes:
+        _sizes: The bytes of rows in each space.
+        _ages: The offset at which each row was last committed, oldest first. Spilled rows have their age in the file.
+        _log: The offset and size of each commit, starting with the oldest commit that is still needed.
     """
 
     def __init__(self) -> None:
@@ -76,7 +81,7 @@ class PipelineState:
         self._log: deque[tuple[int, int]] = deque()
         self._log_bytes = self._large_bytes = 0
         self._bytes_beside_rows = 0
-        """What each commit adds to the log beside its rows, as measured at the last one."""
+        """The overhead that a commit adds to the log beyond its rows, as measured at the last commit."""
         self.living_bytes = 0
 
     def rows(self, space: str) -> Mapping[str, StateRow]:
@@ -97,18 +102,18 @@ class PipelineState:
 
     @property
     def oldest(self) -> int:
-        """Offset of the oldest commit that is needed; 0: there is none yet."""
+        """The offset of the oldest commit that is still needed, or 0 if there is none yet."""
         in_memory = next(iter(self._ages.values()), None)
         in_file = None if self._file is None else self._file.oldest
         return min((age for age in (in_memory, in_file) if age is not None), default=0)
 
     @property
     def kept_bytes(self) -> int:
-        """Its size after a reset."""
+        """The size that the state would have after a reset."""
         return sum(size for space, size in self._sizes.items() if not space.startswith(FORGOTTEN))
 
     def committed_at(self, space: str, key: str) -> int | None:
-        """Offset of the commit that has this row, which is in memory. None: it was not committed."""
+        """Returns the offset of the commit that holds an in-memory row, or None if the row is not committed."""
         return self._ages.get((space, key))
 
     def put(self, space: str, key: str, row: StateRow | None) -> None:
@@ -119,7 +124,10 @@ class PipelineState:
         self._changed[space, key] = None
 
     def take_changes(self) -> list[Change]:
-        """What the next commit stores. In a long log, the oldest rows are among it, so that its beginning can go."""
+        """Returns and clears the changes for the next commit.
+
+        If the log is long, the oldest rows are included again, so that the start of the log can be trimmed.
+        """
         changes = [(space, key, self.rows(space).get(key)) for space, key in self._changed]
         if self._log_bytes > max(LOG_BYTES_MIN, 2 * self.living_bytes):
             capacity = _size_of(changes) + self._bytes_beside_rows
@@ -134,7 +142,7 @@ class PipelineState:
         return changes
 
     def committed(self, changes: Sequence[Change], offset: int, size_bytes: int) -> None:
-        """These changes are stored, in messages from this offset on."""
+        """Records that these changes were stored in messages starting at this offset."""
         for space, key, row in changes:
             self._ages.pop((space, key), None)
             if row is not None and not self._is_in_file(space):
@@ -149,7 +157,7 @@ class PipelineState:
             self._log_bytes -= self._log.popleft()[1]
 
     def replay(self, changes: Sequence[Change], offset: int, size_bytes: int, *, is_reset: bool = False) -> None:
-        """Changes that were read from the log."""
+        """Applies changes that were read from the log."""
         for space in [space for space in self._spaces if is_reset and space.startswith(FORGOTTEN)]:
             self._empty(space)
         for space, key, row in changes:
@@ -174,7 +182,7 @@ class PipelineState:
                 self._move_to_file()
 
     def _empty(self, space: str) -> None:
-        """At once: a state may have millions of rows."""
+        """Empties a space in bulk, because a state may have millions of rows."""
         rows, size = self._spaces.pop(space), self._sizes.pop(space, 0)
         self.living_bytes -= size
         if self._file is not None and space.startswith(LARGE):
@@ -221,23 +229,23 @@ class StoredValues(Mapping[str, bytes]):
 
 
 def generation_in(state: PipelineState) -> int:
-    """A reset begins the next one, with other subscriptions."""
+    """Returns the current generation. A reset starts the next generation, which uses new subscriptions."""
     return int(state.rows(PIPELINE)["generation"].value)
 
 
 def names_in(state: PipelineState, pipeline: str) -> tuple[str, str]:
-    """The life of a pipeline, and its subscription in the topics that it reads."""
+    """Returns the pipeline's `life` (the random id of its state) and the name of its subscription on input topics."""
     life = state.rows(PIPELINE)["life"].value.decode()
     return life, f"{pipeline}.{life}.{generation_in(state)}"
 
 
 def topics_in(state: PipelineState, kind: str = "topics") -> list[str]:
-    """The topics that the pipeline read when it started last; kind `tables`: those that were tables."""
+    """Returns the topics that the pipeline read at its last start, or only the tables if `kind` is `tables`."""
     row = state.rows(PIPELINE).get(kind)
     return [] if row is None else json.loads(row.value)
 
 
 def targets_unavailable(state: PipelineState) -> list[str]:
-    """The databases and lakes that the instance could not reach when it committed last."""
+    """Returns the sinks that the instance could not reach at its last commit."""
     row = state.rows(PIPELINE).get(AWAY)
     return [] if row is None else json.loads(row.value)

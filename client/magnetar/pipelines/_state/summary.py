@@ -1,4 +1,7 @@
-"""What commands need of a state. Each commit has it, so that they read one message instead of gigabytes. Pure."""
+"""The state summary that each commit carries, so that commands read one message instead of gigabytes.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,11 @@ from magnetar.pipelines._state.store import (
 class StateSummary(NamedTuple):
     """A summary of the state after a commit.
 
-    rows         space, key and value: names, positions and counts
-    columns      space, key, and offset of the commit that has the columns of a topic or table; None: this commit
-    kept_bytes   size of the state after a reset
+    Attributes:
+        rows: The names, positions and counters, each as (space, key, value).
+        columns: For each topic or table, the space and key of its columns and the offset of the commit that holds them.
+            An offset of None means this commit.
+        kept_bytes: The size that the state would have after a reset.
     """
 
     rows: Sequence[tuple[str, str, str]] = ()
@@ -36,7 +41,7 @@ class StateSummary(NamedTuple):
 
     @classmethod
     def of(cls, state: PipelineState, changes: Sequence[Change]) -> StateSummary:
-        """changes: what this commit stores."""
+        """Summarizes the state for the commit that stores `changes`."""
         new = {(space, key) for space, key, _ in changes if space in (COLUMNS, RESULT_COLUMNS)}
         return cls(
             _rows(state),
@@ -52,18 +57,18 @@ class StateSummary(NamedTuple):
 
     @classmethod
     def decode(cls, facts: Mapping[str, Any]) -> StateSummary:
-        """The inverse of `_asdict`, after it was JSON."""
+        """The inverse of `_asdict`, after a round trip through JSON."""
         return cls(**facts)
 
     def state(self) -> PipelineState:
-        """Only with these rows."""
+        """Returns a state that contains only the rows of this summary."""
         state = PipelineState()
         for space, key, value in self.rows:
             state.put(space, key, StateRow(value.encode()))
         return state
 
     def after_reset(self, offset: int) -> StateSummary:
-        """With the next generation of subscriptions. offset: of the commit that has this summary."""
+        """Returns the summary after a reset, in the next generation. `offset` locates the commit of this summary."""
         state = self.state()
         generation = StateRow(b"%d" % (generation_in(state) + 1))
         state.replay([(PIPELINE, "generation", generation)], 0, 0, is_reset=True)

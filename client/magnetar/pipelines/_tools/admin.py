@@ -1,4 +1,4 @@
-"""What `magnetar pipelines` does: look at pipelines, let them begin again, delete them."""
+"""Implements `magnetar pipelines`: lists, describes, resets and deletes pipelines."""
 
 from __future__ import annotations
 
@@ -40,22 +40,24 @@ from magnetar.pipelines._state.summary import StateSummary
 
 LOOKS = 4
 LOOK_S = 0.5
-"""An instance that has just ended is listed for a moment."""
+"""Interval between checks. An instance that has just exited is still listed for a moment."""
 
 
 @dataclass(frozen=True, slots=True)
 class PipelineSummary:
-    """A pipeline in a list.
+    """One entry in a list of pipelines.
 
-    state             running or stopped
-    host              name of the machine where it runs; None: it is stopped
-    lag_messages      that its topics have and it has not handled
-    pending_results   committed, and perhaps not published yet
-    late_rows         that came after their windows had closed; they are dead letters, too
-    dead_letters      rows that a step could not handle
-    missing_rows      that were deleted before the pipeline could read them
-    event_time        the windows of its queries up to here have closed; None: it has none, or none has
-    waiting_for       targets that are away; else why it gets nothing from a topic, as its subscription there says
+    Attributes:
+        state: `running` or `stopped`.
+        host: The name of the machine that runs the pipeline, or None if it is stopped.
+        lag_messages: The number of input messages that the pipeline has not processed.
+        pending_results: The number of results that are committed but may not be published yet.
+        late_rows: The number of rows that arrived after their windows had closed. They also count as dead letters.
+        dead_letters: The number of rows that a step could not handle.
+        missing_rows: The number of rows that were deleted before the pipeline could read them.
+        event_time: The time up to which the windows of its queries have closed, or None if there are no closed windows.
+        waiting_for: The unavailable targets or, if there are none, the reasons that its subscriptions give for not
+            delivering messages.
     """
 
     pipeline: str
@@ -73,16 +75,16 @@ class PipelineSummary:
 
 
 async def list_pipelines(client: Client) -> list[PipelineSummary]:
-    """All that have ever run and were not deleted."""
+    """Lists all pipelines that have ever run and were not deleted."""
     found = []
     for topic in await client.admin.topics.list(NAMESPACE):
-        with suppress(InvalidArgument):  # It was deleted meanwhile.
+        with suppress(InvalidArgument):  # The pipeline was deleted in the meantime.
             found.append(await describe_pipeline(client, topic.rpartition("/")[2]))
     return found
 
 
 async def describe_pipeline(client: Client, name: str) -> PipelineSummary:
-    """Raises InvalidArgument if there is none of this name."""
+    """Describes a pipeline. Raises InvalidArgument if there is no pipeline of this name."""
     summary = await _summary_of(client, name)
     state, is_run = summary.state(), await is_running(client, name)
     lag, waiting_for = await _lag(client, name, state)
@@ -105,12 +107,16 @@ async def describe_pipeline(client: Client, name: str) -> PipelineSummary:
 
 
 async def reset_pipeline(client: Client, name: str, start: Position) -> None:
-    """Let a stopped pipeline read again from there, with empty state. Its next start does the work.
+    """Resets a stopped pipeline, so that its next run reads from `start` with empty state.
 
-    Results that are committed are still published. Raises InvalidArgument, OrderRefused.
+    Results that are already committed are still published.
+
+    Raises:
+        InvalidArgument: The pipeline does not exist or has no state.
+        OrderRefused: The pipeline is running.
     """
     await check_stopped(client, name)
-    # With this name for the producer, no instance that is still at work can commit.
+    # Opening the producer with this name fences any instance that is still running.
     async with client.producer(state_topic(name), name=RUN, create=False) as producer:
         [begin] = encode(BEGIN, secrets.token_hex(8), 0, 0, [])
         newest = await newest_commit(client, name, await producer.send(begin))
@@ -120,10 +126,10 @@ async def reset_pipeline(client: Client, name: str, start: Position) -> None:
         state = summary.state()
         generation, subscription, tables = generation_in(state), names_in(state, name)[1], topics_in(state, "tables")
         for topic in topics_in(state):
-            with suppress(TopicNotFound):  # The next start creates both.
+            with suppress(TopicNotFound):  # The next run creates the topic and the subscription.
                 await _place(client, topic, subscription, EARLIEST if topic in tables else start)
         await _store_reset(producer, newest, summary)
-        # The reset before this one may have been interrupted here.
+        # The previous reset may have been interrupted at this point.
         await _delete_subscriptions(client, state, name, range(generation - 2, generation))
 
 
@@ -135,21 +141,25 @@ async def _store_reset(producer: Producer, newest: NewestCommit, summary: StateS
 
 
 async def delete_pipeline(client: Client, name: str) -> None:
-    """Delete a stopped pipeline: its state, and its subscriptions, which hold back what its topics delete.
+    """Deletes the state of a stopped pipeline and its subscriptions, which keep input messages from being deleted.
 
-    Topics that it has written stay. Results that it has not published are lost. Raises InvalidArgument, OrderRefused.
+    The topics that the pipeline wrote to are kept. Unpublished results are lost.
+
+    Raises:
+        InvalidArgument: The pipeline does not exist.
+        OrderRefused: The pipeline is running.
     """
     await check_stopped(client, name)
     state = (await _summary_of(client, name)).state()
     if state.rows(PIPELINE):
         generation = generation_in(state)
-        # A reset that was interrupted has left the one before, or the one after.
+        # An interrupted reset may have left subscriptions of the previous or the next generation.
         await _delete_subscriptions(client, state, name, range(generation - 1, generation + 2))
     await client.admin.topics.delete(state_topic(name))
 
 
 async def check_stopped(client: Client, name: str) -> None:
-    """Raises OrderRefused if it runs, InvalidArgument if there is none of this name."""
+    """Raises OrderRefused if the pipeline is running, and InvalidArgument if it does not exist."""
     await _summary_of(client, name)
     for _ in range(LOOKS):
         if not await is_running(client, name):
@@ -179,7 +189,7 @@ def _event_time(state: PipelineState) -> datetime | None:
 
 
 async def _lag(client: Client, name: str, state: PipelineState) -> tuple[int, tuple[str, ...]]:
-    """How many messages wait for it, and why they do not come."""
+    """Returns the number of unprocessed messages, and the reasons why they are not being delivered."""
     lag, waiting_for = 0, []
     for topic in topics_in(state):
         with suppress(TopicNotFound, SubscriptionNotFound):
@@ -187,16 +197,16 @@ async def _lag(client: Client, name: str, state: PipelineState) -> tuple[int, tu
             positions = {
                 int(shard): json.loads(row.value)["next"] for shard, row in state.rows(f"position/{topic}").items()
             }
-            # Rows of open windows are not acknowledged, but they were handled.
+            # Rows of open windows are processed but not acknowledged.
             behind = sum(max(0, one.end_offset - max(one.floor, positions.get(one.shard, 0))) for one in found.shards)
             lag += behind
-            if behind or found.uncounted_shards:  # Else the subscription waits for acknowledgements alone.
+            if behind or found.uncounted_shards:  # Otherwise the subscription is only waiting for acknowledgements.
                 waiting_for += [f"{topic}: {reason}" for reason in found.waiting_for]
     return lag, tuple(waiting_for)
 
 
 async def _place(client: Client, topic: str, subscription: str, start: Position) -> None:
-    """A subscription at this position. An earlier reset that was interrupted may have left it elsewhere."""
+    """Creates a subscription at this position, or seeks it there if an interrupted reset already created it."""
     try:
         await client.admin.subscriptions.create(topic, subscription, type="stream", start=start)
     except AlreadyExists:

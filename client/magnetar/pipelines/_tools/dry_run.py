@@ -1,4 +1,7 @@
-"""Runs the steps of a pipeline with state that is forgotten afterwards. Pure."""
+"""Runs the steps of a pipeline with state that is discarded afterwards.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -47,13 +50,13 @@ class DryRun:
     def learn(
         self, topic: str, sample: Sequence[InputRow], registered: Mapping[str, ValueType] = MappingProxyType({})
     ) -> None:
-        """Take the columns from its schema and the first rows. Raises InvalidArgument."""
+        """Infers a topic's columns from its schema and first rows. Raises InvalidArgument."""
         assert self._queries is not None
         if not self._queries.learn(topic, sample, registered):
             raise InvalidArgument(f"a query needs rows of each topic, or columns= in its declaration: topic=`{topic}`")
 
     def handle(self, topic: str, rows: Sequence[InputRow]) -> list[tuple[str, StepResult]]:
-        """The results of some rows with their topics, dead letters among them. Raises StepFailed."""
+        """Returns the results of these rows, including dead letters, each with its target. Raises StepFailed."""
         found: list[tuple[str, StepResult]] = []
         for step in self._pipeline.functions:
             if step.topic == topic:
@@ -67,7 +70,7 @@ class DryRun:
         return found
 
     def close_windows(self) -> list[tuple[str, StepResult]]:
-        """The results of all windows that are open. Raises StepFailed."""
+        """Closes all open windows and returns their results. Raises StepFailed."""
         found: list[tuple[str, StepResult]] = []
         for step in self._queries.windows if self._queries else ():
             for topic in step.topics:

@@ -1,4 +1,7 @@
-"""Columns of a topic as the SQL of other engines has them. Pure."""
+"""Describes the columns of a topic in the SQL dialects of other engines.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +16,23 @@ from magnetar.pipelines._model.columns import find_columns
 from magnetar.pipelines._model.functions import InputRow
 
 KEY, TIME, SHARD, OFFSET, PAYLOAD = "_key", "_time", "_shard", "_offset", "_payload"
-"""Columns that belong to the message, beside those of its payload."""
+"""Columns for the message metadata, in addition to the columns of the payload."""
 
 
 class TypeNames(NamedTuple):
-    """How an engine names types. struct: the word before the names, and what is between a name and its type."""
+    """The type names of an engine.
+
+    Attributes:
+        struct: The keyword of a struct type.
+        separator: The text between a struct field's name and its type.
+    """
 
     names: Mapping[str, str]
     struct: str
     separator: str
 
     def columns(self, types: Mapping[str, str]) -> list[str]:
-        """`name` TYPE for each column. types: name -> DuckDB's type."""
+        """Returns a column definition for each entry of `types`, which maps column names to DuckDB types."""
         return [f"{quoted(name)} {self._type(duckdb.type(type))}" for name, type in types.items()]
 
     def _type(self, type: DuckDBPyType) -> str:
@@ -54,7 +62,7 @@ FLINK = TypeNames({**_COMMON, "timestamp": "TIMESTAMP_LTZ(3)"}, "ROW", " ")
 
 
 def columns_of(topic: str, first: Sequence[InputRow]) -> Mapping[str, str]:
-    """Name -> DuckDB's type, from the first rows. Raises InvalidArgument."""
+    """Infers the DuckDB type of each column from the first rows of a topic. Raises InvalidArgument."""
     if any(row.sent is not None for row in first):
         raise InvalidArgument(
             f"its messages begin with the id of a schema, and other engines read plain JSON here: topic=`{topic}`"
@@ -70,12 +78,14 @@ def quoted(name: str) -> str:
 
 
 def flink_table(topic: str, types: Mapping[str, str], time: str | None, kafka: str) -> str:
-    """CREATE TABLE for a topic with JSON.
+    """Returns Flink's CREATE TABLE statement for a topic of JSON messages.
 
-    time    column with the event time as ISO 8601 text; None: that of the message
-    kafka   address of a broker for Kafka clients
+    Args:
+        time: The column that holds the event time as ISO 8601 text, or None to use the time of the message.
+        kafka: The address at which a broker accepts Kafka clients.
 
-    Raises InvalidArgument.
+    Raises:
+        InvalidArgument: `time` is not a text column.
     """
     if time is not None and types.get(time) != "VARCHAR":
         raise InvalidArgument(

@@ -1,4 +1,4 @@
-"""How Java's Kafka clients say who they are, with the files of a context."""
+"""Derives the security settings of Java Kafka clients from the files of a context."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ LOGIN = "org.apache.kafka.common.security.scram.ScramLoginModule"
 
 
 def kafka_options(context: PathLike | None) -> dict[str, str]:
-    """Their settings; none without a token and a CA. A token goes by SCRAM, which does not send it.
+    """Returns the Kafka client settings for a context. They are empty if it has neither a token nor a CA.
 
-    Raises InvalidArgument, OSError.
+    A token is used through SCRAM, which does not transmit it. Raises InvalidArgument or OSError.
     """
     found = client_context(context)
     options: dict[str, str] = {}

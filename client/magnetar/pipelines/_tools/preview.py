@@ -1,4 +1,4 @@
-"""What the steps of a pipeline see and put out, before it runs. Nothing is stored."""
+"""Previews the input and output columns of a pipeline's steps before it runs. Nothing is stored."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ from magnetar.pipelines.pipeline import Pipeline
 
 @dataclass(frozen=True, slots=True)
 class PipelineColumns:
-    """Name -> DuckDB's type, each in the order of the columns.
+    """The columns of a pipeline, as mappings from column name to DuckDB type, in column order.
 
-    topics    of each topic that the pipeline reads. Empty: it has no rows yet
-    results   of each query's results. Without those whose topics have no columns yet
+    Attributes:
+        topics: The columns of each input topic. Empty for a topic that has no rows yet.
+        results: The result columns of each query. Queries whose topics have no columns yet are omitted.
     """
 
     topics: Mapping[str, Mapping[str, str]]
@@ -27,7 +28,11 @@ class PipelineColumns:
 
 
 async def find_pipeline_columns(client: Client, pipeline: Pipeline) -> PipelineColumns:
-    """Those of an earlier start count, as in a run. Raises InvalidArgument if a query or a target does not fit them."""
+    """Determines the columns of a pipeline. As in a real run, columns stored by an earlier run take precedence.
+
+    Raises:
+        InvalidArgument: A query or a target does not fit the columns.
+    """
     try:
         state = await read_columns(client, pipeline.name)
     except TopicNotFound:
