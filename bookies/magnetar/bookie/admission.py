@@ -1,18 +1,23 @@
-"""Decides what a bookie answers and writes, given the state of its ledgers. Pure.
+"""Decides what a bookie responds and writes for each request, given the state of its ledgers.
 
-A group is judged when it is built, in the order of its items, after the group before it became durable and with nothing
-else being written. That makes a fence final: an add that waited in the queue while the fence was written is judged
-against it.
+The items of a commit group are checked in order when the group is built. At that point the previous group is durable
+and nothing else is being written. This makes a fence final: an add that was waiting in the queue while the fence was
+written is checked against that fence.
 
-Order of the checks of an add, and why:
+An add goes through these checks, in this order:
 
-1. A ledger whose mark cannot be read accepts nothing: IO_ERROR.
-2. While the collector decides about a ledger, nothing is added to it, copies of repair included: BUSY.
-3. The token identifies the ledger: WRONG_TOKEN comes before any statement about it.
-4. FENCED comes before all reasons that only mean a failed bookie, because it means that the writer lost its ledger.
-5. STALE_EPOCH applies to recovery and repair, too.
-6. A tombstone and the floor refuse ordinary adds. `storage/disk.py` says what a nearly full disk refuses.
-7. Different bytes under a stored id: CONFLICT. The same bytes: OK with this group's fsync.
+1. If the ledger's mark (its stored state on this bookie) cannot be read, nothing is accepted: IO_ERROR.
+2. While the garbage collector is deciding whether to delete the ledger, nothing is added to it, not even copies made by
+   repair: BUSY.
+3. The token identifies the ledger, so WRONG_TOKEN comes before any statement about the ledger.
+4. FENCED comes before all errors that only indicate a failed bookie, because it tells the writer that it has lost its
+   ledger.
+5. STALE_EPOCH also applies to recovery and repair.
+6. Ordinary adds are rejected if the ledger has a tombstone or its id is below the ledger floor. `storage/disk.py`
+   describes what a nearly full disk rejects.
+7. If the entry id is already stored with different bytes: CONFLICT. With the same bytes: OK, after this group's fsync.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -40,7 +45,7 @@ _CHECKSUM_OFFSET = HEADER_SIZE - 4
 
 
 class Add(NamedTuple):
-    """Entries to store, their envelopes verified, ids ascending. `size_bytes`: what they hold in memory."""
+    """Entries to store, with verified envelopes and ascending ids. `size_bytes` is the memory that they use."""
 
     ledger_id: int
     group: AddGroup
@@ -49,7 +54,7 @@ class Add(NamedTuple):
 
 
 class MalformedAdd(NamedTuple):
-    """Replaces an add that could not be parsed: it is answered in its turn, and changes nothing."""
+    """Stands in for an add that could not be parsed. It gets its response in queue order and changes nothing."""
 
     result: AddResult
     ledger_id: int = 0
@@ -66,7 +71,7 @@ class Fence:
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """The collector found no record that names this bookie: deletes the entries, leaves a tombstone."""
+    """Deletes a ledger's entries and leaves a tombstone, because no ledger record refers to this bookie."""
 
     ledger_id: int
     now_us: int
@@ -81,7 +86,7 @@ class Forget:
 
 @dataclass(frozen=True, slots=True)
 class SetRecord:
-    """Stores a record about the bookie itself, of no ledger."""
+    """Stores a record that concerns the bookie itself rather than a ledger."""
 
     name: str
     value: bytes
@@ -94,7 +99,7 @@ Item = Add | MalformedAdd | Control
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The answer to everything but an add. With `refusal` set, nothing was changed."""
+    """The result of any item other than an add. If `refusal` is set, the item was rejected and nothing was changed."""
 
     refusal: str = ""
 
@@ -103,13 +108,15 @@ Verdict = AddResult | Done
 
 
 class Conditions(NamedTuple):
-    """The state of the bookie while a group is judged.
+    """The state of the bookie while a group is being checked.
 
-    floor       the store is incomplete for ids below it: fences may be missing, so ordinary adds are refused
-    collecting  ledgers about which the collector is deciding
-    read_only   only what may use the reserve is accepted, and copies
-    full        nothing is accepted
-    low         half of the reserve is used: no copies
+    Attributes:
+        floor: The store is incomplete for ledger ids below this value. Fences may be missing, so ordinary adds to these
+            ledgers are rejected.
+        collecting: The ledgers that the garbage collector is considering for deletion.
+        read_only: Only adds that may use the reserved space, and copies, are accepted.
+        full: No adds are accepted.
+        low: Half of the reserved space is used, so copies are rejected.
     """
 
     floor: int = 0
@@ -121,7 +128,7 @@ class Conditions(NamedTuple):
 
 @dataclass(slots=True)
 class AdmissionResult:
-    """Verdicts in the order of the items; the writes that must be durable before they are sent; the new states."""
+    """The verdicts in item order, the writes that must be durable before responding, and the new ledger states."""
 
     verdicts: list[Verdict] = field(default_factory=list)
     writes: GroupWrites = field(default_factory=GroupWrites)
@@ -130,7 +137,7 @@ class AdmissionResult:
 
 
 def needed_lookups(items: Sequence[Item], states: Mapping[int, LedgerStatus]) -> list[tuple[int, int]]:
-    """The stored entries that `admit` must see. Appends need none: their ids are above all that is stored."""
+    """Returns the keys of the stored entries that `admit` needs. Appends need none, as their ids are not stored yet."""
     keys: list[tuple[int, int]] = []
     for item in items:
         if isinstance(item, Add):
@@ -147,12 +154,15 @@ def admit(
     stored: Mapping[tuple[int, int], bytes | Damaged | None],
     conditions: Conditions,
 ) -> AdmissionResult:
-    """Judges one group. `states` holds every ledger of the items, `stored` what `needed_lookups` asked for."""
+    """Checks the items of one group and returns the verdicts and the resulting writes.
+
+    `states` must contain every ledger of the items, and `stored` must contain the entries that `needed_lookups` listed.
+    """
     return _Admission(states, stored, conditions).admit(items)
 
 
 class _Ledger:
-    """A ledger while its group is judged: its state after the items so far."""
+    """The working state of a ledger while a group is being checked, reflecting the items processed so far."""
 
     __slots__ = ("added", "lac", "last_entry", "mark", "tail_damage")
 
@@ -282,7 +292,7 @@ class _Admission:
         return None
 
     def _known(self, ledger: _Ledger, envelope: Envelope) -> bytes | Damaged | None:
-        """The stored or just added entry with the envelope's id; Damaged if it does not verify."""
+        """Returns the stored or just added entry with the envelope's id, or Damaged if it fails verification."""
         added = ledger.added.get(envelope.entry_id)
         if added is not None:
             return added
@@ -327,7 +337,7 @@ class _Admission:
 
 
 def verified(value: bytes | Damaged | None, ledger_id: int, entry_id: int) -> bytes | Damaged | None:
-    """The value as it is, or Damaged if it is not the envelope of this entry."""
+    """Returns the value unchanged, or Damaged if it is not a valid envelope for this entry."""
     if isinstance(value, bytes):
         try:
             verify(value, ledger_id, entry_id)
@@ -347,13 +357,18 @@ def _checksum(data: bytes) -> str:
     return data[_CHECKSUM_OFFSET:HEADER_SIZE].hex()
 
 
-# Reads. Recovery acts on a denial, so a bookie denies an entry only if it is certain to see everything that it ever
-# acknowledged of the ledger.
+# Reads. A recovery acts on a denial, so a bookie denies having an entry only if it is certain that it still has every
+# entry of the ledger that it ever acknowledged.
 
 
 @dataclass(frozen=True, slots=True)
 class ReadConditions:
-    """`incomplete`: entries of this ledger may be missing. `collecting`: they are being deleted, or were just."""
+    """The state of the bookie that affects reads of one ledger.
+
+    Attributes:
+        incomplete: Entries of the ledger may be missing.
+        collecting: The ledger's entries are being deleted or have just been deleted.
+    """
 
     incomplete: bool = False
     collecting: bool = False
@@ -379,7 +394,7 @@ def admit_read(
     mark: LedgerMark | Damaged | None,
     conditions: ReadConditions,
 ) -> ReadResult:
-    """Answers for `values`, verified by `verified`."""
+    """Builds the response to a read from `values`, which must have been checked with `verified`."""
     if isinstance(mark, Damaged):
         return unknown_read(mark.message)
     if mark is not None and mark.token != token:
@@ -403,7 +418,7 @@ def admit_read(
 
 
 def headers_of(result: ReadResult) -> ReadResult:
-    """The same answers with only the headers of their envelopes."""
+    """Returns the result with each envelope reduced to its header."""
     responses = tuple(
         response if response.entry is None else EntryReply(response.outcome, response.entry[:HEADER_SIZE])
         for response in result.responses
@@ -428,7 +443,7 @@ def admit_lac_read(token: bytes, state: LedgerStatus, conditions: ReadConditions
 
 
 def _why_unknown(mark: LedgerMark | None, conditions: ReadConditions) -> str:
-    """Why an absent entry may have been acknowledged here; empty = it never was."""
+    """Returns why the bookie may once have acknowledged an absent entry, or an empty string if it never did."""
     if conditions.incomplete:
         return "the store is incomplete for this ledger"
     if conditions.collecting:

@@ -1,8 +1,8 @@
-"""A bookie: the store, its queue, and the tasks around them.
+"""The bookie server: the entry store, the commit queue and the background tasks.
 
-Starting, in this order: lock the directory, open the store, establish the identity (which says whether the store is
-complete), start the queue and the service, register. Clients use the bookie once it is registered. Stopping goes the
-other way.
+On startup, a bookie locks its directory, opens the store, establishes its identity (which determines whether the store
+is complete), starts the queue and the service, and finally registers. Clients use the bookie once it is registered.
+Shutdown runs in the reverse order.
 """
 
 from __future__ import annotations
@@ -54,13 +54,13 @@ from magnetar.v1 import bookie_pb2 as pb
 
 DISK_CHECK_S = 2.0
 MEASUREMENT_S = 0.05
-"""How long a measurement of the disk counts for further groups. Others write less than the reserve meanwhile."""
+"""How long a disk measurement is reused for later groups. Other programs write less than the reserve in this time."""
 FULL_GC_INTERVAL_S = 5.0
-"""Between two collections while the bookie is read-only: publishing may wait for the space."""
+"""The garbage collection interval while the bookie is read-only, when publishing may be waiting for the space."""
 DISK_REPORT_S = 60.0
-"""How often the registration gets the current free space if nothing else changes it."""
+"""How often the free space in the registration is refreshed if nothing else updates the registration."""
 QUEUE_SHARE = 4
-"""The queue of adds gets this fraction of the bookie's memory, as a divisor; the store uses at most the rest."""
+"""The add queue gets the bookie's memory divided by this number. The store uses at most the remainder."""
 STOP_GRACE_S = 2.0
 
 _READ_ONLY = BookieState.READ_ONLY
@@ -104,13 +104,14 @@ class Bookie:
         self._gauge = gauge
         self._die = die
         self._crash = crash
-        # One group, and the flush of one memtable.
+        # The size of one group plus the flush of one memtable.
         unit_bytes = settings.memory_bytes // MEMTABLE_SHARE + GROUP_BYTES_MAX
         self._disk = DiskState(settings.read_only_at, settings.writable_at, unit_bytes)
         self._forecast = DiskForecast()
         self._measured_at = 0.0
         self._unmeasured_bytes = 0
-        """Bytes of the groups judged since then: as many as one group may have, at most."""
+        """The size of the groups admitted since the last measurement. It is limited to the maximum size of one group.
+        """
         self._state_changed = asyncio.Event()
         self._draining = False
         self._drain = Follower(metadata, keyspace.bookie_drain(settings.id), self._drain_listed, self._drain_changed)
@@ -156,11 +157,16 @@ class Bookie:
         open_store: OpenStore = RocksEntryStore.open,
         lock: Callable[[Path], Lock] = DirectoryLock,
     ) -> Bookie:
-        """Returns when the bookie is registered. Without `serve`, only `local()` reaches it. `certificate`: what
-        `internal_listen` needs.
+        """Starts a bookie and returns it once it is registered.
 
-        Raises BookieStartError with cause and remedy, ListenError, MetadataUnavailable. A failed fsync ends the process
-        by `die`, and another unexpected error by `crash`.
+        If `serve` is false, the bookie is only reachable through `local()`. `certificate` is required for
+        `internal_listen`. A failed fsync exits the process through `die`, and any other unexpected error exits it
+        through `crash`.
+
+        Raises:
+            BookieStartError: The bookie cannot start. The message gives the cause and the remedy.
+            ListenError: The bookie cannot listen on its address.
+            MetadataUnavailable: The metadata store is unavailable.
         """
         stack = Stack()
         try:
@@ -190,11 +196,11 @@ class Bookie:
         return bookie
 
     async def stop(self) -> None:
-        """Accepts no more calls, answers the queued ones, closes the store, ends the session."""
+        """Stops accepting calls, completes the queued calls, closes the store and ends the metadata session."""
         await self._stack.close()
 
     def local(self) -> LocalBookie:
-        """The bookie for the ledger layer of this process."""
+        """Returns an in-process connection to this bookie, for the ledger layer of the same process."""
         bookie = LocalBookie(self.settings.id, self.handlers)
         self._locals.append(bookie)
         return bookie
@@ -205,12 +211,15 @@ class Bookie:
 
     @property
     def address(self) -> str:
-        """The address of the service; empty without one."""
+        """The address of the gRPC service, or an empty string if the bookie has no service."""
         return self._address
 
     @property
     def state(self) -> BookieState:
-        """READ_ONLY wins over DRAINING: both keep new ledgers away, and a full disk needs an operator."""
+        """The bookie's state.
+
+        READ_ONLY takes precedence over DRAINING: both states keep new ledgers away, but a full disk needs an operator.
+        """
         if self._disk.state is BookieState.WRITABLE and self._draining:
             return BookieState.DRAINING
         return self._disk.state
@@ -220,14 +229,17 @@ class Bookie:
         return self._registration.session if self._registration is not None else None
 
     def problems(self) -> list[str]:
-        """Why the bookie is not fully usable, for /readyz."""
+        """Returns the reasons why the bookie is not fully usable, for /readyz."""
         problems = self.rollout_problems()
         if self._disk.state is BookieState.READ_ONLY:
             problems.append("the bookie is read-only: its disk is nearly full, free space or add bookies")
         return problems
 
     def rollout_problems(self) -> list[str]:
-        """Why no other bookie should stop yet. A full disk is not a reason, or it would block every upgrade."""
+        """Returns the reasons why no other bookie should be stopped yet.
+
+        A full disk is not such a reason, because it would block every upgrade.
+        """
         if self.session is None:
             return ["the bookie has no session in the metadata store: check that the store answers"]
         return []
@@ -254,19 +266,23 @@ class Bookie:
         )
 
     def _disk_full_in_s(self) -> int:
-        """0: this is not foreseen, or it is full."""
+        """Returns the forecast time until the disk is full, or 0 if it is not expected to fill up or is already
+        full."""
         left_s = self._forecast.gone_in_s(self._disk.left_bytes) if self._disk.left_bytes else None
         return 0 if left_s is None else max(1, int(left_s))
 
     @property
     def unknown_below(self) -> int:
-        """Entries of ledgers with lower ids may be missing here, and have no copy task; 0 = none are."""
+        """Ledgers with lower ids may have missing entries on this bookie that have no copy task. 0 if there are
+        none."""
         return 0 if self.identity.gaps_known else self.identity.incomplete_below
 
     async def note_gaps(self) -> bool:
-        """Call it when each entry that is missing here has a copy task. Durable on return; False = try again.
+        """Durably records that every entry missing from this bookie has a copy task. Returns False if it must be
+        retried.
 
-        Metadata that was deleted by mistake names no ledger, and so none with a gap: nothing is noted then.
+        Nothing is recorded if the cluster's metadata was deleted by mistake, because such metadata lists no ledgers and
+        therefore shows no gaps.
         """
         try:
             await self.collector.is_own_cluster()
@@ -280,7 +296,7 @@ class Bookie:
         return True
 
     async def check_disk(self) -> None:
-        """Measures the disk. A changed state, also by a drain, is registered at once."""
+        """Measures the disk. A state change, including one caused by a drain, is registered immediately."""
         self._measure()
         self._forecast.add(self._loop.time(), self._disk.usage.free_bytes)
         self._state_changed.clear()
@@ -296,7 +312,7 @@ class Bookie:
             await self._report()
 
     async def collect(self) -> None:
-        """One round of the collector: ledgers first, then space."""
+        """Runs one round of garbage collection, which first deletes ledgers and then reclaims space."""
         is_filling = self._disk.usage.used_share >= DISK_PRESSURE_AT
         self.collector.keep_deleted_us = 0 if is_filling else int(self.settings.keep_deleted_s * 1_000_000)
         before = self.collector.unknown.copies
@@ -353,7 +369,7 @@ class Bookie:
             raise BookieStartError(str(error)) from None
 
     def _drain_listed(self, items: Sequence[KeyValue]) -> None:
-        # The prefix also matches the keys of bookies whose names begin with this one's.
+        # The prefix also matches the keys of other bookies whose ids start with this bookie's id.
         self._set_draining(any(item.key == self._keyspace.bookie_drain(self.id) for item in items))
 
     def _drain_changed(self, changes: Sequence[Change]) -> None:
@@ -403,7 +419,7 @@ class Bookie:
                 collected_at = loop.time()
 
     async def _run_task(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
-        """The root of a task: an unexpected error ends the bookie."""
+        """Runs a background task, and exits the process if the task fails unexpectedly."""
         try:
             await work()
         except Exception as error:
@@ -412,7 +428,7 @@ class Bookie:
             end(f"the task `{name}` failed: error=`{error}`")
 
     def _conditions(self) -> Conditions:
-        # The disk may have filled up since the last measurement, and a write that finds no space ends the process.
+        # The disk may have filled up since the last measurement, and a write that runs out of space is fatal.
         held_bytes, now = self._commits.held_bytes, self._loop.time()
         self._unmeasured_bytes += held_bytes
         if self._unmeasured_bytes > GROUP_BYTES_MAX or now >= self._measured_at + MEASUREMENT_S:
@@ -458,7 +474,7 @@ class Bookie:
 async def _open(
     settings: BookieSettings, stack: Stack, open_store: OpenStore, lock: Callable[[Path], Lock]
 ) -> EntryStore:
-    """The store in a directory that this process has locked. Raises BookieStartError."""
+    """Locks the data directory and opens the store in it. Raises BookieStartError."""
     directory = settings.data_dir
     try:
         held = lock(directory)

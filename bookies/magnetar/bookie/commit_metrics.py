@@ -1,7 +1,7 @@
-"""The metrics of a bookie's commits: ordinary numbers, which become metrics at each scrape.
+"""Metrics of a bookie's commits, kept as plain numbers and converted to Prometheus metrics at each scrape.
 
-Prometheus's own classes take a lock and several calls for each number, and one message at a time is one commit each.
-Only the event loop changes these numbers, so they need no lock.
+The Prometheus client classes need a lock and several calls per update, and when messages arrive one at a time there is
+a commit for every message. Only the event loop updates these numbers, so they need no lock.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _OK = AddStatus.OK.name
 
 
 class PlainHistogram:
-    """Counts values in buckets with these upper bounds, and in one for all larger values."""
+    """Counts values in buckets with the given upper bounds, plus one bucket for all larger values."""
 
     __slots__ = ("_bounds", "_counts", "total")
 
@@ -37,13 +37,13 @@ class PlainHistogram:
         self.total += value
 
     def buckets(self) -> list[tuple[str, float]]:
-        """Each bound as Prometheus writes it, with the number of values up to it."""
+        """Returns each upper bound in Prometheus notation, with the cumulative count of values up to that bound."""
         names = ["+Inf" if bound == inf else str(bound) for bound in self._bounds]
         return list(zip(names, accumulate(self._counts), strict=True))
 
 
 class CommitCounts:
-    """What one bookie has committed."""
+    """The commit statistics of one bookie."""
 
     __slots__ = ("adds", "bytes", "entries", "groups", "items", "queue_bytes", "seconds")
 
@@ -70,17 +70,17 @@ class CommitCounts:
 
 
 class CommitCollector(Collector):
-    """The commits of all bookies of a registry."""
+    """Exports the commit statistics of all bookies that share a registry."""
 
     def __init__(self) -> None:
         self._bookies: dict[str, CommitCounts] = {}
 
     def counts_of(self, bookie_id: str) -> CommitCounts:
-        """A bookie that starts again in the same process continues its counts."""
+        """Returns the bookie's statistics. A bookie that restarts within the same process keeps its counts."""
         return self._bookies.setdefault(bookie_id, CommitCounts())
 
     def collect(self) -> Iterator[Metric]:
-        bookies = self._bookies.copy()  # A scrape has a thread of its own.
+        bookies = self._bookies.copy()  # A scrape runs in its own thread.
 
         def numbers(
             kind: type[CounterMetricFamily | GaugeMetricFamily], name: str, text: str, of: Callable[[CommitCounts], int]

@@ -12,9 +12,9 @@ T = TypeVar("T")
 
 
 class Deadlines:
-    """Completes each watched future with its late answer when it has no result after `timeout_s` seconds.
+    """Completes each watched future with a fallback result if it is still pending after `timeout_s` seconds.
 
-    All have the same timeout, so the oldest is always the next one that is due.
+    All futures have the same timeout, so the oldest future is always the next to expire.
     """
 
     def __init__(self, timeout_s: float) -> None:
@@ -24,7 +24,7 @@ class Deadlines:
         self._timer: asyncio.TimerHandle | None = None
 
     def watch(self, future: asyncio.Future[T], late: Callable[[], T]) -> asyncio.Future[T]:
-        """Returns the same future."""
+        """Completes the future with the result of `late` if it times out. Returns the same future."""
         loop = asyncio.get_running_loop()
         self._drop_done()
         self._waiting.append((loop.time() + self._timeout_s, ref(future), late))
@@ -33,7 +33,7 @@ class Deadlines:
         return future
 
     def close(self) -> None:
-        """Completes every waiting future with its late answer now."""
+        """Immediately completes every pending future with its fallback result."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

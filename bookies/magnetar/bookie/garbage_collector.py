@@ -1,40 +1,47 @@
-"""The collector: deletes ledgers that no record assigns to this bookie, and frees their space.
+"""The garbage collector: deletes the ledgers that no record assigns to this bookie, and frees their space.
 
-Steps of a pass:
+A pass has these steps:
 
-1. List the local ledgers. A ledger's record is stored before its first entry is sent, so every one of these had a
-   record.
-2. List the ledgers in which this bookie has a role, from its index. Incomplete or unreadable: abort the pass.
-3. What is local and not in the index is a candidate. If there are any, list all ledger records, those under the
-   shards before the closed ones (a closing ledger moves that way), and keep the candidates without a role here. A
-   ledger that is not CLOSED is never one: a recovery may write to a spare that only the closing record will name.
-4. For each candidate: refuse every add to it, compare again that it has no index key and that its record is as it was
-   listed, delete it only if so, accept adds again. Without the refusal: the collector looks at the record, a copy to
-   this bookie is claimed and half written, the collector deletes, the copy completes with a hole.
-5. Compact the deleted ranges. Delete tombstones that are old enough.
+1. List the local ledgers. A ledger's record is stored before its first entry is sent, so each of these ledgers once had
+   a record.
+2. List the ledgers in which this bookie has a role, using the bookie's index in the metadata store. Abort the pass if
+   the listing is incomplete or unreadable.
+3. A local ledger that is not in the index is a candidate for deletion. If there are candidates, list all ledger records
+   and keep only the candidates in which this bookie has no role. The records under the shards are listed before the
+   closed records, because a record moves in that direction when its ledger is closed. A ledger that is not CLOSED is
+   never a candidate, because a recovery may write to a spare bookie that only the final record will list.
+4. For each candidate, reject all adds to the ledger, check again that it has no index key and that its record is
+   unchanged since the listing, delete it only if both are true, and then accept adds again. If adds were not rejected,
+   this could happen: the collector checks the record, a copy to this bookie is claimed and half written, the collector
+   deletes the ledger, and the copy completes with a gap.
+5. Compact the deleted ranges, and delete tombstones that are old enough.
 
-A read of the metadata store may be stale: etcd has answered from the past after a pause or a change of its leader. The
-collector would not see the record of a ledger that was just created, and delete entries that were just acknowledged. So
-step 3 begins with the store's present revision, and accepts no listing from before it; step 4 compares with the present
-state. Both use a transaction that cannot be stale: `magnetar.metadata.cluster.linearizable`.
+A read from the metadata store may be stale: etcd has been seen to return old data after a pause or a leader change. The
+collector would then miss the record of a newly created ledger and delete entries that were just acknowledged. Step 3
+therefore begins by obtaining the store's current revision and accepts no older listing, and step 4 compares against the
+current state. Both steps use a transaction that cannot be stale (see `magnetar.metadata.cluster.linearizable`).
 
-Metadata that was deleted by mistake names no ledger either, and a broker that starts then creates a new cluster. So
-nothing is deleted unless the store has the instance id of the bookie's own cluster, also when step 4 compares.
+If the metadata was deleted by mistake, it lists no ledgers either, and the next broker to start creates a new cluster.
+The collector therefore deletes nothing unless the store has the instance id of the bookie's own cluster. The
+transaction in step 4 checks this as well.
 
-While the key `restored` exists, the metadata comes from a backup. It does not know the ledgers that were created since,
-and names the former bookies of those that have moved. So no ledger from before the restore is deleted, until an
-operator removes the key. The transaction of step 4 compares that a restore did not come in between.
+While the key `restored` exists, the metadata comes from a backup. It lacks the ledgers that were created after the
+backup, and it lists the former bookies of ledgers that have moved. The collector therefore deletes no ledger from
+before the restore until an operator removes the key. The transaction in step 4 checks that no restore has happened in
+the meantime.
 
-Also after that, a ledger from before a restore whose record names only others is kept until these others were found to
-have it (`repair/displaced_copies.py`): the record may be older than the last move.
+Even after the key is removed, a ledger from before a restore whose record lists only other bookies is kept until those
+bookies are verified to have it (see `repair/displaced_copies.py`), because the record may predate the ledger's last
+move.
 
-Ledgers stay for `keep_deleted_us` after the metadata has given them up. Restored metadata names them again, if the
-backup is younger than that: a log whose open ledger is gone could not be opened. Bookies do not wait while their disk
-fills up.
+A ledger is kept for `keep_deleted_us` after the metadata stops referring to it. Metadata restored from a backup that is
+younger than this period refers to the ledger again, and a log cannot be opened if its open ledger is gone. A bookie
+skips this delay while its disk is filling up.
 
-Space: deleted entries next to live ones are garbage in files that are still needed. Above a share of garbage, or when
-the disk fills up, the oldest quarter of the files is rewritten, slowly. The new files are written before the old ones
-are deleted, so on a nearly full disk it is as many files as fit into half of the free space.
+Deleted entries that share a file with live entries remain on disk as garbage. When the garbage exceeds a threshold, or
+when the disk is filling up, the collector slowly rewrites the oldest quarter of the files. The new files are written
+before the old files are deleted, so on a nearly full disk it only rewrites as many files as fit in half of the free
+space.
 """
 
 from __future__ import annotations
@@ -71,11 +78,11 @@ TOMBSTONE_US = 7 * 24 * 3600 * 1_000_000
 DELETIONS_PER_PASS_MAX = 10_000
 GARBAGE_SHARE_MAX = 0.35
 GARBAGE_SHARE_MIN = 0.05
-"""When the disk fills up. Below this share, rewriting costs more than it frees."""
+"""The garbage threshold while the disk is filling up. Below this fraction, rewriting costs more than it frees."""
 DISK_PRESSURE_AT = 0.80
 REWRITE_BYTES_PER_S = 32 << 20
 REWRITE_SHARE = 0.25
-"""The share of the files that one pass rewrites."""
+"""The fraction of the files that one pass rewrites."""
 REWRITE_FREE_BYTES_MIN = 16 << 20
 """With less free space, not even one file is rewritten."""
 
@@ -92,10 +99,12 @@ class Pass:
 
 
 class Collector:
-    """`collecting`: ledgers to which the group commit refuses adds. Only this class changes it.
+    """Deletes the ledgers that this bookie no longer needs to store, and reclaims their space.
 
-    unknown     ledgers that are kept although restored metadata does not know them, as of the last pass
-    displaced   ledgers from before a restore whose records assign them to other bookies, which may lack them
+    Attributes:
+        collecting: The ledgers for which the group commit rejects adds. Only this class modifies the set.
+        unknown: The ledgers that are kept although the restored metadata has no record of them, as of the last pass.
+        displaced: The ledgers from before a restore whose records assign them to other bookies, which may lack them.
     """
 
     def __init__(
@@ -112,12 +121,14 @@ class Collector:
         self.collecting: set[int] = set()
         self.keep_deleted_us = 0
         self._given_up_us: dict[int, int] = {}
-        """When a pass first found that the metadata does not need a ledger here."""
+        """For each ledger, when a pass first found that the metadata no longer assigns it to this bookie."""
         self.unknown = UnknownLedgers(entries)
         self.displaced: set[int] = set()
         self._found_elsewhere: set[int] = set()
         self._decoded_revision = 0
-        """A pass has decoded all ledger records up to this one. They may be millions, few of them of ledgers here."""
+        """The revision up to which a pass has decoded all ledger records. There may be millions of records, and few of
+        them concern local ledgers.
+        """
         self._bookie_id = bookie_id
         self._instance_id = instance_id
         self._entries = entries
@@ -128,12 +139,12 @@ class Collector:
         self._now_us = now_us
 
     def found_elsewhere(self, ledger_id: int) -> None:
-        """All bookies that the record names have the ledger: it is not needed here."""
+        """Records that all bookies listed in the ledger's record have the ledger, so the local copy is not needed."""
         self._found_elsewhere.add(ledger_id)
         self.displaced.discard(ledger_id)
 
     async def collect(self) -> Pass:
-        """One pass. It deletes nothing if a listing fails."""
+        """Runs one pass. Nothing is deleted if a listing fails."""
         try:
             holds = [await self.is_own_cluster()]
             local = await self._entries.marks()
@@ -186,7 +197,10 @@ class Collector:
         return True
 
     async def _unnamed(self, local: Iterable[int]) -> list[tuple[int, int]]:
-        """Those that, as listed, give this bookie no role, with the revisions of their records, 0 = there is none."""
+        """Returns the local ledgers in which the listed records give this bookie no role.
+
+        Each ledger id is paired with the revision of its record, or with 0 if it has no record.
+        """
         indexed = {
             self._keyspace.parse_index(item.key)[1]
             async for item in listing.items(self._metadata, self._index_prefix())
@@ -195,7 +209,7 @@ class Collector:
         if not unnamed:
             return []
         present = (await self._compare()).revision
-        # The revisions of another store, which has replaced this one, may begin below.
+        # If the metadata store was replaced, the new store's revisions may start lower.
         decoded = self._decoded_revision if self._decoded_revision <= present else 0
         for prefix in (self._keyspace.shards_prefix(), self._keyspace.ledgers_prefix()):
             async for item in listing.items(self._metadata, prefix, at_least=present):
@@ -211,7 +225,10 @@ class Collector:
         return list(unnamed.items())
 
     async def is_own_cluster(self) -> Compare:
-        """A compare that holds as long as the metadata is that of this bookie's cluster. Raises ForeignStore."""
+        """Returns a transaction condition that holds while the metadata belongs to this bookie's cluster.
+
+        Raises ForeignStore if the metadata does not belong to the cluster.
+        """
         key = self._keyspace.instance()
         found = await self._metadata.get(key)
         if found is None or decode_text(found.value) != self._instance_id:
@@ -222,12 +239,12 @@ class Collector:
         return unchanged(key, found.mod_revision)
 
     async def _restored_below(self) -> int:
-        """Ledgers with lower ids are kept, because restored metadata may not know them; 0 = it was not restored."""
+        """Returns the id below which ledgers are kept because restored metadata may lack them, or 0 if not restored."""
         found = await self._metadata.get(self._keyspace.restored())
         return 0 if found is None else decode_restored(found.value).ledgers_below
 
     async def _before_restore(self) -> int:
-        """Ledgers with lower ids are older than the last restore, which raised the counter; 0 = there was none."""
+        """Returns the id below which ledgers predate the last restore (which advanced the counter), or 0 if none."""
         found = await self._metadata.get(self._keyspace.counter(COUNTER_LEDGER))
         return 0 if found is None else decode_counter(found.value) // IDS_SKIPPED * IDS_SKIPPED
 
@@ -247,7 +264,7 @@ class Collector:
             if not await self._is_unnamed(ledger_id, revision, holds):
                 return False
             removal = asyncio.create_task(self._commits.control(Remove(ledger_id, self._now_us())))
-            # If this task is cancelled, the ledger still accepts no adds until its removal is judged.
+            # Even if this task is cancelled, the ledger must reject adds until its removal has been processed.
             removal.add_done_callback(lambda _: self.collecting.discard(ledger_id))
             return not (await asyncio.shield(removal)).refusal
         except (MetadataError, DamagedRecord) as reason:
@@ -263,13 +280,14 @@ class Collector:
                 self.collecting.discard(ledger_id)
 
     async def _is_unnamed(self, ledger_id: int, revision: int, holds: Sequence[Compare]) -> bool:
-        """Whether the bookie still has no role: one transaction writes a new role into the record and the index."""
+        """Returns whether the bookie still has no role. A new role is written to the record and the index
+        atomically."""
         index = self._keyspace.index(self._bookie_id, ledger_id)
         result = await self._compare(absent(index), unchanged(self._keyspace.ledger(ledger_id), revision), *holds)
         return result.succeeded
 
     async def _forget(self, local: Iterable[tuple[int, LedgerMark]]) -> tuple[int, ...]:
-        """A tombstone must outlive every writer that may still send entries of its ledger."""
+        """Deletes old tombstones. A tombstone must outlive every writer that may still send entries of its ledger."""
         horizon_us = self._now_us() - TOMBSTONE_US
         old = [i for i, mark in local if not mark.stored and 0 < mark.deleted_us < horizon_us]
         forgotten: list[int] = []

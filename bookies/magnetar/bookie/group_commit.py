@@ -1,18 +1,19 @@
-"""Group commit: the one queue for everything that changes a bookie's store.
+"""Group commit: the single queue for every change to a bookie's store.
 
-One task commits one group after the other, in these steps:
+One task commits one group at a time, in these steps:
 
 1. Take the queued items, up to a limit.
-2. Load the state of their ledgers, and the stored entries whose ids are sent again.
-3. Judge all items (`admission.py`).
-4. Commit the writes: one batch, one fsync.
-5. Remember the new states, answer all items in order.
+2. Load the state of their ledgers, and any stored entries whose ids are being sent again.
+3. Check all items (see `admission.py`).
+4. Commit the writes with one batch and one fsync.
+5. Cache the new ledger states and respond to all items in order.
 
-Meanwhile the next group gathers; nothing of it is written before step 5 of this one. So the state that step 3 sees is
-durable and complete, and stays so until step 4: an add that was queued before a fence and comes after it in a group is
-refused by it, and a read that waits for its fence's group can never be followed by an add that the fence should stop.
+The next group accumulates in the meantime, but none of it is written before step 5 of the current group. The state that
+step 3 sees is therefore durable and complete, and does not change before step 4. As a result, an add that is checked
+after a fence is rejected even if it was queued before the fence was written, and a read that waits for its fence's
+group can never be followed by an add that the fence should have stopped.
 
-Only this task changes the remembered states. A reader that misses a ledger there loads its state for itself.
+Only this task modifies the cached states. A reader that does not find a ledger in the cache loads the state itself.
 """
 
 from __future__ import annotations
@@ -45,11 +46,11 @@ from magnetar.ledger.transport.eager_future import EagerFuture
 from magnetar.rpc.wakeup import Wakeup
 
 GROUP_BYTES_MAX = 2 << 20
-"""Writing a batch blocks the interpreter: for a few milliseconds at this size."""
+"""The maximum size of a group. Writing a batch blocks the interpreter, for a few milliseconds at this size."""
 GROUP_ITEMS_MAX = 4096
 LEDGERS_REMEMBERED_MAX = 16_384
 CONTROL_RESERVE_BYTES = 1 << 20
-"""Room in the queue for fences and deletions only: fences must reach an overloaded bookie."""
+"""Queue capacity reserved for fences and deletions, because fences must reach even an overloaded bookie."""
 STALL_PAUSE_S = 0.002
 STALL_PAUSE_MAX_S = 0.05
 
@@ -57,19 +58,19 @@ log = structlog.get_logger("magnetar.bookie")
 
 
 def die(message: str) -> NoReturn:
-    """Ends the process at once: after a failed fsync it cannot know what is on the disk."""
+    """Exits the process immediately, because after a failed fsync the bookie cannot know what is on the disk."""
     print(f"magnetar bookie: {message}; exiting, other bookies have the data", file=sys.stderr, flush=True)
     os._exit(70)
 
 
 def crash(message: str) -> NoReturn:
-    """Ends the process after a defect of its own. What is on the disk can be trusted: it may start again."""
+    """Exits the process after an internal bug. The data on disk can be trusted, so the bookie may be restarted."""
     print(f"magnetar bookie: {message}; exiting, start it again", file=sys.stderr, flush=True)
     os._exit(1)
 
 
 class _Queued(EagerFuture[list[Any]]):
-    """Items of one call, and the answer to it. They are committed and answered together."""
+    """The items of one call, and the future for their results. The items are committed and acknowledged together."""
 
     __slots__ = ("items", "size_bytes")
 
@@ -80,7 +81,10 @@ class _Queued(EagerFuture[list[Any]]):
 
 
 class GroupCommit:
-    """See the module. `conditions` is called once for each group, when it is judged."""
+    """Queues all changes to a bookie's store and commits them in groups, with one fsync per group.
+
+    `conditions` is called once per group, when the group is checked.
+    """
 
     def __init__(
         self,
@@ -104,7 +108,7 @@ class GroupCommit:
         self._states: OrderedDict[int, LedgerStatus] = OrderedDict()
         self._committing: GroupWrites | None = None
         self._committed: asyncio.Future[None] | None = None
-        """Completes with the group that is being committed, if a reader waits for it."""
+        """Completes when the current group has been committed. It only exists while a reader is waiting for it."""
         self._loop = asyncio.get_running_loop()
         self._work = Wakeup()
         self.has_capacity = True
@@ -118,14 +122,17 @@ class GroupCommit:
         self._task = asyncio.create_task(self._run(), name="group commit")
 
     async def close(self) -> None:
-        """Returns when all queued items are answered; later ones are refused."""
+        """Waits until all queued items have completed. Later items are rejected."""
         self._closing = True
         self._work.notify()
         if self._task is not None:
             await self._task
 
     def add(self, adds: Sequence[Add | MalformedAdd]) -> PendingResult[list[AddResult]]:
-        """A result for each, after the fsync that covers them all, or BUSY at once when the queue is full."""
+        """Queues the adds. Their results are available after the fsync that covers them all.
+
+        If the queue is full, every add immediately gets BUSY.
+        """
         size_bytes = sum([add.size_bytes for add in adds])
         if self._closing or (self.held_bytes and self.held_bytes + size_bytes > self._queue_bytes_max):
             busy: EagerFuture[list[AddResult]] = EagerFuture(self._loop)
@@ -135,22 +142,22 @@ class GroupCommit:
         return self._enqueue(adds, size_bytes)
 
     async def control(self, item: Control) -> Done:
-        """Anything but an add. Refused when the queue is full."""
+        """Commits an item other than an add. The item is rejected if the queue is full."""
         if self._closing or self.held_bytes + ITEM_OVERHEAD_BYTES > self._queue_bytes_max + CONTROL_RESERVE_BYTES:
             return Done("the bookie stops" if self._closing else "the queue is full")
         done: list[Done] = await self._enqueue([item], ITEM_OVERHEAD_BYTES)
         return done[0]
 
     async def capacity(self) -> None:
-        """Returns when the queue is less than half full. Call it before reading more from a network."""
+        """Waits until the queue is less than half full. Call this before reading more from the network."""
         await self._capacity.wait()
 
     def remembered(self, ledger_id: int) -> LedgerStatus | None:
-        """The ledger's state after the last durable group, if it is remembered."""
+        """Returns the ledger's state as of the last durable group, or None if it is not cached."""
         return self._states.get(ledger_id)
 
     async def wait_durable(self, ledger_ids: Iterable[int]) -> None:
-        """Returns when everything that the store shows of these ledgers now is durable."""
+        """Waits until everything that is currently visible in the store for these ledgers is durable."""
         if self._committing is None or self._committing.ledgers().isdisjoint(ledger_ids):
             return
         if self._committed is None:
@@ -213,12 +220,12 @@ class GroupCommit:
         self._metrics.commits.count_group(admission, self.held_bytes)
 
     def _not_remembered(self, items: Sequence[Item]) -> list[int]:
-        """The items' ledgers whose states must be loaded."""
+        """Returns the ids of the items' ledgers whose states are not cached and must be loaded."""
         states = self._states
         return list({item.ledger_id: None for item in items if item.ledger_id and item.ledger_id not in states})
 
     def _remember(self, ledger_id: int, state: LedgerStatus) -> None:
-        """Damaged states are not remembered: the next group reads them again."""
+        """Caches a ledger's state. A damaged state is not cached, so that the next group reads it again."""
         self._states.pop(ledger_id, None)
         if isinstance(state.mark, Damaged) or state.tail_damage:
             return
@@ -235,7 +242,7 @@ class GroupCommit:
                 await self._store.commit(writes)
                 break
             except StoreStalled:
-                # The queue fills up to its limit meanwhile, and refuses adds.
+                # In the meantime, the queue fills up to its limit and then rejects adds.
                 self._metrics.stalls.inc()
                 await asyncio.sleep(pause_s)
                 pause_s = min(pause_s * 2, STALL_PAUSE_MAX_S)

@@ -29,9 +29,9 @@ from magnetar.wire.envelope import DamagedEnvelope, Envelope, verify
 GROUP_ENTRY_BYTES_MAX = 8 << 20
 TOKEN_BYTES_MAX = 64
 ID_MAX = (1 << 63) - 1
-"""The highest id of a ledger or entry. Ledger ids start at 1; the store keeps its counters under ledger 0."""
+"""The highest ledger or entry id. Ledger ids start at 1, because the store keeps its counters under ledger 0."""
 CALLS_MAX = 4096
-"""Running fencing reads and LAC queries."""
+"""The maximum number of concurrent fencing reads and LAC queries."""
 
 log = structlog.get_logger("magnetar.bookie")
 
@@ -47,7 +47,10 @@ class LedgerFacts:
 
 
 class BookieHandlers:
-    """Every future completes with a value. Adds to one ledger are judged in the order of their calls."""
+    """Handles the calls to a bookie.
+
+    Every returned future completes with a value. Adds to the same ledger are processed in the order of the calls.
+    """
 
     def __init__(
         self, store: EntryStore, commits: GroupCommit, reads: Reads, is_incomplete: Callable[[int], bool]
@@ -59,11 +62,11 @@ class BookieHandlers:
         self._calls = TaskSet()
 
     def add_all(self, groups: Sequence[AddGroup]) -> PendingResult[list[AddResult]]:
-        """Completes after the fsync that covers their entries, with a result for each group; some may be refused."""
+        """Queues the groups. Completes after the fsync that covers them, with one result (maybe an error) per group."""
         return self._commits.add([checked(group) for group in groups])
 
     def add(self, group: AddGroup) -> asyncio.Future[AddResult]:
-        """As `add_all`, for one group."""
+        """Like `add_all`, but for a single group."""
         future: asyncio.Future[AddResult] = asyncio.get_running_loop().create_future()
 
         def response(results: PendingResult[list[AddResult]]) -> None:
@@ -74,7 +77,10 @@ class BookieHandlers:
         return future
 
     def read(self, group: ReadGroup) -> asyncio.Future[ReadResult]:
-        """With a fence, the entries are read after it is durable: no add can follow an answer that denies an entry."""
+        """Reads entries, fencing the ledger first if requested.
+
+        The entries are read only after the fence is durable, so no add can follow a response that denies an entry.
+        """
         if not _is_readable(group):
             return _answered(unknown_read("invalid ledger or entry id"))
         if group.fence:
@@ -88,15 +94,15 @@ class BookieHandlers:
 
     @property
     def has_capacity(self) -> bool:
-        """`capacity` would return at once."""
+        """Whether `capacity` would return immediately."""
         return self._commits.has_capacity
 
     async def capacity(self) -> None:
-        """Returns when there is room for adds. Call it before reading more from a network."""
+        """Waits until the queue has capacity for adds. Call this before reading more from the network."""
         await self._commits.capacity()
 
     async def ledgers(self) -> list[LedgerFacts]:
-        """The ledgers that may have entries here, by id. Raises StoreDamaged if one cannot be read."""
+        """Returns the ledgers that may have entries here, sorted by id. Raises StoreDamaged if one is unreadable."""
         marks = await self._store.marks()
         return [LedgerFacts(i, mark.fenced, self._is_incomplete(i), mark.epoch) for i, mark in marks if mark.stored]
 
@@ -106,7 +112,7 @@ class BookieHandlers:
         await self._reads.close()
 
     async def _fence(self, ledger_id: int, epoch: int, token: bytes) -> str:
-        """Empty if the fence is durable, else the reason why there is none."""
+        """Fences the ledger. Returns an empty string once the fence is durable, or the reason why it failed."""
         if not 0 < len(token) <= TOKEN_BYTES_MAX:
             return "the token is missing"
         return (await self._commits.control(Fence(ledger_id, epoch, token))).refusal
@@ -142,7 +148,7 @@ def _is_readable(group: ReadGroup) -> bool:
 
 
 async def _fill(future: asyncio.Future[T], work: Coroutine[Any, Any, T], unknown: Callable[[str], T]) -> None:
-    """The root of a task: the future completes in any case."""
+    """Runs `work` as the body of a task, and completes the future even if `work` fails."""
     try:
         result = await work
     except Exception as error:
@@ -153,7 +159,7 @@ async def _fill(future: asyncio.Future[T], work: Coroutine[Any, Any, T], unknown
 
 
 def checked(group: AddGroup) -> Add | MalformedAdd:
-    """The group as an item of the queue, also if it is malformed."""
+    """Converts the group to a queue item. A malformed group becomes a MalformedAdd."""
     try:
         return check_add(group)
     except DamagedEnvelope as damage:
@@ -161,7 +167,10 @@ def checked(group: AddGroup) -> Add | MalformedAdd:
 
 
 def check_add(group: AddGroup) -> Add:
-    """The group with its envelopes verified. Raises DamagedEnvelope: such bytes could never be read again."""
+    """Verifies the group's envelopes and returns it as an Add.
+
+    Raises DamagedEnvelope for invalid data, which could never be read back if it were stored.
+    """
     size_bytes = sum(map(len, group.entries))
     if not 0 < group.ledger_id <= ID_MAX:
         raise DamagedEnvelope(f"invalid ledger id: ledger=`{group.ledger_id}`")

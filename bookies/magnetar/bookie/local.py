@@ -1,6 +1,7 @@
-"""A bookie of the same process, as the ledger layer sees bookies: the same handlers, nothing serialised.
+"""Connects the ledger layer to a bookie in the same process, using the same handlers but no serialisation.
 
-Adds wait for room in the bookie's queue, as frames wait in a network; their deadline runs meanwhile.
+Adds wait for capacity in the bookie's queue, just as frames would wait in the network. The wait counts towards their
+timeout.
 """
 
 from __future__ import annotations
@@ -24,11 +25,13 @@ from magnetar.ledger.transport.bookie_rpc import (
 
 CALL_TIMEOUT_S = 5.0
 WAITING_MAX = 4096
-"""Groups of adds that wait for room. They cost no further memory: the writer keeps their entries for a resend."""
+"""The maximum number of add groups waiting for capacity. They use no extra memory, because the writer keeps their
+entries for resending anyway.
+"""
 
 
 class LocalBookie:
-    """See `bookie_rpc.BookieRpc`."""
+    """Implements `bookie_rpc.BookieRpc` by calling the handlers of a bookie in the same process."""
 
     def __init__(self, bookie_id: str, handlers: BookieHandlers, *, timeout_s: float = CALL_TIMEOUT_S) -> None:
         self._bookie_id = bookie_id
@@ -53,7 +56,7 @@ class LocalBookie:
         return self._deadlines.watch(self._handlers.read_lac(query), _late_lac)
 
     def close(self) -> None:
-        """Completes the waiting calls without an answer."""
+        """Completes the pending calls without a response."""
         if self._feeding is not None:
             self._feeding.cancel()
         self._deadlines.close()

@@ -1,4 +1,4 @@
-"""The metrics of a bookie, for Prometheus. Bookies of one process share the families and differ by a label."""
+"""Prometheus metrics of a bookie. Bookies in the same process share metric families and differ by a label."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Reads, many of them in one trip to the store's threads.
+"""Serves reads in batches. Each batch is one round trip to the store's reader threads.
 
-A read returns only durable entries: it waits for a group that is still being committed. Entries that are read while
-their ledger is being collected may be deleted before the answer arrives, so they are UNKNOWN: a copy that counted them
-would end with a hole. A collection that begins later than the read finds the claim of that copy.
+A read returns only durable entries, so it waits for a group that is still being committed. Entries that are read while
+their ledger is being garbage collected may be deleted before the response arrives, so they are reported as UNKNOWN.
+Otherwise a repair copy that counted on them would end up with a gap. A collection that starts after the read sees the
+claim of that copy.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ TRIP_BYTES_MAX = 2 << 20
 TRIP_READS_MAX = 64
 READS_QUEUED_MAX = 4096
 READ_BYTES_MAX = (1 << 20) - (16 << 10)
-"""Bytes of the envelopes in one answer, which must fit into a frame of 1 MiB."""
+"""The maximum size of the envelopes in one response, which must fit in a frame of 1 MiB."""
 
 DAMAGED_LOGGED_MAX = 1000
-"""Damaged ledgers that are logged; the metric counts all."""
+"""The maximum number of damaged ledgers that are logged. The metric counts all damage."""
 
 log = structlog.get_logger("magnetar.bookie")
 
@@ -35,7 +36,7 @@ _Waiting = tuple[ReadGroup, "asyncio.Future[ReadResult]"]
 
 
 class Reads:
-    """At most TRIPS_MAX trips run at once; later reads go with the next one."""
+    """Batches reads. At most TRIPS_MAX batches run concurrently, and further reads join the next batch."""
 
     def __init__(
         self,
@@ -117,7 +118,7 @@ class Reads:
                     future.set_result(unknown_read(f"the read failed: error=`{error}`"))
 
     def _admit(self, group: ReadGroup, before: ReadConditions, read: EntryRead) -> ReadResult:
-        """Prefers the remembered mark: it is that of the last durable group, and the one that was read may be older."""
+        """Builds the response. Prefers the cached mark of the last durable group; the mark just read may be older."""
         conditions = self._conditions(group.ledger_id)
         conditions = ReadConditions(conditions.incomplete, before.collecting or conditions.collecting)
         remembered = self._commits.remembered(group.ledger_id)
@@ -141,7 +142,7 @@ class Reads:
             metrics.unknown_reads.inc()
 
     def _log_damage(self, ledger_id: int, entry_id: int, problem: str) -> None:
-        """Once for each ledger, because readers may try again and again."""
+        """Logs damage once per ledger, because readers may keep retrying."""
         if ledger_id not in self._logged and len(self._logged) < DAMAGED_LOGGED_MAX:
             self._logged.add(ledger_id)
             log.warning(

@@ -1,8 +1,8 @@
-"""The bookie's gRPC service: frames of many calls in, frames of many answers out.
+"""The bookie's gRPC service, which receives frames of batched calls and sends frames of batched responses.
 
-A stream begins with Hello. Then every item of a frame is a call; answers are sent as soon as they are ready, many in a
-frame. The bookie stops reading from a stream while too many of its calls are unanswered, and from all streams while
-its queue is full. A malformed frame ends its stream with an error frame; other streams continue.
+A stream begins with a Hello. After that, every item of a frame is a call. Responses are sent as soon as they are ready,
+many per frame. The bookie stops reading from a stream while too many of the stream's calls are in flight, and from all
+streams while its queue is full. A malformed frame closes its stream with an error frame; other streams continue.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from magnetar.v1 import bookie_pb2 as pb
 from magnetar.v1 import common_pb2
 
 UNANSWERED_BYTES_MAX = 4 << 20
-"""Memory for the answers to a stream's open calls, and for answers that are not sent yet."""
+"""The memory budget per stream for the responses to in-flight calls and for responses that are not sent yet."""
 LEDGERS_PER_FRAME = 10_000
 LAST_RESPONSES_S = 5.0
-"""For a client to read the answers that are ready before its stream ends with an error."""
+"""How long a client gets to read the completed responses before its stream is closed with an error."""
 
 RULES: Mapping[str, Rule] = {
     "AddEntries": Rule.BROKERS,
@@ -113,7 +113,7 @@ class BookieService:
 
 
 def check_hello(frame: Any, exchange: Exchange) -> None:
-    """Raises Refused unless the frame is only a Hello, with a supported protocol version."""
+    """Raises RpcError unless the frame contains only a Hello with a supported protocol version."""
     if not frame.HasField("hello") or exchange.items(frame):
         raise RpcError(
             common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, "the first frame of a stream must be a hello and nothing else"
@@ -134,7 +134,7 @@ def _ledgers_frame(ledgers: Iterable[LedgerFacts]) -> pb.ListLedgersResponse:
 
 
 class _Conversation:
-    """One stream after its Hello. This task reads, another one writes."""
+    """Serves one stream after its Hello. The calling task reads requests, and a second task writes responses."""
 
     def __init__(
         self,
@@ -148,14 +148,14 @@ class _Conversation:
         self._handlers = handlers
         self._unanswered_max = unanswered_max
         self._ready: deque[tuple[int, Any, int]] = deque()
-        """Request id, result, held bytes."""
+        """The completed calls, as (request id, result, reserved bytes)."""
         self._unanswered = 0
         self._writing = False
         self._something_ready = Wakeup()
         self._progress = Wakeup()
 
     async def run(self) -> None:
-        """Ends when the client has sent all calls and received all answers. Raises Refused for an invalid frame."""
+        """Runs until the client has sent all calls and received all responses. Raises RpcError for an invalid frame."""
         writer = asyncio.create_task(self._write(), name="bookie answers")
         writer.add_done_callback(lambda _: self._progress.notify())
         try:
@@ -199,14 +199,14 @@ class _Conversation:
         self._something_ready.notify()
 
     async def _wait_below(self, limit: int, writer: asyncio.Task[None]) -> None:
-        """Returns when at most `limit` bytes are held for answers. Raises what ended the writer."""
+        """Waits until at most `limit` bytes are reserved for responses. Re-raises the writer task's exception."""
         while self._unanswered > limit:
             await self._progress.wait()
             if writer.done():
                 writer.result()
 
     async def _wait_written(self, writer: asyncio.Task[None]) -> None:
-        """Returns when all answers are written: after a partial frame, the refusal could not be sent."""
+        """Waits until all responses are written, because the error could not be sent after a partial frame."""
         while (self._ready or self._writing) and not writer.done():
             await self._progress.wait()
 
@@ -222,7 +222,7 @@ class _Conversation:
             self._progress.notify()
 
     def _next_frame(self) -> tuple[bytes, int]:
-        """All ready answers that fit, and the bytes that were held for them."""
+        """Returns a frame with as many completed responses as fit, and the bytes that were reserved for them."""
         ready, frame_bytes = self._ready, self._exchange.frame_bytes
         responses: list[tuple[int, Any]] = []
         size_bytes = cost = 0

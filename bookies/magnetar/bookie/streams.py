@@ -1,4 +1,4 @@
-"""The differences between the three kinds of streams to a bookie: adds, reads, and queries of the LAC."""
+"""The parts that differ between the three kinds of streams to a bookie: adds, reads and LAC queries."""
 
 from __future__ import annotations
 
@@ -27,11 +27,15 @@ from magnetar.v1 import common_pb2
 from magnetar.wire.envelope import HEADER_SIZE
 
 RESPONSE_BYTES = 256
-"""Counted for an answer without entries."""
+"""The memory accounted for a response without entries."""
 
 
 class Exchange(Protocol):
-    """An item is called and answered as one, and has a request id: a read, a query, or all adds of a frame."""
+    """Decodes, executes and encodes the items of one kind of stream.
+
+    An item has a request id and is executed and responded to as a unit. It is a read, a LAC query, or all the adds of a
+    frame.
+    """
 
     request_class: type[Any]
     response_class: type[Any]
@@ -39,16 +43,16 @@ class Exchange(Protocol):
     def items(self, frame: Any) -> Sequence[Any]: ...
 
     def call(self, item: Any) -> PendingResult[Any]:
-        """Raises Refused(MALFORMED)."""
+        """Executes the item. Raises RpcError if the item is malformed."""
 
     def held_bytes(self, item: Any) -> int:
-        """Memory that its answer may need."""
+        """Returns the memory that the item's response may need, in bytes."""
 
     def frame_bytes(self, result: Any) -> int:
-        """Size of the result in a frame."""
+        """Returns the size of the result in a frame."""
 
     def frame(self, results: Sequence[tuple[int, Any]]) -> bytes:
-        """A frame of results, each with its request id."""
+        """Encodes the results, each with its request id, as a frame."""
 
 
 class AddExchange:

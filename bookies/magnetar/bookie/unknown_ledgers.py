@@ -1,6 +1,6 @@
-"""Ledgers that a bookie keeps although the metadata does not know them: it was restored from a backup.
+"""Tracks the ledgers that a bookie keeps although metadata restored from a backup has no record of them.
 
-Only their number and size are of interest, for an operator who decides whether they are still needed.
+Only their number and size are tracked, to help an operator decide whether they are still needed.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ class UnknownLedgers:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of their payload."""
+        """The total payload size of the ledgers, in bytes."""
         return sum(self._sizes.values())
 
     async def set(self, ledger_ids: Collection[int]) -> None:
-        """These are all of them now."""
+        """Replaces the set of unknown ledgers."""
         kept = {ledger_id: size for ledger_id, size in self._sizes.items() if ledger_id in ledger_ids}
         new = [ledger_id for ledger_id in ledger_ids if ledger_id not in kept]
         for start in range(0, len(new), MEASURED_AT_ONCE):
@@ -37,7 +37,10 @@ class UnknownLedgers:
         self._sizes = kept
 
     async def _measured(self, ledger_ids: list[int]) -> dict[int, int]:
-        """The last entry of a ledger has the length of all. They are read one by one: each may have 8 MiB."""
+        """Returns the size of each ledger, which is recorded in its last entry.
+
+        The entries are read one at a time, because each may be as large as 8 MiB.
+        """
         sizes = dict.fromkeys(ledger_ids, 0)
         states = await self._entries.load(ledger_ids)
         for ledger_id, state in states.items():

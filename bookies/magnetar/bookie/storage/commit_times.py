@@ -1,8 +1,11 @@
-"""Decides whether the next commit may block the event loop: only while the disk is fast. Pure.
+"""Decides whether the next commit may block the event loop, which is only allowed while the disk is fast.
 
-Reads, and the renewal of the bookie's lease, wait for such a commit. So the first slow one sends those after it to a
-thread, until enough of them were short again. The number grows with the time that the slow commit took: on a busy
-machine a few commits in a hundred are slightly slow, and a high number for each would keep most commits in the thread.
+Reads and the renewal of the bookie's lease have to wait for such a commit. After the first slow commit, commits
+therefore run in a thread until enough of them have been fast again. The required number grows with the duration of the
+slow commit. On a busy machine a few percent of the commits are slightly slow, and requiring a large number after each
+of them would keep most commits in the thread.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -11,15 +14,15 @@ from math import ceil
 
 SHORT_S = 0.002
 SHORT_COMMITS = 32
-"""Short commits that are needed at the start, and after a stall. The next stall then blocks the loop again."""
+"""The number of fast commits required at startup and after a stall. The next stall then blocks the loop again."""
 
 
 class CommitTimes:
-    """How long the last commits took."""
+    """Tracks whether recent commits were fast."""
 
     def __init__(self) -> None:
         self._wanted = SHORT_COMMITS
-        """Short commits that are still needed: one for each SHORT_S that slow ones took."""
+        """The number of fast commits still required: one for each SHORT_S that the slow commits took."""
 
     @property
     def are_short(self) -> bool:

@@ -1,28 +1,29 @@
-"""The identity of a bookie: a cookie in the metadata store, and the same one in the data directory.
+"""A bookie's identity: a cookie that is stored both in the metadata store and in the data directory.
 
-A bookie with a known id and an empty directory would answer "no such entry" for entries that it acknowledged, and a
-recovery would drop them. So a bookie starts only if both cookies agree:
+A bookie with a known id and an empty directory would respond "no such entry" for entries that it had acknowledged, and
+a recovery would drop those entries. A bookie therefore starts only if the two cookies agree:
 
-| in the metadata store | in the directory | the bookie |
+| Metadata store | Data directory | Result |
 |---|---|---|
-| none | none, and empty | is new: writes its cookie to the directory, then to the metadata store |
-| none | a pending cookie | continues: the process died between the two writes |
-| none | a cookie | refuses: it was decommissioned, or the directory belongs to another cluster |
-| a cookie | none | refuses: the disk was lost or swapped |
-| repaired | none, and empty | starts with an incomplete store |
-| a cookie | the same | starts |
-| a cookie | another one | refuses |
-| repaired | a cookie | refuses: the directory was abandoned |
+| no cookie | empty | The bookie is new. It writes its cookie to the directory, then to the metadata store. |
+| no cookie | a pending cookie | The bookie continues. The process died between the two writes. |
+| no cookie | a cookie | Startup fails. The bookie was decommissioned, or the directory belongs to another cluster. |
+| a cookie | no cookie | Startup fails. The disk was lost or swapped. |
+| marked as repaired | empty | The bookie starts with an incomplete store. |
+| a cookie | the same cookie | The bookie starts. |
+| a cookie | a different cookie | Startup fails. |
+| marked as repaired | a cookie | Startup fails. The directory was abandoned. |
 
-Restored metadata lacks the cookies of bookies that joined after the backup, or has those of disks that they lost since.
-Their directories may have the only copies of messages, so these bookies start, and their cookies are written again. No
-record says whether a directory is the newest; so they have incomplete stores. Once the operator has given up what the
-metadata does not know, only those start that the restore got by name (JOINED_LATER): topics wait for them.
+Restored metadata lacks the cookies of bookies that joined after the backup, and may have the cookies of disks that were
+lost since. The directories of these bookies may hold the only copies of messages, so the bookies are allowed to start
+and their cookies are written again. No record shows whether a directory is the most recent one, so their stores count
+as incomplete. Once the operator has written off the data that the metadata does not know about, only the bookies that
+were named in the restore (JOINED_LATER) can still start this way, because topics are waiting for them.
 
-An incomplete store may lack durable entries and fences of every ledger id below a floor: the cluster's ledger counter
-when the loss was found. The bookie answers UNKNOWN instead of "no such entry" for these ledgers, and refuses ordinary
-adds to them. The floor stays when the copies are restored, because fences may still be missing. A second record says up
-to which floor every gap is known.
+An incomplete store may lack durable entries and fences for any ledger id below the ledger floor, which is the value of
+the cluster's ledger counter when the loss was detected. For these ledgers, the bookie responds UNKNOWN instead of "no
+such entry" and rejects ordinary adds. The floor remains after the copies have been restored, because fences may still
+be missing. A second record stores the floor up to which all gaps are known.
 """
 
 from __future__ import annotations
@@ -46,13 +47,16 @@ GAPS_KNOWN_BELOW = "gaps_known_below"
 
 
 class BookieStartError(Exception):
-    """The bookie does not start; the message has cause and remedy in one line."""
+    """The bookie cannot start. The message gives the cause and the remedy in one line."""
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """incomplete_below   entries of ledgers with lower ids may be missing here; 0 = none are
-    gaps_known         each entry that is missing has a copy task
+    """A bookie's cookie, and what is known about the completeness of its store.
+
+    Attributes:
+        incomplete_below: Entries of ledgers with lower ids may be missing from the store. 0 if none are missing.
+        gaps_known: Whether every missing entry has a copy task.
     """
 
     cookie: Cookie
@@ -63,9 +67,11 @@ class Identity:
 async def establish_identity(
     entries: EntryStore, metadata: MetadataStore, keyspace: Keyspace, bookie_id: str
 ) -> Identity:
-    """Compares the cookies, and writes those of a new bookie. Returns when identity and floor are durable.
+    """Compares the cookies, or writes them for a new bookie. Returns once the identity and ledger floor are durable.
 
-    Raises BookieStartError, and MetadataUnavailable: then the next start continues where this one stopped.
+    Raises:
+        BookieStartError: The bookie must not start.
+        MetadataUnavailable: The metadata store is unavailable. The next start resumes where this one stopped.
     """
     try:
         return await _establish(entries, metadata, keyspace, bookie_id)
@@ -116,7 +122,10 @@ def _check_instance(instance_id: str, local: Cookie | None, registered: Cookie |
 
 
 def _check_unstamped(entries: EntryStore, registered: Cookie | None, bookie_id: str) -> bool:
-    """True for a repaired identity with an empty directory, False for a new bookie. Raises BookieStartError."""
+    """Checks a directory without a cookie. Returns True for a repaired identity and False for a new bookie.
+
+    Raises BookieStartError if the store is not empty or the bookie has another directory.
+    """
     if not entries.empty:
         raise BookieStartError(
             "the data directory has a store without a cookie: it is damaged, or not this bookie's; "
@@ -167,9 +176,9 @@ async def _stamp_metadata(metadata: MetadataStore, keyspace: Keyspace, cookie: C
 
 
 async def repair_identity(metadata: MetadataStore, keyspace: Keyspace, bookie_id: str) -> bool:
-    """Abandons the bookie's directory: the next empty one that starts with this id replaces it, as an incomplete store.
+    """Abandons the bookie's data directory. Returns False if there is no such bookie.
 
-    Returns False if there is no such bookie.
+    The next bookie that starts with this id and an empty directory takes over, with an incomplete store.
     """
     key = keyspace.cookie(bookie_id)
     while (found := await metadata.get(key)) is not None:
@@ -182,7 +191,8 @@ async def repair_identity(metadata: MetadataStore, keyspace: Keyspace, bookie_id
 
 
 async def _ledger_counter(metadata: MetadataStore, keyspace: Keyspace) -> int:
-    """The current value: with a stale one as floor, the bookie would deny entries of ledgers that it has lost."""
+    """Returns the current ledger counter. With a stale value as its floor, the bookie would deny entries it has
+    lost."""
     key = keyspace.counter(COUNTER_LEDGER)
     while True:
         found = await metadata.get(key)

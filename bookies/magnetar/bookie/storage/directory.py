@@ -1,4 +1,4 @@
-"""The lock of the data directory: one process at a time."""
+"""The lock that restricts a data directory to one process at a time."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pathlib import Path
 
 
 class DirectoryInUse(Exception):
-    """Another process has locked the directory; the message names it."""
+    """Another process has locked the directory. The message includes its process id."""
 
 
 class DirectoryLock:
-    """Held from its creation until it is closed or the process ends."""
+    """A lock that is held from its creation until it is closed or the process exits."""
 
     def __init__(self, directory: Path) -> None:
         """Creates the directory if necessary. Raises DirectoryInUse, OSError."""

@@ -1,4 +1,4 @@
-"""How full the disk is, and what the bookie accepts then. Pure except for the gauge.
+"""Tracks how full the disk is, which determines what the bookie accepts. Pure except for the disk gauge.
 
     free space       messages   copies by repair   cursors, recovery   fences, deletions
     writable         yes        yes                yes                 yes
@@ -6,15 +6,16 @@
     low              no         no                 yes                 yes
     full             no         no                 no                  yes
 
-Below the limit for messages lies the reserve. Brokers need it to delete messages: they store acknowledgements, the end
-of subscriptions and the table of producers before they unlink a segment, and a new owner recovers open ledgers first.
-The store needs it, too: what it has in memory is still to be written, and it frees files by writing others.
+The space that remains when the bookie stops accepting messages is the reserve. Brokers need the reserve in order to
+delete messages: they store acknowledgements, subscription deletions and the producer table before they unlink a
+segment, and a new owner first recovers the open ledgers. The store needs the reserve too, because it still has to write
+out the data in its memory, and it frees files by writing new ones.
 
-Nothing that grows with the messages may use up the reserve. Cursors do not: each shard replaces its cursor ledger at a
-few MiB, and while no message is accepted the acknowledgements end with the backlog. What a recovery writes back is what
-was in flight. Copies by repair do grow, so they leave half of the reserve to the others. Interleaving that would fail
-otherwise: the bookie turns read-only, repair fills the rest with a copy of 64 MiB, the operator deletes a subscription,
-its end cannot be stored, and so no segment is ever deleted.
+Nothing that grows with the message volume may use up the reserve. Cursors do not grow that way: each shard replaces its
+cursor ledger at a few MiB, and while no messages are accepted, acknowledgements stop once the backlog is consumed. A
+recovery only writes back what was in flight. Copies made by repair do grow, so they must leave half of the reserve
+free. Otherwise this could happen: the bookie becomes read-only, repair fills the remaining space with a 64 MiB copy,
+the operator deletes a subscription, the deletion cannot be stored, and so no segment is ever deleted.
 """
 
 from __future__ import annotations
@@ -27,17 +28,18 @@ from pathlib import Path
 from magnetar.metadata.model.records import BookieState
 
 FULL_AT = 0.99
-"""Above this share, the remaining space is for flushes and deletions."""
+"""Above this used fraction, the remaining space is kept for flushes and deletions."""
 READ_ONLY_UNITS = 4
 LOW_UNITS = 2
 WRITABLE_UNITS = 5
-"""Limits of a small disk, in units of what the store may write between two measurements: four of them can be in its
-memory, still to be written."""
+"""Free space limits for a small disk. The unit is the amount that the store may write between two measurements. The
+store can hold four such units in memory that it still has to write.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class DiskUsage:
-    """`total_bytes`: what this process could use of the disk if it were empty."""
+    """A disk measurement. `total_bytes` is the space that this process could use if the disk were empty."""
 
     free_bytes: int
     total_bytes: int
@@ -60,9 +62,14 @@ def gauge_of(path: Path) -> DiskGauge:
 
 
 class DiskState:
-    """Read-only from `read_only_at` on, writable again below `writable_at`; between them the state does not change.
+    """The state of the disk, with hysteresis.
 
-    unit_bytes   what the store may write between two measurements: with less free space, the disk is full
+    The disk becomes read-only when its used fraction reaches `read_only_at`, and writable again below `writable_at`.
+    Between the two thresholds, the state does not change.
+
+    Args:
+        unit_bytes: The amount that the store may write between two measurements. With less free space than this, the
+            disk is full.
     """
 
     def __init__(self, read_only_at: float, writable_at: float, unit_bytes: int = 0) -> None:
@@ -78,7 +85,7 @@ class DiskState:
 
     @property
     def left_bytes(self) -> int:
-        """That can be used until the bookie accepts no more messages."""
+        """The number of bytes that can still be used before the bookie stops accepting messages."""
         reserve = max((1.0 - self._read_only_at) * self.usage.total_bytes, READ_ONLY_UNITS * self._unit_bytes)
         return max(0, self.usage.free_bytes - int(reserve))
 

@@ -1,4 +1,7 @@
-"""When a disk will be full, if it goes on as in the last hours. Pure."""
+"""Forecasts when a disk will be full if it keeps filling at the rate of the last few hours.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -7,28 +10,28 @@ from statistics import linear_regression
 
 STEP_S = 60.0
 STEPS_MAX = 360
-"""Six hours: what happens once a day counts for a while, and is forgotten."""
+"""Six hours of samples, so that a once-a-day event affects the forecast for a while and is then forgotten."""
 
 TRUSTED = 20
-"""A forecast reaches so many times as far as the past that is known: ten minutes are enough for three hours."""
+"""A forecast may extend this many times the observed period: ten minutes of samples are enough for three hours."""
 STEPS_MIN = 6
 STEADY = 0.5
-"""Each half of the past must have at least this share of the growth: one large file is not a trend."""
+"""Each half of the observed period must show this fraction of the growth rate. One large file is not a trend."""
 
 
 class DiskForecast:
-    """Takes the free bytes of a disk again and again, with the seconds of a clock that never goes back."""
+    """Forecasts disk usage from repeated samples of the free space, timed in seconds by a monotonic clock."""
 
     def __init__(self) -> None:
         self._free: deque[tuple[float, int]] = deque(maxlen=STEPS_MAX)
 
     def add(self, now_s: float, free_bytes: int) -> None:
-        """Keeps one value for each step."""
+        """Records a sample. At most one sample is kept per STEP_S."""
         if not self._free or now_s >= self._free[-1][0] + STEP_S:
             self._free.append((now_s, free_bytes))
 
     def gone_in_s(self, free_bytes: int) -> float | None:
-        """Until so many bytes are used, too; None: this is not foreseen."""
+        """Returns the seconds until another `free_bytes` will have been used, or None if that is not expected."""
         if len(self._free) < STEPS_MIN:
             return None
         past = list(self._free)
@@ -42,5 +45,5 @@ class DiskForecast:
 
 
 def _growth(free: list[tuple[float, int]]) -> float:
-    """Bytes a second by which the disk fills."""
+    """Returns the rate at which the disk is filling, in bytes per second."""
     return -linear_regression(*zip(*free, strict=True)).slope

@@ -1,13 +1,13 @@
-"""The boundary to the disk: the store of a bookie's entries, marks and identity.
+"""The interface to the store that holds a bookie's entries, ledger marks and identity.
 
-Implementations: `rocksdb.RocksEntryStore`, and one in memory for tests. Both keep these rules:
+It is implemented by `rocksdb.RocksEntryStore` and by an in-memory store for tests. Both follow these rules:
 
-1. One task at a time calls `commit`. It returns when the whole group is durable. After a crash before that, any part of
-   the group may be stored.
-2. Reads see all committed groups, and may see a group that is still being committed: callers wait for it, see
-   `group_commit`.
-3. A read that fails returns a `Damaged` value. It never means "not there".
-4. Groups are counted. A store that opens with fewer groups than were durable says so in `incomplete`.
+1. Only one task at a time calls `commit`, which returns once the whole group is durable. After a crash before that
+   point, any part of the group may have been stored.
+2. Reads see all committed groups, and may also see a group that is still being committed. Callers wait for that group
+   to become durable (see `group_commit`).
+3. A failed read returns a `Damaged` value. It never means that the entry is absent.
+4. Groups are counted. A store that opens with fewer groups than were durable reports this in `incomplete`.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from typing import NamedTuple, Protocol
 from magnetar.metadata.model.records import NO_ENTRY
 
 ENTRIES_PER_READ_MAX = 1024
-"""Entries of one query, absent ones included."""
+"""The maximum number of entries per query, including absent entries."""
 ITEM_OVERHEAD_BYTES = 256
-"""Counted for an item in addition to its bytes, where memory is limited."""
+"""The overhead that memory limits add to the size of each item."""
 
 _MARK = struct.Struct(">BBQq")
 _MARK_VERSION = 1
@@ -31,7 +31,7 @@ _STORED = 2
 
 
 class StoreStalled(Exception):
-    """The store accepts no writes for a moment. Nothing of the group was written: try again."""
+    """The store is temporarily not accepting writes. No part of the group was written, so retry the commit."""
 
 
 class StoreFailed(Exception):
@@ -47,9 +47,9 @@ class StoreUnopenable(Exception):
 
 
 def may_be_of_the_disk(error: Exception) -> bool:
-    """Whether an unexpected error may mean that the disk, or what an fsync has confirmed, cannot be trusted.
+    """Returns whether an unexpected error may mean that the disk, or data confirmed by an fsync, cannot be trusted.
 
-    RocksDB's errors are bare Exceptions. Errors of a connection are OSErrors, too.
+    RocksDB raises bare Exceptions. Connection errors are excluded explicitly, because they are also OSErrors.
     """
     if isinstance(error, ConnectionError | TimeoutError):
         return False
@@ -65,13 +65,14 @@ class Damaged:
 
 @dataclass(frozen=True, slots=True)
 class LedgerMark:
-    """The state of a ledger in a bookie, besides its entries.
+    """The state that a bookie stores for a ledger, apart from its entries.
 
-    token       the ledger's token, from the first add or fence
-    epoch       the highest one seen; it never decreases
-    fenced      ordinary adds are refused; it is never reset
-    stored      the bookie may have entries of the ledger
-    deleted_us  when the ledger was last deleted here, 0 = never: a tombstone
+    Attributes:
+        token: The ledger's token, taken from the first add or fence.
+        epoch: The highest epoch seen. It never decreases.
+        fenced: Whether ordinary adds are rejected. It is never reset.
+        stored: Whether the bookie may have entries of the ledger.
+        deleted_us: When the bookie last deleted the ledger, or 0 if it never did. A nonzero value is a tombstone.
     """
 
     token: bytes
@@ -82,7 +83,7 @@ class LedgerMark:
 
 
 def encode_mark(mark: LedgerMark) -> bytes:
-    """`version u8 | flags u8 | epoch u64 | deleted_us i64`, big-endian, then the token."""
+    """Encodes a mark as `version u8 | flags u8 | epoch u64 | deleted_us i64` (big-endian), followed by the token."""
     flags = _FENCED * mark.fenced | _STORED * mark.stored
     return _MARK.pack(_MARK_VERSION, flags, mark.epoch, mark.deleted_us) + mark.token
 
@@ -97,9 +98,10 @@ def decode_mark(data: bytes) -> LedgerMark | Damaged:
 
 
 class LedgerStatus(NamedTuple):
-    """A ledger as it is stored. `last_entry` and its `lac` are NO_ENTRY without entries.
+    """The stored state of a ledger. `last_entry` and that entry's `lac` are NO_ENTRY if there are no entries.
 
-    With a Damaged mark, nothing is known; with `tail_damage` set, last_entry and lac are invalid.
+    If the mark is Damaged, nothing is known about the ledger. If `tail_damage` is set, `last_entry` and `lac` are
+    invalid.
     """
 
     mark: LedgerMark | Damaged | None
@@ -127,7 +129,7 @@ class GroupWrites:
 
 @dataclass(frozen=True, slots=True)
 class EntryQuery:
-    """Entries first..last, inclusive. The answer ends before max_bytes would be exceeded, but has at least one."""
+    """A query for the entries first..last (inclusive). The result has at least one entry, and more up to max_bytes."""
 
     ledger_id: int
     first: int
@@ -137,7 +139,12 @@ class EntryQuery:
 
 @dataclass(frozen=True, slots=True)
 class EntryRead:
-    """`values` for first, first + 1, ...: None = not stored. `mark` was read after them."""
+    """The result of a query.
+
+    Attributes:
+        values: The values of the entries first, first + 1, and so on. None means that an entry is not stored.
+        mark: The ledger's mark, which was read after the values.
+    """
 
     values: list[bytes | Damaged | None]
     mark: LedgerMark | Damaged | None
@@ -154,22 +161,22 @@ class StoreUsage:
 class EntryStore(Protocol):
     @property
     def incomplete(self) -> str:
-        """Why durable groups may be missing, as found when it was opened; empty if all are there.
+        """The reason why durable groups may be missing, as detected on opening, or an empty string if none are.
 
-        The next commit resets it, so that commit must record the consequences.
+        The next commit resets this value, so that commit must record the consequences.
         """
         ...
 
     @property
     def empty(self) -> bool:
-        """No group was ever committed."""
+        """Whether no group has ever been committed."""
         ...
 
     @property
     def meta(self) -> Mapping[str, bytes]: ...
 
     async def commit(self, writes: GroupWrites) -> None:
-        """Durable on return, also when it is empty. Raises StoreStalled (nothing happened) or StoreFailed."""
+        """Commits a group, even an empty one, durably. Raises StoreStalled (nothing was written) or StoreFailed."""
         ...
 
     async def load(self, ledger_ids: Sequence[int]) -> dict[int, LedgerStatus]: ...
@@ -179,18 +186,18 @@ class EntryStore(Protocol):
     async def read(self, queries: Sequence[EntryQuery]) -> list[EntryRead]: ...
 
     async def marks(self) -> list[tuple[int, LedgerMark]]:
-        """All marks, by ledger id. Raises StoreDamaged if one cannot be read."""
+        """Returns all marks, sorted by ledger id. Raises StoreDamaged if a mark cannot be read."""
         ...
 
     async def reclaim(self, ledger_ids: Sequence[int]) -> None:
-        """Frees the space of deleted ledgers, as far as possible without rewriting others.
+        """Frees the space of deleted ledgers, as far as that is possible without rewriting other ledgers.
 
-        Call it regularly, also without any: it adapts the size of new files.
+        Call this regularly, even with no ledgers, because it also adjusts the size of new files.
         """
         ...
 
     async def rewrite_oldest(self, share: float, bytes_per_s: int) -> None:
-        """Rewrites the live entries of this share of the files, the oldest, at least one: that frees their garbage."""
+        """Frees garbage by rewriting the live entries of the oldest `share` of the files (at least one file)."""
         ...
 
     def usage(self) -> StoreUsage: ...

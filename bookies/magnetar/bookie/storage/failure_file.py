@@ -1,7 +1,7 @@
-"""The file by which a bookie that could not trust its disk stays down, where its supervisor would start it again.
+"""The failure file, which keeps a bookie down after a disk failure even if its supervisor restarts it.
 
-After a failed fsync, file systems mark the data as written: a restarted bookie would read from the page cache what the
-disk does not have, and confirm it.
+After a failed fsync, file systems mark the data as written. A restarted bookie would read data from the page cache that
+is not on the disk, and would acknowledge it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ REASON_BYTES_MAX = 1000
 
 
 def check_no_failure(file: Path) -> None:
-    """Raises BookieStartError if the file exists, or cannot be written when it is needed."""
+    """Raises BookieStartError if the file exists, or if the bookie would be unable to write it after a failure."""
     try:
         reason = file.read_bytes()[:REASON_BYTES_MAX].decode(errors="replace").strip()
     except FileNotFoundError:
@@ -44,10 +44,10 @@ def _check_writable(file: Path) -> None:
 
 
 def noting(file: Path, die: Callable[[str], object]) -> Callable[[str], object]:
-    """`die`, which writes the file first."""
+    """Wraps `die` so that it writes the failure file first."""
 
     def note_and_die(message: str) -> object:
-        # Without an fsync: it could hang on the disk that has just failed.
+        # Do not fsync, because that could hang on the disk that has just failed.
         with suppress(OSError):
             file.write_text(message + "\n")
         return die(message)

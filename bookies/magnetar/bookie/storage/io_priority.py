@@ -1,10 +1,11 @@
-"""Gives log writes priority over flushes at the disk, as long as memtables have room.
+"""Gives write-ahead log writes I/O priority over flushes, as long as the memtables have spare capacity.
 
-An add waits until its log is synced; a flush has time until the memtables are full. Linux sends requests of a thread
-with the I/O class "idle" to the disk when no others wait (ioprio_set(2); the schedulers mq-deadline and bfq do so,
-others ignore the class). Next to a program that never stops writing, such a flush may never end. So flushes get the
-normal class when memtables pile up, and when a store is closed, which waits for its flush. Compactions always have the
-normal class: nothing reports in time that they pile up.
+An add has to wait until the log is synced, whereas a flush can wait until the memtables are full. Linux sends the
+requests of a thread with the I/O class "idle" to the disk only when no other requests are waiting (see ioprio_set(2);
+the mq-deadline and bfq schedulers do this, and other schedulers ignore the class). If another program never stops
+writing, such a flush may never finish. Flushes therefore get the normal class when memtables pile up, and when a store
+is being closed, which waits for its flush. Compactions always have the normal class, because nothing reports early
+enough that they are piling up.
 """
 
 from __future__ import annotations
@@ -15,23 +16,23 @@ from contextlib import suppress
 import psutil
 
 FULL_MEMTABLES_MAX = 2
-"""Full memtables of a store: one is being flushed, and the next one is full already."""
+"""Flushes become urgent at this number of full memtables: one is being flushed, and the next is already full."""
 FLUSHING = "rocksdb:high"
 """RocksDB's name for its flushing threads."""
 
 _lock = threading.Lock()
 _urgent: set[Flushes] = set()
-"""All stores of a process share the threads."""
+"""The stores whose flushes are urgent. All stores in a process share the flush threads."""
 
 
 class Flushes:
-    """The flushes of one open store."""
+    """Controls the I/O priority of the flushes of one open store."""
 
     def __init__(self) -> None:
         self.set_urgent(False)
 
     def set_urgent(self, urgent: bool) -> None:
-        """Never fails: where a sandbox forbids the call, flushes keep the normal class."""
+        """Sets whether flushes are urgent. Never fails; if a sandbox forbids the call, they keep the normal class."""
         with _lock:
             (_urgent.add if urgent else _urgent.discard)(self)
             io_class = psutil.IOPRIO_CLASS_NONE if _urgent else psutil.IOPRIO_CLASS_IDLE
@@ -40,13 +41,13 @@ class Flushes:
                     thread.ionice(io_class)
 
     def adjust(self, full_memtables: int) -> None:
-        """Call it with each group. `full_memtables`: those that wait for their flush or are being flushed."""
+        """Updates the priority; call it for each group. `full_memtables` counts memtables awaiting or in a flush."""
         if (full_memtables >= FULL_MEMTABLES_MAX) != (self in _urgent):
             self.set_urgent(full_memtables >= FULL_MEMTABLES_MAX)
 
 
 def flushing_threads() -> list[psutil.Process]:
-    """The threads of this process that flush."""
+    """Returns RocksDB's flush threads in this process."""
     threads = []
     for thread in psutil.Process().threads():
         with suppress(psutil.NoSuchProcess):

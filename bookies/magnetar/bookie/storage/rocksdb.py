@@ -1,4 +1,4 @@
-"""The entry store on RocksDB.
+"""The RocksDB implementation of the entry store.
 
 Column families:
 
@@ -6,16 +6,17 @@ Column families:
 |---|---|---|
 | `entries` | ledger_id u64, entry_id u64 | the envelope, as a blob that compaction never rewrites |
 | `ledgers` | ledger_id u64 | the ledger's mark |
-| `meta` | text | the bookie's identity, and below which ledger the store is incomplete |
+| `meta` | text | the bookie's identity, and the ledger id below which the store is incomplete |
 
-Ledger 0 does not exist: its key in `entries` and in `ledgers` has the number of the last group. Each group is one write
-batch (not synced, never waiting: a stall raises), then one fsync of the write-ahead log. After that its number goes to
-a 16-byte side file, which is synced once a second. Both families have the number, since one can reach the disk ahead of
-the other: if the smaller one is below the side file's, durable groups are missing, and the store is `incomplete`. This
-does not detect a disk that loses writes which it had synced in the last second before a power failure.
+There is no ledger 0; its key in `entries` and in `ledgers` holds the number of the last group. Each group is one write
+batch followed by one fsync of the write-ahead log. The batch itself is not synced and never waits: a write stall raises
+an exception. The group's number is then written to a 16-byte side file, which is synced once a second. Both column
+families store the number because one family can reach the disk ahead of the other. If the smaller of the two numbers is
+below the number in the side file, durable groups are missing and the store is `incomplete`. This check does not detect
+a disk that loses writes that it synced in the last second before a power failure.
 
-Calls run in threads by whether they hold the GIL: writes and fsyncs in one, reads in two, compactions in a fourth.
-Small groups are committed on the event loop while the disk is fast.
+Calls are assigned to threads according to whether they hold the GIL: one thread runs writes and fsyncs, two run reads,
+and a fourth runs compactions. Small groups are committed on the event loop while the disk is fast.
 """
 
 from __future__ import annotations
@@ -57,57 +58,64 @@ from magnetar.runtime.files import sync_directory
 from magnetar.wire.envelope import verify
 
 WAL_BYTES_MAX = 256 << 20
-"""And at most four memtables: adds wait while the parts that only small families still needed are deleted at once."""
+"""The maximum size of the write-ahead log, which is also limited to four memtables. Adds have to wait while the log
+files that only the small column families still needed are deleted all at once.
+"""
 LOGS_RECYCLED_MAX = 4
-"""Each as large as a memtable. Syncing writes over an old log's blocks needs no journal of the file system."""
+"""The number of log files kept for reuse, each as large as a memtable. Syncing writes that overwrite an old log's
+blocks does not involve the file system's journal.
+"""
 SIDE_SYNC_S = 1.0
 FLUSH_BYTES_PER_S = 125 << 20
-"""Limit for flushes and compactions. It is more than a bookie stores that shares its disk with others, and leaves the
-rest of the disk's time to the logs. Without it, a memtable is written as fast as the disk allows, and fsyncs wait.
+"""The rate limit for flushes and compactions. It is higher than the write rate of a bookie that shares its disk with
+others, and leaves the rest of the disk's time for the logs. Without the limit, a memtable is written as fast as the
+disk allows, and fsyncs have to wait.
 """
 FLUSH_STEP_US = 1000
-"""A flush writes in steps of what the limit allows in this time, exactly 128 KiB: the log's next fsync waits behind one
-step, not behind 1 MiB. If steps are not whole pages, the disk reads pages and writes them a second time.
+"""A flush writes in steps of the amount that the rate limit allows in this time, which is exactly 128 KiB. The log's
+next fsync then waits behind one step instead of 1 MiB. If the steps were not whole pages, the disk would read pages
+back and write them a second time.
 """
 FLUSH_FAIRNESS = 10
 """RocksDB's own default."""
 BACKGROUND_JOBS = 8
-"""A quarter of them flush: with a single one, memtables pile up at full speed, and adds wait."""
+"""A quarter of the jobs are flushes. With a single flush job, memtables pile up at full load and adds wait."""
 COMPACTION_THREADS = 1
-"""More would compact in parallel whenever adds come fast, and delay the logs."""
+"""More threads would compact in parallel whenever adds arrive quickly, which would delay log writes."""
 BLOB_BYTES_MIN = 4096
-"""Smaller envelopes are stored in the tables. In a blob file, a long-lived one (of a cursor) would keep the whole file
-after the ledgers around it were deleted.
+"""Smaller envelopes are stored in the SST tables. In a blob file, a long-lived envelope (such as a cursor's) would keep
+the whole file alive after the other ledgers in the file were deleted.
 """
 FILE_BYTES_MIN = 8 << 20
-"""The size of blob files. A flush writes ledger after ledger: a small file has few, and is deleted with them. In a
-large one, some ledgers are still needed and must be rewritten.
+"""The minimum size of blob files. A flush writes one ledger after another, so a small file contains few ledgers and is
+deleted along with them. A large file would contain ledgers that are still needed and must be rewritten.
 """
 FILE_BYTES_MAX = 256 << 20
 FILES_WANTED = 1 << 14
-"""A store that would have more gets larger files: each flush goes through the list of all files."""
+"""A store that would exceed this number of files uses larger files, because each flush scans the list of all files."""
 TABLE_BYTES = 1 << 20
 """The size of a table of keys and blob references. Small tables make small steps in `rewrite_oldest`."""
 SMALL_FAMILY_BYTES = 1 << 20
 OPEN_FILES_MAX = 128
 MEMTABLES_MAX = 4
 MEMTABLE_SHARE = 8
-"""A memtable of entries gets at most this fraction of the store's memory, as a divisor."""
+"""A memtable of entries gets at most the store's memory divided by this number."""
 MEMTABLE_FULL_MIN = 0.7
-"""Bookies store the same entries, so memtables of equal size are flushed at the same moment; on a shared disk, all logs
-wait then. So each store draws a size between this part of the maximum and the maximum.
+"""Each store picks a random memtable size between this fraction of the maximum and the maximum. Bookies store the same
+entries, so equally sized memtables would be flushed at the same moment and stall all logs on a shared disk.
 """
 READ_THREADS = 2
 CHUNK_ENTRIES_MAX = 256
 CHUNK_GROWTH = 4
 
 SMALL_GROUP_ITEMS = 16
-"""Entries, and marks of ledgers: when a broker fails, thousands are fenced at once."""
+"""The maximum number of entries, or of marks, in a small group. A broker failure fences thousands of ledgers at once.
+"""
 SMALL_GROUP_BYTES = 64 << 10
-"""Bytes of entries. Writing them takes a tenth of a millisecond."""
+"""The maximum size of the entries in a small group. Writing this much takes a tenth of a millisecond."""
 
 FLUSH_CHECK_GROUPS = 8
-"""Full memtables are counted once in so many groups, and when a group must wait for them."""
+"""Full memtables are counted once per this many groups, and whenever a group has to wait for them."""
 
 _KEY = struct.Struct(">QQ")
 _LEDGER_KEY = struct.Struct(">Q")
@@ -127,7 +135,7 @@ def entry_key(ledger_id: int, entry_id: int) -> bytes:
 
 
 def file_bytes_for(stored_bytes: int) -> int:
-    """The size of new blob files in a store of this size: a power of two."""
+    """Returns the size of new blob files for a store of the given size. The result is a power of two."""
     return min(FILE_BYTES_MAX, max(FILE_BYTES_MIN, 1 << (stored_bytes // FILES_WANTED).bit_length()))
 
 
@@ -142,20 +150,20 @@ def _is_small(writes: GroupWrites) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Opened:
-    """The database with its families, and their contents at opening."""
+    """The open database, its column families, and their contents at the time of opening."""
 
     db: Any
     entries: Any
     ledgers: Any
     meta: Any
     group: int
-    """The highest number seen anywhere: the next group takes the one after it."""
+    """The highest group number found in any location. The next group gets the following number."""
     incomplete: str
     records: dict[str, bytes]
 
 
 class RocksEntryStore:
-    """See the module. Create it with `open`."""
+    """An `EntryStore` that keeps a bookie's entries, marks and identity in RocksDB. Create it with `open`."""
 
     def __init__(self, opened: _Opened, side_file: _SideFile) -> None:
         self.incomplete = opened.incomplete
@@ -212,7 +220,11 @@ class RocksEntryStore:
         return self._meta
 
     async def commit(self, writes: GroupWrites) -> None:
-        """A small group is committed here, while commits are short: a thread would take more time than the disk."""
+        """Commits a group.
+
+        While commits are fast, a small group is committed on the event loop, because handing it to a thread would take
+        longer than the disk write.
+        """
         number = self._group + 1
         if self._commit_times.are_short and _is_small(writes):
             self._commit(writes, number)
@@ -223,7 +235,7 @@ class RocksEntryStore:
         self.incomplete = ""
 
     def _commit(self, writes: GroupWrites, number: int) -> None:
-        """Batch, fsync, side file, in this order: the side file never has the number of a group that is not durable."""
+        """Writes the batch, fsyncs it and then updates the side file, which thus only ever names a durable group."""
         started = time.perf_counter()
         try:
             if number % FLUSH_CHECK_GROUPS == 0:
@@ -231,7 +243,7 @@ class RocksEntryStore:
             self._db.write(self._batch(writes, number), self._write_options)
         except Exception as error:
             if _INCOMPLETE in str(error):
-                # The next attempt has the same number, and an idle flush may never end.
+                # The retry has the same group number, and a flush with idle priority may never finish.
                 self._adjust_flushes()
                 raise StoreStalled(str(error)) from error
             raise StoreFailed(f"a write failed: error=`{error}`") from error
@@ -306,9 +318,9 @@ class RocksEntryStore:
         return [EntryRead(self._read_values(query), self._mark(query.ledger_id)) for query in queries]
 
     def _read_values(self, query: EntryQuery) -> list[bytes | Damaged | None]:
-        """Reads in growing chunks: how many entries fit is only known from those already read.
+        """Reads in chunks of increasing size, because only the entries read so far show how many more will fit.
 
-        One entry may be as large as `max_bytes`. A first chunk of 16 would read 16 MiB to return 1.
+        A single entry may be as large as `max_bytes`, so a first chunk of 16 entries could read 16 MiB to return 1 MiB.
         """
         values: list[bytes | Damaged | None] = []
         size_bytes = 0
@@ -358,9 +370,9 @@ class RocksEntryStore:
             self._file_bytes = wanted
 
     async def rewrite_oldest(self, share: float, bytes_per_s: int) -> None:
-        """One step for each table, with pauses that keep the average below `bytes_per_s`."""
+        """Compacts one table at a time, with pauses that keep the average write rate below `bytes_per_s`."""
         files = self._entries.property_int_value("rocksdb.num-blob-files") or 1
-        # The share is rounded down to whole files: it is never less than one of them.
+        # RocksDB rounds the fraction down to whole files, so make sure that it covers at least one file.
         await self._run(self._compactor, self._set_age_cutoff, min(1.0, max(share, 1.01 / files)))
         try:
             for first, last in await self._run(self._compactor, self._table_ranges):
@@ -376,7 +388,7 @@ class RocksEntryStore:
         self._entries.set_options({"blob_garbage_collection_age_cutoff": f"{cutoff:.6f}"})
 
     def _table_ranges(self) -> list[tuple[bytes, bytes]]:
-        """First and last key of each table of entries, lowest keys first."""
+        """Returns the first and last key of each table of entries, sorted by key."""
         tables = [table for table in self._entries.live_files() if len(table["start_key"]) == _KEY.size]
         return sorted((bytes(table["start_key"]), bytes(table["end_key"])) for table in tables)
 
@@ -400,7 +412,7 @@ class RocksEntryStore:
         for executor in (self._committer, self._readers, self._compactor):
             executor.shutdown(wait=True, cancel_futures=True)
         self._flushes.set_urgent(True)
-        # The lock is released with the last reference to a family, not by close().
+        # RocksDB's lock is released when the last reference to a column family is dropped, not by close().
         del self._entries, self._ledgers, self._entries_handle, self._ledgers_handle, self._meta_handle
         self._db.close()
         del self._db
@@ -412,11 +424,14 @@ class RocksEntryStore:
 
 
 class _SideFile:
-    """`group u64 | magic u32 | crc32c u32`, big-endian: the number of the last durable group, in a separate file."""
+    """A separate file that holds the number of the last durable group.
+
+    The format is `group u64 | magic u32 | crc32c u32`, big-endian.
+    """
 
     def __init__(self, descriptor: int, number: int | None) -> None:
         self.number = number
-        """The number when the file was opened; None = it is missing or damaged."""
+        """The number at the time the file was opened, or None if the file was missing or damaged."""
         self._descriptor = descriptor
         self._synced_at = 0.0
 
@@ -456,7 +471,7 @@ def _open_database(path: Path, memory_bytes: int, side_number: int | None) -> _O
             "meta": _family_options(SMALL_FAMILY_BYTES, cache),
         }
         db = rocksdict.Rdict(str(path), _database_options(path.parent, memory_bytes), column_families=families)
-        # Opening creates a thread for each job. The threads belong to the process, as the default Env does.
+        # Opening creates one thread per job. The threads are process-wide, like the default Env.
         rocksdict.Env().set_low_priority_background_threads(COMPACTION_THREADS)
         opened = {name: db.get_column_family(name) for name in families}
         # Makes the entries recovered from the log durable: a killed process may have written and never synced them.
@@ -497,7 +512,7 @@ def _records(meta: Any) -> dict[str, bytes]:
 
 
 def _opening_error(path: Path, error: Exception) -> StoreDamaged | StoreUnopenable:
-    """Only certain errors are damage: a full disk or a missing permission must not make anyone abandon the data."""
+    """Classifies an error. A full disk or missing permission is not damage and must not cause data to be abandoned."""
     text = str(error)
     if "Corruption" in text or "No such file or directory" in text:
         return StoreDamaged(f"{text} path=`{path}`")
@@ -521,8 +536,9 @@ def _database_options(path: Path, memory_bytes: int) -> Any:
     options = rocksdict.Options(raw_mode=True)
     options.create_if_missing(True)
     options.create_missing_column_families(True)
-    # A recycled log ends in the rest of an older one, so RocksDB cannot distinguish a torn tail from a damaged middle.
-    # This mode silently drops everything from there on; the group numbers show whether durable groups were lost.
+    # A recycled log ends with the remains of an older log, so RocksDB cannot tell a torn tail from damage in the
+    # middle. This mode silently drops everything from that point on. The group numbers show whether durable groups were
+    # lost.
     options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.point_in_time())
     options.set_recycle_log_file_num(LOGS_RECYCLED_MAX)
     options.set_paranoid_checks(True)
@@ -530,13 +546,13 @@ def _database_options(path: Path, memory_bytes: int) -> Any:
     options.set_db_write_buffer_size(memory_bytes // 2)
     options.set_max_background_jobs(BACKGROUND_JOBS)
     options.set_max_open_files(OPEN_FILES_MAX)
-    # Flushed data is read late or never: the page cache would cost a copy, and memory for others.
+    # Flushed data is read much later or never, so caching it would cost a copy and memory that others could use.
     options.set_use_direct_io_for_flush_and_compaction(_has_direct_io(path))
     # Ledgers are read in order: the kernel may read ahead.
     options.set_advise_random_on_open(False)
     options.set_ratelimiter(FLUSH_BYTES_PER_S, FLUSH_STEP_US, FLUSH_FAIRNESS)
-    # Both smooth flushes that go through the page cache: without them, the log's next fsync waits for dirty pages of a
-    # whole memtable.
+    # These two options smooth out flushes that go through the page cache. Without them, the log's next fsync waits for
+    # the dirty pages of a whole memtable.
     options.set_bytes_per_sync(1 << 20)
     options.set_wal_bytes_per_sync(512 << 10)
     options.set_skip_stats_update_on_db_open(True)
