@@ -1,8 +1,10 @@
-"""Rows as columns for SQL: which columns a topic has, and what does not fit them. Pure.
+"""Converts rows to columns for SQL: infers the columns of a topic and detects the rows that do not fit them.
 
-A payload is a JSON object. The topic's schema or its first rows decide which columns there are, with which types.
-Nothing becomes NULL or is rounded in silence: a row with a value of another type is a dead letter. Only a missing field
+A payload is a JSON object. The columns and their types come from the topic's schema or its first rows. No value is
+silently rounded or turned into NULL: a row with a value of the wrong type becomes a dead letter. Only a missing field
 is NULL.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -41,24 +43,25 @@ from magnetar.pipelines._model.value_types import (
 )
 
 ROWS_MIN = 128
-"""If a row does not fit, parts with fewer rows than this are read row by row."""
+"""If a row does not fit, the group is halved down to parts of this size, which are then read row by row."""
 
 OWN = "_magnetar_"
-"""Names that begin so belong to the pipeline: rows may have `_index`, `_time` or `_key` from other programs."""
+"""Prefix of the names reserved for the pipeline. Rows from other programs may contain `_index`, `_time` or `_key`."""
 
 INDEX, TIME = f"{OWN}index", f"{OWN}time"
 """Columns that `to_rows` adds."""
 
 UNDECIDED = '"NULL"'
-"""Type of a column that has had nulls alone, as DuckDB writes it. Its first value decides."""
+"""DuckDB's type name for a column that has held only nulls so far. Its first value determines its type."""
 
 
 @dataclass(frozen=True, slots=True)
 class TopicColumns:
-    """Columns of a topic.
+    """The columns of a topic.
 
-    types   name -> DuckDB's type
-    time    the column with the event time; None: the message has it
+    Attributes:
+        types: The DuckDB type of each column.
+        time: The column that holds the event time, or None to use the time of the message.
     """
 
     types: Mapping[str, str]
@@ -73,13 +76,13 @@ class TopicColumns:
         return cls(**json.loads(stored))
 
     def with_new(self, other: TopicColumns) -> TopicColumns:
-        """Columns that only `other` has are added."""
+        """Returns these columns plus the columns that only `other` has."""
         known = {name.lower() for name in self.types}
         new = {name: type for name, type in other.types.items() if name.lower() not in known}
         return replace(self, types={**self.types, **new}) if new else self
 
     def declared(self, columns: Mapping[str, str], time: str | None) -> TopicColumns:
-        """With what the user declares. Raises InvalidArgument if there is no column for the time."""
+        """Returns the columns with the user's declarations applied. Raises InvalidArgument if `time` is no column."""
         names = {name.lower() for name in columns}  # DuckDB ignores the case of names.
         types = {name: type for name, type in self.types.items() if name in columns or name.lower() not in names}
         types |= columns
@@ -93,7 +96,7 @@ class TopicColumns:
         return TopicColumns(types, time)
 
     def widened_by(self, table: pa.Table) -> TopicColumns:
-        """With the types that `to_rows` has found: of columns without values before, and DOUBLE for one of integers."""
+        """Returns the columns with the types that `to_rows` found for undecided columns and widened integer columns."""
         wider = {
             name: _name_of(table.schema.field(name).type)
             for name, type in self.types.items()
@@ -109,7 +112,7 @@ def find_columns(
     declared: Mapping[str, str] | None = None,
     registered: Mapping[str, ValueType] = MappingProxyType({}),
 ) -> TopicColumns:
-    """The columns that the user has declared, those of the topic's schema, and what else these payloads have.
+    """Combines the declared columns, the columns of the topic's schema, and any others found in these payloads.
 
     Payloads that are not objects are skipped. Raises InvalidArgument.
     """
@@ -137,11 +140,11 @@ def find_columns(
 
 
 def to_rows(columns: TopicColumns, rows: Sequence[InputRow]) -> tuple[pa.Table, list[tuple[int, str]]]:
-    """The rows as a table, and index and reason of those that do not fit.
+    """Returns the rows as a table, and the index and reason for each row that does not fit.
 
-    The table has two columns more: INDEX (BIGINT), the place in `rows`, and TIME (TIMESTAMP), the event time in
-    UTC. A column of integers has type DOUBLE if there is a fraction, and an undecided one that of its first values: see
-    `TopicColumns.widened_by`.
+    The table has two extra columns: INDEX (BIGINT) is the position in `rows`, and TIME (TIMESTAMP) is the event time in
+    UTC. An integer column becomes DOUBLE if it contains a fraction, and an undecided column takes the type of its first
+    values. See `TopicColumns.widened_by`.
     """
     group, schema = RowGroup.of(rows), schema_of(columns.types)
     return _one_by_one(columns, group) if schema is None else _at_once(columns, schema, group, range(len(group)))
@@ -150,7 +153,7 @@ def to_rows(columns: TopicColumns, rows: Sequence[InputRow]) -> tuple[pa.Table, 
 def _at_once(
     columns: TopicColumns, schema: pa.Schema, rows: RowGroup, places: range
 ) -> tuple[pa.Table, list[tuple[int, str]]]:
-    """The rows at these places. If one does not fit, its half is read again in smaller parts."""
+    """Converts the rows at these positions in bulk. If a row does not fit, retries with each half."""
     arrays = columns_of(schema, columns.types, rows.payloads[places.start : places.stop])
     if arrays is not None:
         times = _times(rows, places, arrays[columns.time] if columns.time else None)
@@ -191,14 +194,14 @@ def _one_by_one(
 
 
 def check_sample(topic: str, count: int, dead: Sequence[tuple[int, str]]) -> None:
-    """Raises InvalidArgument if half of the first rows do not fit: then the declaration is wrong, not the rows."""
+    """Raises InvalidArgument if half or more of the first rows do not fit, which points to a wrong declaration."""
     if dead and 2 * len(dead) >= count:
         [(reason, _)] = Counter(reason for _, reason in dead).most_common(1)
         raise InvalidArgument(f"{len(dead):,} of {count:,} rows do not fit, for example: {reason}: topic=`{topic}`")
 
 
 def check_type(name: str, type: str) -> str:
-    """The type as DuckDB writes it. Raises InvalidArgument."""
+    """Returns DuckDB's canonical name for a type. Raises InvalidArgument."""
     try:
         found = duckdb.type(type)
         _arrow_type(found)
@@ -223,14 +226,14 @@ _scan: Callable[[str, int], tuple[Any, int]] = _DECODER.scan_once  # type: ignor
 
 
 def _object(payload: bytes) -> dict[str, Any]:
-    """Raises ValueError."""
+    """Parses a payload as a JSON object. Raises ValueError."""
     try:
         text = payload.decode()
         try:
             row, end = _scan(text, 0)
         except StopIteration:
             end = -1
-        if end != len(text):  # There is space around it, or it is not JSON. This takes twice as long.
+        if end != len(text):  # The text has surrounding whitespace or is not JSON. This path takes twice as long.
             row = _DECODER.decode(text)
     except (ValueError, RecursionError):
         raise no_json(payload) from None
@@ -247,18 +250,18 @@ _PLAIN: Mapping[str, tuple[pa.DataType, set[type]]] = {
     VARCHAR: (pa.string(), {str, type(None)}),
     BOOLEAN: (pa.bool_(), {bool, type(None)}),
 }
-"""Arrow takes these values as they are."""
+"""Python types that Arrow accepts without conversion."""
 
 
 def _name_of(type: pa.DataType) -> str:
-    """DuckDB's name for the type of a column that was undecided, or is wider now."""
+    """Returns the DuckDB type name for a column that was undecided or has been widened."""
     if pa.types.is_null(type):
         return UNDECIDED
     return next((name for name, (arrow, _) in _PLAIN.items() if arrow == type), JSON)
 
 
 def _column(type: str, values: list[Any]) -> tuple[pa.Array, list[tuple[int, str]]]:
-    """The values as a column, and index and text of those that do not fit: they are NULL."""
+    """Returns the values as a column, and the index and text of each value that does not fit and was set to NULL."""
     found = set(map(_class_of, values))
     if type == UNDECIDED:
         first: ValueType = None
@@ -273,7 +276,7 @@ def _column(type: str, values: list[Any]) -> tuple[pa.Array, list[tuple[int, str
         try:
             return pa.array(values, _PLAIN[type][0]), []
         except (pa.ArrowException, OverflowError, UnicodeError):
-            pass  # An integer that is too large, or half of a surrogate pair: the loop below finds it.
+            pass  # An oversized integer or a lone surrogate. The loop below finds the value.
     parsed = duckdb.type(type)
     arrow, convert = _arrow_type(parsed), _nullable(_converter(parsed))
     failed: list[tuple[int, str]] = []
@@ -290,7 +293,7 @@ def _column(type: str, values: list[Any]) -> tuple[pa.Array, list[tuple[int, str
                 one = None
             fitting.append(one)
         converted = pa.array(fitting, arrow)
-    # By this type DuckDB knows that it is not plain text.
+    # The extension type tells DuckDB that the column is JSON rather than plain text.
     return pa.ExtensionArray.from_storage(pa.json_(), converted) if str(parsed) == JSON else converted, failed
 
 
@@ -329,7 +332,7 @@ def _arrow_type(type: DuckDBPyType) -> pa.DataType:
 
 
 def _converter(type: DuckDBPyType) -> Callable[[Any], Any]:
-    """Turns a value of JSON, but null, into one that Arrow takes. It raises ValueError or TypeError."""
+    """Returns a function that converts a non-null JSON value for Arrow, or raises ValueError or TypeError."""
     parts: Any = type.children if type.id in ("list", "struct") else []
     match type.id:
         case "list":
@@ -372,7 +375,7 @@ def _decimal(value: Any) -> Decimal:
 
 
 def _times(rows: RowGroup, places: Sequence[int], column: pa.Array | None) -> pa.Array:
-    """The event time of each row: of its column, else of its message, else when it was published."""
+    """Returns each row's event time: from the time column, else the message's event time, else its publish time."""
     type = pa.timestamp("us")
     if column is not None and not column.null_count:
         return column

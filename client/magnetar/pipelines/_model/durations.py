@@ -1,4 +1,7 @@
-"""Durations as users write them: `"1 minute"`, or a timedelta. Pure."""
+"""Parses durations that users give as text, such as `"1 minute"`, or as a timedelta.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 def microseconds(what: str, duration: str | timedelta) -> int:
-    """Raises InvalidArgument, which names the argument `what`."""
+    """Converts a duration to microseconds. Raises InvalidArgument, with `what` as the name of the argument."""
     if isinstance(duration, timedelta):
         found = duration // _MICROSECOND
     elif isinstance(duration, str) and (match := _TEXT.fullmatch(duration)):

@@ -1,6 +1,8 @@
-"""Event time: how late rows may be, and the windows to which a time belongs. Pure.
+"""Event time: allowed lateness, and the windows to which a time belongs.
 
 Times are microseconds since 1970 in UTC.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,30 +18,31 @@ SECOND_US = 1_000_000
 DAY_US = 86_400 * SECOND_US
 
 FIRST_US = -62_135_596_800 * SECOND_US
-"""The year 1 begins: neither Python nor ISO 8601 has earlier times."""
+"""The start of the year 1. Neither Python nor ISO 8601 supports earlier times."""
 
 LAST_US = 253_402_300_800 * SECOND_US - 1
-"""The year 9999 ends."""
+"""The end of the year 9999."""
 
 AHEAD_US_MAX = DAY_US
-"""A row whose time is further ahead of its publish time is a dead letter: its window would stay open until then."""
+"""A row whose time is further ahead of its publish time is a dead letter, because it would keep its window open."""
 
 LATE_US = 10 * SECOND_US
-"""How late a row may be, unless its stream says more or less."""
+"""The default allowed lateness. A stream can override it."""
 
 
 SECONDS_MAX, MILLISECONDS_MAX, MICROSECONDS_MAX = 10**11, 10**14, 10**17
-"""Below these a number is a time in that unit."""
+"""A number below one of these limits is interpreted as a time in that unit."""
 
 
 def time_of(value: Any) -> int:
-    """Microseconds since 1970 of ISO 8601 text, or of Unix time in s, ms or us: its size says which.
+    """Converts ISO 8601 text or Unix time to microseconds since 1970.
 
-    Without a zone it is in UTC. Raises ValueError, TypeError.
+    The unit of a Unix time (s, ms or us) is inferred from its magnitude. Text without a time zone is in UTC. Raises
+    ValueError or TypeError.
     """
     if isinstance(value, str):
         if value.isdecimal() and len(value) > len("20130131"):
-            raise ValueError  # Milliseconds since 1970: Python takes some of them for a day in the year 1767.
+            raise ValueError  # Python would parse some millisecond timestamps as a date in the year 1767.
         time = datetime.fromisoformat(value)
         return to_microseconds(time.replace(tzinfo=UTC) if time.tzinfo is None else time)
     if isinstance(value, bool) or not isinstance(value, int | float):
@@ -56,11 +59,13 @@ def time_of(value: Any) -> int:
 
 @dataclass(frozen=True, slots=True)
 class StreamTime:
-    """How a step sees the time of one of its inputs.
+    """How a step treats the event time of one of its inputs.
 
-    late_us    rows may come so much later than newer ones of their shard
-    within_us  a window shows rows up to so long before and after it. None: the stream is cut into windows
-    versions   it is the history of a table: a window shows all rows before its end
+    Attributes:
+        late_us: How long after newer rows of the same shard a row may arrive.
+        within_us: How long before and after a window the input's rows are visible. None for the windowed stream, which
+            is the stream that is divided into windows.
+        versions: Whether the input is the history of a table, of which a window sees all rows before its end.
     """
 
     late_us: int = LATE_US
@@ -77,23 +82,23 @@ class StreamTime:
 
     @property
     def delay_us(self) -> int:
-        """A window closes so long after its end."""
+        """How long after its end a window closes."""
         return self.late_us + self.around_us
 
 
 @dataclass(frozen=True, slots=True)
 class WindowSize:
-    """Windows begin at multiples of `every_us` since 1970. With a longer `over_us`, a multiple of it, they overlap."""
+    """Windows start at multiples of `every_us` since 1970. They overlap if `over_us`, a multiple of it, is longer."""
 
     every_us: int
     over_us: int
 
     def last_end(self, time_us: int) -> int:
-        """End of the last window that has this time."""
+        """Returns the end of the last window that contains this time."""
         return time_us // self.every_us * self.every_us + self.over_us
 
     def first_end(self, time_us: int) -> int:
-        """End of the first one."""
+        """Returns the end of the first window that contains this time."""
         return time_us // self.every_us * self.every_us + self.every_us
 
     def closed_before(self, time_us: int) -> int:
@@ -101,14 +106,15 @@ class WindowSize:
         return time_us // self.every_us * self.every_us
 
     def needed_from(self, closed_us: int) -> int:
-        """Windows that end after `closed_us` have no earlier times than this."""
+        """Returns the earliest time contained in any window that ends after `closed_us`."""
         return self.first_end(closed_us) - self.over_us
 
 
 def closed_at(ends_us: Iterable[int]) -> datetime | None:
-    """The time up to which windows have closed, of steps whose last closed window has this end. None: there is none.
+    """Returns the time up to which all steps have closed their windows, or None if there is no such time.
 
-    Before its first one a step has the end of the first window there is, in the year 1.
+    `ends_us` holds the end of each step's last closed window. A step that has not closed a window yet reports the end
+    of the earliest possible window, in the year 1.
     """
     times = [from_microseconds(one) for one in ends_us]
     return min(times) if times and min(times).year > 1 else None

@@ -1,7 +1,9 @@
-"""Calls the function of a step for one row: its results, and what it changed in its state. Pure.
+"""Calls the function of a step for one row, and collects its results and state changes.
 
-Rows, results and values of the state are JSON. Each call gets values that were decoded for it alone, so a program sees
-the same before and after a restart.
+Rows, results and state values are JSON. Each call gets freshly decoded values, so a function sees the same data before
+and after a restart.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -18,19 +20,19 @@ from magnetar.pipelines._model.steps import EachStep
 
 StateKey: TypeAlias = str | int
 Changes: TypeAlias = dict[str, bytes | None]
-"""Key in JSON -> value in JSON; None: deleted."""
+"""Maps a JSON-encoded key to its JSON-encoded value, or to None for a deletion."""
 Check: TypeAlias = Callable[[str, Sequence[Mapping[str, Any]]], None]
 
 VALUE_BYTES_MAX = 4 << 20
-"""Bytes of a result, or of a value in a state: a message of 5 MiB has room for it and all that belongs to it."""
+"""Maximum size of a result or a state value. It leaves space for the metadata in a message of 5 MiB."""
 
 _ABSENT = object()
 
 
 class StepFailed(MagnetarError):
-    """A row cannot be read, or the function of a step raised. The message names the step and the row.
+    """A row could not be read, or the function of a step raised. The message names the step and the row.
 
-    It is one line without control characters, whatever text a row has brought into it.
+    The message is always one line without control characters, even if it quotes text from a row.
     """
 
     def __init__(self, text: str) -> None:
@@ -40,9 +42,10 @@ class StepFailed(MagnetarError):
 class InputRow(NamedTuple):
     """A message that a step reads.
 
-    place    where it is, for error messages; empty: `topic`, `shard` and `offset` say so
-    is_new   no earlier start has handled it. Others only fill windows again
-    sent     the payload as it was sent, if it is not the same: dead letters have it
+    Attributes:
+        place: The row's location for error messages. If empty, `topic`, `shard` and `offset` are used.
+        is_new: Whether no earlier run has processed the row. Other rows are used only to refill windows.
+        sent: The original payload, if it differs from `payload`. Dead letters carry the original.
     """
 
     payload: bytes
@@ -72,7 +75,7 @@ class StepResult(NamedTuple):
 
 
 def step_result(payload: bytes, key: str | bytes | None, event_time_us: int | None) -> StepResult:
-    """Raises ValueError for one that no topic takes: if it were committed, each start would fail to publish it."""
+    """Builds a result. Raises ValueError if it is too large: once committed, it would make every run fail."""
     if size_with_key(payload, key) > MESSAGE_BYTES_MAX:
         raise ValueError("a result has at most 5 MiB with its key")
     return StepResult(payload, key, event_time_us)
@@ -83,9 +86,9 @@ def size_with_key(payload: bytes, key: str | bytes | None) -> int:
 
 
 class FunctionState(MutableMapping[StateKey, Any]):
-    """The `state` of a function, used as a dict. Keys are text or integers, values are JSON.
+    """The `state` of a function, used as a dict. Keys are strings or integers, and values are JSON.
 
-    What was read is compared after the call. So a value that was changed in place is stored, too.
+    Every value that the function reads is compared after the call, so changes made in place are stored too.
     """
 
     def __init__(self, stored: Mapping[str, bytes]) -> None:
@@ -118,14 +121,14 @@ class FunctionState(MutableMapping[StateKey, Any]):
         return len(self._stored) + sum(is_there - was_there for was_there, is_there in used)
 
     def clear(self) -> None:
-        """At once: each `popitem` would go through all keys again."""
+        """Deletes all keys in bulk. Each `popitem` of the default implementation would scan all keys again."""
         self._used = dict.fromkeys(self._stored, _DELETED)
 
     def __repr__(self) -> str:
         return repr(dict(self))
 
     def take_changes(self) -> Changes:
-        """What differs from what is stored. Raises TypeError or ValueError for a value that is not JSON."""
+        """Returns the differences from the stored state. Raises TypeError or ValueError if a value is not JSON."""
         used, self._used = self._used, {}
         changes: Changes = {}
         for key, value in used.items():
@@ -135,7 +138,7 @@ class FunctionState(MutableMapping[StateKey, Any]):
         return changes
 
     def undo(self) -> None:
-        """Forget what the call has changed."""
+        """Discards the changes of the current call."""
         self._used = {}
 
 
@@ -151,9 +154,13 @@ def _encoded_key(key: StateKey) -> str:
 def call(
     step: EachStep, row: InputRow, state: FunctionState, check: Check | None = None
 ) -> tuple[list[StepResult], Changes]:
-    """The results of one row, and what changed in the state. Raises StepFailed; then nothing has changed.
+    """Calls a step's function for one row, and returns the results and the state changes.
 
-    check   gets the target and its results, and raises ValueError if they do not fit there
+    Args:
+        check: Receives the target and its results, and raises ValueError if the results do not fit the target.
+
+    Raises:
+        StepFailed: The row could not be processed. The state is unchanged.
     """
     try:
         columns = _columns(row.payload)
@@ -188,7 +195,7 @@ def _columns(payload: bytes) -> dict[str, Any]:
 
 
 def no_json(payload: bytes) -> ValueError:
-    """Why it is none. One with a schema that was read has become JSON before."""
+    """Returns an error that says why a payload is not JSON. Payloads that fit their schema are JSON by now."""
     if schema_id := schema_id_of(payload):
         return ValueError(f"since it does not fit schema {schema_id}, or there is no such schema")
     return ValueError("since it is not JSON")
@@ -215,14 +222,19 @@ def _key(column: str | None, result: dict[str, Any], row: InputRow) -> str | byt
 
 
 def key_text(value: Any) -> str | None:
-    """The key of a message whose key column has this value."""
+    """Returns the message key for a value of the key column."""
     return value if value is None or isinstance(value, str) else to_json(value).decode()
 
 
 def to_json(value: Any, *, times: bool = True) -> bytes:
-    """JSON in UTF-8. times: a datetime becomes ISO 8601 in UTC; one without a timezone is in UTC already.
+    """Encodes a value as JSON in UTF-8.
 
-    Raises TypeError, ValueError, also if it has more than VALUE_BYTES_MAX.
+    Args:
+        times: Whether a datetime is encoded as ISO 8601 text in UTC. A naive datetime is assumed to be in UTC.
+
+    Raises:
+        TypeError: The value contains a type that JSON does not support.
+        ValueError: The value is not valid in JSON, or exceeds VALUE_BYTES_MAX.
     """
     try:
         encoded = (_RESULTS if times else _VALUES).encode(value).encode()
@@ -247,4 +259,4 @@ def _time_text(value: object) -> str:
 
 _RESULTS = json.JSONEncoder(default=_time_text, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 _VALUES = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-"""Made once: `json.dumps` would make one for each call."""
+"""The encoders are created once, whereas `json.dumps` would create an encoder for each call."""

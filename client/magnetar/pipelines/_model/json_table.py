@@ -1,7 +1,9 @@
-"""Many JSON payloads become columns at once, which is several times as fast as one after the other. Pure.
+"""Parses many JSON payloads into columns in bulk, which is several times as fast as parsing them one by one.
 
-That works while all of them fit. Whatever is doubtful is left to `columns.py`, which looks at each value: it decides
-what a dead letter is, and why. So the results are the same, and only the speed differs.
+This fast path works only if all payloads fit the columns. Any doubtful case is left to `columns.py`, which checks each
+value and decides which rows are dead letters and why. Both paths give the same results.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from duckdb.sqltypes import DuckDBPyType
 from magnetar.pipelines._model.event_time import FIRST_US, LAST_US, MICROSECONDS_MAX, MILLISECONDS_MAX, SECONDS_MAX
 
 LONG_BYTES = 2000
-"""A shorter payload can have neither a number nor a nesting that Python's parser refuses."""
+"""A shorter payload cannot contain a number or a nesting depth that Python's parser rejects."""
 
 _NESTED, _LONG_NUMBER = 500, "[0-9]{1000}"
 
@@ -28,16 +30,16 @@ _EXACT = float(1 << 53)
 """A DOUBLE cannot tell larger integers apart."""
 
 _CONSTANT = re.compile(rb"[:,\[]\s*-?(?:NaN|Inf)")
-"""These are not JSON, but Arrow's parser takes them."""
+"""These constants are not JSON, but Arrow's parser accepts them."""
 
 _MINUS_ZERO = re.compile(rb"-0\s*[,}\]]")
 """In a column of type DOUBLE, this integer is 0.0 for Python and DuckDB, and -0.0 for Arrow's parser."""
 
 _MINUS_ZERO_BITS = -(1 << 63)
-"""The bits of -0.0 as an integer: the lowest one."""
+"""The bits of -0.0 read as a signed integer, which is the lowest 64-bit integer."""
 
 _UNITS = ((SECONDS_MAX, 1e6), (MILLISECONDS_MAX, 1e3), (MICROSECONDS_MAX, 1.0))
-"""Numbers below the first one are times in a unit that has so many microseconds."""
+"""Pairs of a limit, and the microseconds per unit for times below that limit."""
 
 _TEXT_TIME, _TIME = pa.string(), pa.timestamp("us")
 _PLAIN: Mapping[str, pa.DataType] = {
@@ -50,13 +52,13 @@ _PLAIN: Mapping[str, pa.DataType] = {
 
 
 def schema_of(types: Mapping[str, str]) -> pa.Schema | None:
-    """How payloads with these columns are parsed. types: column -> DuckDB's type. None: they cannot be."""
+    """Returns the Arrow schema for parsing columns of these DuckDB types, or None if bulk parsing is impossible."""
     found = {name: _parsed_type(type) for name, type in types.items()}
     return None if None in found.values() else pa.schema(found.items())
 
 
 def columns_of(schema: pa.Schema, types: Mapping[str, str], payloads: Sequence[bytes]) -> dict[str, pa.Array] | None:
-    """The columns of these payloads. None: one of them may not fit."""
+    """Parses the payloads into columns. Returns None if any payload might not fit."""
     if not payloads or not _are_objects(pa.array(payloads, pa.binary())):
         return None
     lines = b"\n".join(payloads)
@@ -76,7 +78,7 @@ def columns_of(schema: pa.Schema, types: Mapping[str, str], payloads: Sequence[b
 
 @lru_cache(1000)
 def _parsed_type(type: str) -> pa.DataType | None:
-    if type == "JSON":  # A row that has a value is not parsed here.
+    if type == "JSON":  # Rows with a value in this column take the slow path.
         return pa.null()
     return _TEXT_TIME if type == "TIMESTAMP" else _nested_type(duckdb.type(type))
 
@@ -95,10 +97,10 @@ def _nested_type(type: DuckDBPyType) -> pa.DataType | None:
 
 
 def _are_objects(payloads: pa.Array) -> bool:
-    """Whether each is UTF-8 and may be an object without space around it.
+    """Returns whether every payload is UTF-8 and looks like an object without surrounding whitespace.
 
-    A line that ends with `}` before one that begins with `{` is complete. So as many objects as lines means one
-    in each.
+    A line that ends with `}` and is followed by a line that starts with `{` is complete. If the parser finds as many
+    objects as lines, each line therefore holds exactly one object.
     """
     try:
         text = payloads.cast(pa.string())
@@ -123,7 +125,7 @@ def _parsed(lines: bytes, schema: pa.Schema) -> pa.Table | None:
 
 
 def _converted(type: str, values: pa.Array) -> pa.Array | None:
-    """None: Python may read one of these values in another way."""
+    """Converts a parsed column to its type. Returns None if Python might read one of the values differently."""
     match type:
         case "TIMESTAMP":
             return _times_of_text(values) if values.type == _TEXT_TIME else _times_of_numbers(values)
@@ -154,10 +156,10 @@ def _has_minus_zero(values: pa.Array) -> bool:
 def _times_of_text(values: pa.Array) -> pa.Array | None:
     for type in (_TIME, pa.timestamp("us", "UTC")):
         try:
-            values[:1].cast(type)  # Arrow looks at all values, also behind one that it cannot cast.
+            values[:1].cast(type)  # Fail early: Arrow scans all values even after one that it cannot cast.
             times = values.cast(type).cast(_TIME)
         except pa.ArrowInvalid:
-            continue  # Some have a zone, or all have one, or one is not a time.
+            continue  # Some or all values have a time zone, or a value is not a time.
         found = pc.min_max(times.cast(pa.int64())).as_py()
         return times if found["min"] is None or FIRST_US <= found["min"] <= found["max"] <= LAST_US else None
     return None

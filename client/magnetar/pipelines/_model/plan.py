@@ -1,8 +1,11 @@
-"""What a query reads, and whether it works row by row. Pure: DuckDB parses, and runs nothing.
+"""Analyzes a query: which tables it reads, and whether it can run row by row.
 
-Without windows, a query gets the rows that have just arrived: one, or thousands. Its results must be the same in both
-cases. So what looks at several rows of a stream is refused: aggregates, window functions, DISTINCT, ORDER BY, LIMIT,
-joins of two streams, and joins that start from the rows of a table. Tables are not restricted.
+Without windows, a query runs on the rows that have just arrived, which may be one row or thousands. Its results must be
+the same in both cases. Constructs that combine several rows of a stream are therefore rejected: aggregates, window
+functions, DISTINCT, ORDER BY, LIMIT, joins of two streams, and joins driven by the rows of a table. These restrictions
+do not apply to tables.
+
+Pure: DuckDB only parses the query and does not run it.
 """
 
 from __future__ import annotations
@@ -27,18 +30,21 @@ WINDOW_REMEDY = 'every="1 minute" runs the query for each minute'
 
 
 def tables_in(query: str) -> list[str]:
-    """The names that a query reads, without those that it defines itself. Raises InvalidArgument."""
+    """Returns the table names that a query reads, excluding names that it defines itself. Raises InvalidArgument."""
     names: dict[str, str] = {}
     _read_tables(_parsed(query)["statements"][0]["node"], frozenset(), names)
     return list(names.values())
 
 
 def row_by_row(query: str, is_stream: Callable[[str], bool], columns: Collection[str] | None = None) -> str:
-    """The query with one column more, INDEX: from which row of the stream a result comes.
+    """Rewrites a query to output the extra column INDEX, which identifies the stream row behind each result.
 
-    columns   names of those of its topics; None: they are not known yet, and the query only checked
+    Args:
+        columns: The column names of the query's topics. If None, they are not known yet and the query is only
+            validated.
 
-    Raises InvalidArgument for what needs several rows.
+    Raises:
+        InvalidArgument: The query needs several rows of a stream.
     """
     parsed = _parsed(query)
     if _uses_index(parsed):
@@ -51,7 +57,7 @@ def row_by_row(query: str, is_stream: Callable[[str], bool], columns: Collection
 
 
 def _connection() -> duckdb.DuckDBPyConnection:
-    """It reads neither files nor the network."""
+    """Opens a connection that can access neither files nor the network."""
     return duckdb.connect(":memory:", config={"enable_external_access": False, "threads": 1})
 
 
@@ -77,7 +83,7 @@ def _serialized(query: str) -> _Node:
 
 
 def _with_quotes(query: str, position: int) -> str:
-    """The remedy if the word at this position, or the one before, is a name that SQL takes for a word of its own."""
+    """Returns a hint to quote the word at or just before this position, if it is a reserved word used as a name."""
     words = [word for word in re.finditer(r"\w+", query) if word.start() <= position]
     for word in words[:-3:-1]:
         if not _serialized(f'{query[: word.start()]}"{word[0]}"{query[word.end() :]}')["error"]:
@@ -112,7 +118,7 @@ def _shortened(query: str) -> str:
 
 
 def _read_tables(node: Any, defined: frozenset[str], names: dict[str, str]) -> None:
-    """Adds to `names`. defined: names of CTEs, in lower case as DuckDB compares them."""
+    """Adds the tables that a node reads to `names`. `defined` has the CTE names, lowercase as DuckDB compares them."""
     if isinstance(node, list):
         for one in node:
             _read_tables(one, defined, names)
@@ -142,7 +148,7 @@ def _add_table(node: _Node, defined: frozenset[str], names: dict[str, str]) -> N
 
 
 def _ctes(node: _Node) -> Iterator[tuple[str, _Node]]:
-    """WITH name AS (query): name in lower case, and query."""
+    """Yields the lowercase name and the query of each `WITH name AS (query)`."""
     for one in (node.get("cte_map") or {}).get("map", ()):
         query = one["value"]["query_node"] if "query_node" in one["value"] else one["value"]["query"]["node"]
         yield one["key"].lower(), query
@@ -162,9 +168,10 @@ def _uses_index(node: Any) -> bool:
 
 
 def _carry(node: _Node, defined: Mapping[str, bool], is_stream: Callable[[str], bool]) -> bool:
-    """Let a query put out INDEX, if it reads a stream. Returns whether it does.
+    """Adds INDEX to the output of a query if it reads a stream, and returns whether it does.
 
-    defined   names of CTEs -> whether they read a stream
+    Args:
+        defined: For each CTE name, whether the CTE reads a stream.
     """
     scope = dict(defined)
     for key, query in _ctes(node):
@@ -197,7 +204,7 @@ def _carry(node: _Node, defined: Mapping[str, bool], is_stream: Callable[[str], 
 
 
 def _source(node: _Node, scope: Mapping[str, bool], is_stream: Callable[[str], bool]) -> str | None:
-    """The name in a FROM clause that has the rows of a stream; None: there is none."""
+    """Returns the name in a FROM clause that supplies the rows of a stream, or None if there is none."""
     match node["type"]:
         case "BASE_TABLE":
             name = node["table_name"]

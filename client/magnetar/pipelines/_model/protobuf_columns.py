@@ -1,4 +1,4 @@
-"""Which columns messages in Protobuf have, by their schema."""
+"""Derives the columns of Protobuf messages from their schema."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _KINDS: Mapping[int, ValueType] = {
     FieldDescriptor.CPPTYPE_ENUM: VARCHAR,
     FieldDescriptor.CPPTYPE_STRING: VARCHAR,
 }
-"""All others are integers, but messages."""
+"""All other field types are integers, except for messages."""
 
 _KNOWN: Mapping[str, ValueType] = {
     "google.protobuf.Timestamp": TIMESTAMP,
@@ -38,17 +38,17 @@ _KNOWN: Mapping[str, ValueType] = {
 
 
 class ProtobufTypes:
-    """parts_max: so many parts of a schema are looked at. The columns of all others have type JSON."""
+    """Maps a Protobuf schema to column types. Fields beyond the first `parts_max` get the type JSON."""
 
     def __init__(self, named: Mapping[str, Schema], parts_max: int) -> None:
         self._named = named
         self._parts_left = parts_max
 
     def of(self, schema: Schema) -> ValueType:
-        """The columns of the message that no other one contains. None: there are several, or it cannot be read here."""
+        """Returns the columns of the outermost message, or None if there are several or the schema cannot be read."""
         try:
             messages = descriptor_of(schema, self._named).message_types_by_name.values()
-        except ValueError:  # It imports a file that this program lacks.
+        except ValueError:  # The schema imports a file that this program does not have.
             return None
         contained = {name for message in messages for name in _used_by(message) if name != message.full_name}
         outer = [message for message in messages if message.full_name not in contained]
@@ -74,7 +74,7 @@ class ProtobufTypes:
 
 
 def _used_by(message: Any) -> Iterator[str]:
-    """Full names of the messages that it contains, also in those that are defined in it."""
+    """Yields the full names of the message types that a message or its nested definitions use in fields."""
     yield from (field.message_type.full_name for field in message.fields if field.message_type is not None)
     for nested in message.nested_types:
         yield from _used_by(nested)

@@ -1,4 +1,7 @@
-"""Rows of a topic, with what queries need of all of them as columns. Pure."""
+"""A group of rows of one topic, with the fields that queries need stored as columns.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,10 @@ from magnetar.pipelines._model.functions import InputRow
 
 
 class RowGroup(Sequence[InputRow]):
-    """All lists are as long as the group.
+    """A sequence of rows that also exposes their fields as lists, each with one entry per row.
 
-    payloads   as they were sent: those with a schema are JSON in the rows alone
+    Attributes:
+        payloads: The payloads as they were sent. A payload with a schema is converted to JSON only in its row.
     """
 
     def __init__(self, rows: Sequence[InputRow] = ()) -> None:

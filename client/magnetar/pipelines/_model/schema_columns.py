@@ -1,6 +1,6 @@
-"""Which columns the messages of a topic have, by its registered schema.
+"""Derives the columns of a topic from its registered schema.
 
-What a schema leaves open is a column of type JSON.
+A field whose type the schema leaves open becomes a column of type JSON.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from magnetar.pipelines._model.value_types import (
 )
 
 PARTS_MAX = 10_000
-"""Parts of a schema that are looked at. The columns of all others have type JSON."""
+"""Maximum number of schema nodes to inspect. The columns of any further nodes get the type JSON."""
 
 _AVRO: Mapping[str, ValueType] = {
     "null": None,
@@ -49,7 +49,7 @@ _AVRO_LOGICAL = {
     "long-time-micros": VARCHAR,
 }
 DIGITS_MAX = 38
-"""Digits of DuckDB's type DECIMAL. What has more is text."""
+"""Maximum precision of DuckDB's DECIMAL type. Decimals with more digits become text."""
 
 _JSON: Mapping[str, ValueType] = {
     "null": None,
@@ -64,9 +64,10 @@ _JSON_FORMATS = {"date-time": "TIMESTAMP", "date": "DATE"}
 
 
 def columns_in(schema: Schema, named: Mapping[str, Schema]) -> Mapping[str, ValueType]:
-    """Name -> type. Empty: it does not say.
+    """Returns the type of each column, or an empty mapping if the schema does not define columns.
 
-    named   the schemas to which it refers
+    Args:
+        named: The schemas that this schema refers to.
     """
     found: ValueType = None
     if schema.type == "AVRO":
@@ -84,7 +85,7 @@ class _Types:
         self._parts = 0
 
     def _is_end(self, depth: int) -> bool:
-        """A schema may contain itself."""
+        """Counts a node and returns whether to stop descending. The limits are needed for recursive schemas."""
         self._parts += 1
         return depth > NESTING_MAX or self._parts > PARTS_MAX
 
@@ -102,7 +103,7 @@ class _AvroTypes(_Types):
         return self._type(schema, "", 0)
 
     def _learn(self, schema: Any, namespace: str) -> None:
-        """The names that it defines, also for what comes before them."""
+        """Collects the names that a schema defines, so that forward references can be resolved."""
         if isinstance(schema, list):
             for one in schema:
                 self._learn(one, namespace)
@@ -142,7 +143,7 @@ _INNER = ("type", "items", "values")
 
 
 def _full_name(schema: Mapping[str, Any], namespace: str) -> tuple[str, str]:
-    """And the namespace of what it contains."""
+    """Returns the full name of a definition, and the namespace for the definitions nested in it."""
     name = schema["name"]
     if "." not in name and (namespace := schema.get("namespace", namespace)):
         name = f"{namespace}.{name}"
@@ -154,7 +155,7 @@ class _JsonTypes(_Types):
         return self._type(schema, schema, 0)
 
     def _type(self, schema: Any, document: Any, depth: int) -> ValueType:
-        """document: in which references without a name are looked up."""
+        """Returns the type of a schema. References without a name are resolved in `document`."""
         if self._is_end(depth) or not isinstance(schema, dict):
             return JSON
         if "$ref" in schema:
@@ -183,7 +184,7 @@ class _JsonTypes(_Types):
         return found
 
     def _referred(self, reference: str, document: Any) -> tuple[Any, Any]:
-        """The schema that it means, and the document where that is."""
+        """Resolves a reference. Returns the schema and the document that contains it."""
         name, _, pointer = reference.partition("#")
         document = self._named.get(name) if name else document
         found = document

@@ -1,4 +1,7 @@
-"""The steps of a pipeline and their inputs, as `Pipeline` records them. Pure."""
+"""The steps of a pipeline and their inputs, as `Pipeline` records them.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,12 @@ LATE = "10 seconds"
 class EachStep:
     """A function that is called for each row of a topic.
 
-    name     its state belongs to it
-    topic    `tenant/namespace/topic`
-    target   topic of the results, or name of their sink; None: it has none
-    key      column that becomes the key of a result; None: the key of the row
-    errors   what happens to a row that cannot be read, or for which the function raises
+    Attributes:
+        name: The name under which the step's state is stored.
+        topic: The input topic, as `tenant/namespace/topic`.
+        target: The topic or the name of the sink that receives the results, or None if there is no target.
+        key: The column that becomes the key of a result, or None to keep the key of the input row.
+        errors: What happens to a row that cannot be read, or for which the function raises.
     """
 
     name: str
@@ -42,11 +46,12 @@ class EachStep:
 class StreamInput:
     """A topic whose rows SQL sees once.
 
-    name      in SQL
-    topic     `tenant/namespace/topic`
-    time      column with the event time; None: messages have it
-    late_us   how long after newer rows of its shard a row may come
-    columns   name -> DuckDB's type, for what the first rows do not show
+    Attributes:
+        name: The name of the stream in SQL.
+        topic: The topic, as `tenant/namespace/topic`.
+        time: The column that holds the event time, or None to use the time of the message.
+        late_us: How long after newer rows of the same shard a row may arrive.
+        columns: DuckDB types by column name, for columns that cannot be inferred from the first rows.
     """
 
     name: str
@@ -60,7 +65,8 @@ class StreamInput:
 class TableInput:
     """A topic of which SQL sees the newest row of each key.
 
-    key   column that is the key; None: the key of the message
+    Attributes:
+        key: The column that holds the key, or None to use the message key.
     """
 
     name: str
@@ -71,20 +77,21 @@ class TableInput:
 
     @property
     def history(self) -> str:
-        """In SQL, the name of all versions of its rows."""
+        """The SQL name under which all versions of the table's rows are visible."""
         return f"{self.name}_history"
 
 
 @dataclass(frozen=True, slots=True)
 class SqlStep:
-    """A query whose results go to a topic.
+    """A query whose results go to a topic or a sink.
 
-    key        column that becomes the key of a result; None: results have none, so that they stay in order
-    every_us   the query runs once for each window, which begin so far apart. None: it works row by row
-    over_us    length of a window; None: `every_us`
-    within_us  streams of which a window shows rows up to so long before and after it
-    histories  those of the tables of which the query sees all versions
-    errors     what happens to a row for which a query without windows fails
+    Attributes:
+        key: The column that becomes the key of a result. If None, results have no key, so that they stay in order.
+        every_us: The interval between window starts. The query runs once per window, or row by row if this is None.
+        over_us: The length of a window. None means `every_us`.
+        within_us: For each stream name, how long before and after a window the stream's rows are visible.
+        histories: The tables of which the query sees all versions.
+        errors: What happens to a row for which a query without windows fails.
     """
 
     name: str

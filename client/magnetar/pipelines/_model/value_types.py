@@ -1,4 +1,7 @@
-"""Types of JSON values, and names of types in DuckDB. Pure."""
+"""Infers the types of JSON values and maps them to DuckDB type names.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +11,12 @@ import duckdb
 
 COLUMNS_MAX = 1000
 NESTING_MAX = 8
-"""What is nested deeper is a column of type JSON."""
+"""Values that are nested more deeply get the type JSON."""
 
 BIGINT, DOUBLE, VARCHAR, BOOLEAN, JSON, TIMESTAMP = "BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "JSON", "TIMESTAMP"
 
 ValueType = str | list[Any] | dict[str, Any] | None
-"""Name of a type; [type of the items]; {name: type}; None: there were only nulls."""
+"""A type name, a list holding the item type, a dict of field types, or None if only nulls were seen."""
 
 
 def type_of(value: object, depth: int) -> ValueType:
@@ -40,7 +43,7 @@ def type_of(value: object, depth: int) -> ValueType:
 
 
 def merged(one: ValueType, other: ValueType) -> ValueType:
-    """A type for the values of both."""
+    """Returns a type that can hold the values of both types."""
     if one == other or other is None:
         return one
     if one is None:
@@ -53,7 +56,7 @@ def merged(one: ValueType, other: ValueType) -> ValueType:
 
 
 def text_of(type: ValueType) -> str:
-    """As DuckDB writes it."""
+    """Returns DuckDB's name for a type."""
     if isinstance(type, list):
         return f"{text_of(type[0])}[]"
     if isinstance(type, dict):
@@ -66,5 +69,5 @@ def text_of(type: ValueType) -> str:
 
 
 def quoted(name: str) -> str:
-    """A name as SQL has it."""
+    """Quotes a name as an SQL identifier."""
     return '"' + name.replace('"', '""') + '"'

@@ -1,6 +1,8 @@
-"""`SELECT c FROM clicks c` gives each row as one value, which must not show the pipeline's own column INDEX. Pure.
+"""Hides the internal column INDEX from queries such as `SELECT c FROM clicks c`, which return a row as one value.
 
-SQL takes such a name for a column first, and for a whole row if there is none.
+SQL resolves such a name as a column first, and as a whole row only if there is no such column.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -14,17 +16,19 @@ from magnetar.pipelines._model.columns import INDEX
 _Node = dict[str, Any]
 
 ROW = f"SELECT (SELECT _row FROM (SELECT _row.* EXCLUDE ({INDEX})) AS _row)"
-"""What takes the place of a whole row, for a source named `_row`."""
+"""The expression that replaces a whole-row reference, for a source named `_row`."""
 
 
 def hide_index(
     query: _Node, columns: Collection[str], parsed_row: Callable[[], _Node], text_of: Callable[[_Node], str]
 ) -> None:
-    """query: as DuckDB parses it, with INDEX as the last column of each SELECT that reads a stream.
+    """Rewrites the whole-row references of a query in place, so that they exclude INDEX.
 
-    columns      names of those that it reads, in lower case
-    parsed_row   gives the expression of `ROW`, as DuckDB parses it
-    text_of      gives the text of an expression, which is the name of its column if it has no other
+    Args:
+        query: The parsed query, with INDEX as the last column of each SELECT that reads a stream.
+        columns: The lowercase names of the columns that the query reads.
+        parsed_row: Returns the parsed expression of `ROW`.
+        text_of: Returns the text of an expression, which is its column name unless it has an alias.
     """
 
     def hidden(source: str, alias: str) -> _Node:
@@ -34,10 +38,11 @@ def hide_index(
         return {**found, "alias": alias}
 
     def without_index(node: Any, source: str) -> Any:
-        """The expression, where whole rows of this source have no INDEX."""
+        """Returns the expression with INDEX removed from the whole-row references to this source."""
         if isinstance(node, list):
             return [without_index(one, source) for one in node]
-        if not isinstance(node, dict) or node.get("class") in ("SUBQUERY", "LAMBDA"):  # The name may mean another one.
+        # Inside these nodes, the name may refer to something else.
+        if not isinstance(node, dict) or node.get("class") in ("SUBQUERY", "LAMBDA"):
             return node
         if "class" in node and _is_row(node, source):
             return hidden(source, node["alias"])

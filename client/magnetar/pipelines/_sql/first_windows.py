@@ -1,10 +1,14 @@
-"""With which window a step begins to count the rows of each topic. Pure.
+"""Decides from which window onwards a step counts the rows of each topic.
 
 1. A step of a new pipeline counts all rows.
-2. A step that is added later begins with the first window that is whole in all shards: they may be unevenly far, and do
-   not send again what the pipeline has handled. Each shard shows its next row, or that it has none. No window closes
-   before, since a shard with a backlog is waited for.
-3. In a topic that a step reads later, rows count in windows that are still open. Others are left out.
+2. A step that is added later starts with the first window that is complete in all shards. The shards may be at
+   different times, and they do not resend rows that the pipeline has processed. Each shard reveals its position by
+   delivering its next row or by having none. No window closes before then, because the step waits for shards with a
+   backlog.
+3. If a step starts to read a topic later, the topic's rows count in windows that are still open. Other rows are
+   skipped.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,13 +20,14 @@ from typing import Literal, TypeAlias
 from magnetar.pipelines._sql.watermark import NEVER
 
 Phase: TypeAlias = Literal["empty", "partly", "whole"]
-"""A step that is added later has no row yet, some shards have not shown where they are, or all have."""
+"""Progress of a step that was added later: it has no rows yet, some shard positions are unknown, or all are known."""
 
 
 class Beginnings:
-    """Where one step begins to count.
+    """The windows at which one step starts counting rows.
 
-    ends   topic -> end of the last window in which its rows do not count
+    Attributes:
+        ends: For each topic, the end of the last window in which its rows do not count.
     """
 
     def __init__(
@@ -34,7 +39,12 @@ class Beginnings:
         *,
         is_new: bool,
     ) -> None:
-        """read_before: topics of which the pipeline has handled rows. stored: what `encode` gave; None: nothing yet."""
+        """Restores or initializes the starting windows.
+
+        Args:
+            read_before: The topics from which the pipeline has already processed rows.
+            stored: The stored result of `encode`, or None if nothing is stored yet.
+        """
         self._read_before = {*read_before}
         known: dict[str, int] = {}
         self._phase: Phase = "whole"
@@ -53,25 +63,29 @@ class Beginnings:
         return json.dumps({"ends": self.ends, "phase": self._phase})
 
     def shows(self, shard: int) -> None:
-        """The shard has no rows now, or had some for the step at an earlier start."""
+        """Marks a shard's position as known: it has no rows now, or it delivered rows to the step in an earlier run."""
         if self._phase != "whole":
             self._shown.add(shard)
 
     def looked(self, shards: Mapping[str, Collection[int]]) -> None:
-        """These are all shards, by topic."""
+        """Completes the start if the positions of all shards are known. `shards` lists all shards by topic."""
         if self._phase == "partly" and all(self._shown.issuperset(shards.get(one, ())) for one in self._read_before):
             self._phase = "whole"
 
     def needs_rows(self, topic: str, shards: Collection[int], closed_us: int) -> bool:
-        """Whether rows of these shards may decide about the first window. closed_us: end of the last closed one."""
-        if closed_us > max(self.ends.values()):  # The step has begun without them.
+        """Returns whether rows of these shards may affect the first window. `closed_us` ends the last closed window."""
+        if closed_us > max(self.ends.values()):  # The step has already started without these shards.
             self._phase = "whole"
         if self._phase == "whole" or topic not in self._read_before:
             return False
         return self._phase == "empty" or not self._shown.issuperset(shards)
 
     def begin(self, first_ends: Mapping[int, int]) -> int | None:
-        """Shard -> end of the last window that its first row has. Returns the end of the last one that is not whole."""
+        """Records the first rows of shards. Returns the end of the last incomplete window, or None if no shard is new.
+
+        Args:
+            first_ends: For each shard, the end of the last window that contains its first row.
+        """
         new = [end for shard, end in first_ends.items() if self._phase == "empty" or shard not in self._shown]
         if not new:
             return None

@@ -1,7 +1,7 @@
-"""Runs the queries of a pipeline: row by row, or once for each window.
+"""Runs the queries of a pipeline, either row by row or once for each window.
 
-Without windows, DuckDB gets a group of rows at once, since a statement takes some milliseconds. INDEX shows from
-which row a result comes. So results are in the order of their rows, and an error names its row.
+Without windows, DuckDB processes a group of rows at once, because each statement takes some milliseconds. The INDEX
+column identifies the row behind each result, so results stay in input order and an error can name its row.
 """
 
 from __future__ import annotations
@@ -50,20 +50,25 @@ SETTINGS: Mapping[str, str | bool | int] = {
     "ieee_floating_point_ops": False,
     "error_on_division_by_zero": False,
 }
-"""A query reads what it names, and no variable of the process. Dividing by zero gives NULL: JSON has no infinity."""
+"""A query reads only the tables it names, never Python variables. Division by zero gives NULL, as JSON has no infinity.
+"""
 
 NO_KEY = "its message has no key, so key= in table() has to name a column"
 
 _NOT_OF_A_ROW = (duckdb.OperationalError, duckdb.FatalException, duckdb.BinderException)
-"""Memory or disk are full, or the query does not fit the columns: all rows would be dead letters."""
+"""Errors that no single row causes: memory or disk is full, or the query does not fit the columns. Dead-lettering them
+would affect every row.
+"""
 
 
 class QueryResults(NamedTuple):
-    """What became of some rows.
+    """The outcome of processing some rows.
 
-    results   of each step's target
-    dead      index and reason of rows that do not fit their columns, are late for all their windows, or fail in a query
-    late      how many of these are late
+    Attributes:
+        results: The target and the results of each step.
+        dead: The index and reason for each row that does not fit its columns, is late for all its windows, or makes a
+            query fail.
+        late: How many of the dead rows are late.
     """
 
     results: list[tuple[str, list[StepResult]]]
@@ -72,12 +77,12 @@ class QueryResults(NamedTuple):
 
 
 class Queries:
-    """The queries, columns and tables of a pipeline. What changes goes to its state."""
+    """The queries, columns and tables of a pipeline. Changes are written to the pipeline's state."""
 
     def __init__(
         self, pipeline: Pipeline, state: PipelineState, results: ResultColumns, memory: str | None = None
     ) -> None:
-        """memory: for the rows of tables and open windows, such as `2GB`. Raises InvalidArgument."""
+        """Sets up DuckDB. `memory`, such as `2GB`, limits tables and open windows. Raises InvalidArgument."""
         self._state, self._results = state, results
         self._connection = _connect(memory)
         self._inputs = {one.topic: one for step in pipeline.queries for one in step.inputs}
@@ -94,7 +99,7 @@ class Queries:
             raise _no_capacity(memory) from None
         self._columns: dict[str, TopicColumns] = {}
         self._stored: set[str] = set()
-        """Topics whose columns are those of an earlier start. Their next rows may have new ones."""
+        """Topics whose columns were stored by an earlier run. Their next rows may add columns."""
         for topic, row in list(state.rows(COLUMNS).items()):
             if topic in self._inputs:
                 of = self._inputs[topic]
@@ -111,15 +116,15 @@ class Queries:
 
     @property
     def without_columns(self) -> list[str]:
-        """Topics whose columns are not known: `learn` them first."""
+        """The topics whose columns are not known yet. Call `learn` for them first."""
         return [topic for topic in self._inputs if topic not in self._columns]
 
     def columns(self) -> dict[str, Mapping[str, str]]:
-        """Name -> DuckDB's type, of each topic whose columns are known."""
+        """Returns the DuckDB type of each column, for each topic whose columns are known."""
         return {topic: columns.types for topic, columns in self._columns.items()}
 
     def results(self) -> dict[str, Mapping[str, str]]:
-        """The same of the results of each step, by its name, if the columns of its topics are known."""
+        """Returns the result columns by step name, for each step whose input columns are known."""
         known = self._columns.keys()
         types: dict[str, Mapping[str, str]] = {
             one.step.name: dict(one.types()) for one in self._steps if known >= {*one.topics}
@@ -127,7 +132,7 @@ class Queries:
         return types | {one.step.name: one.windows.types() for one in self.windows if known >= {*one.step.topics}}
 
     def add_columns(self, topic: str, registered: Mapping[str, ValueType]) -> None:
-        """Adds columns that are new in its schema. Raises InvalidArgument if a query does not fit them."""
+        """Adds the columns that are new in a topic's schema. Raises InvalidArgument if a query does not fit them."""
         new = find_columns([], registered=registered)
         if registered and self._columns[topic].with_new(new) != self._columns[topic]:
             self._use(topic, self._columns[topic].with_new(new))
@@ -136,9 +141,13 @@ class Queries:
     def learn(
         self, topic: str, sample: Sequence[InputRow], registered: Mapping[str, ValueType] = MappingProxyType({})
     ) -> bool:
-        """Take the columns from its schema and the first rows. False: it has neither, nor declared columns.
+        """Infers a topic's columns from its schema and first rows.
 
-        Raises InvalidArgument if the rows do not fit what is declared, or if a query names a column that is not there.
+        Returns:
+            False if the topic has no schema, no rows and no declared columns.
+
+        Raises:
+            InvalidArgument: The rows do not fit the declaration, or a query refers to a missing column.
         """
         of = self._inputs[topic]
         full = [row for row in sample if row.payload not in (b"", NULL)]
@@ -163,11 +172,11 @@ class Queries:
         return True
 
     def handle(self, topic: str, rows: Sequence[InputRow]) -> QueryResults:
-        """The results of these rows, in their order. Raises StepFailed; then the state has changed in part."""
+        """Returns the results of these rows, in order. Raises StepFailed, which leaves the state partly changed."""
         if topic in self._stored:
             self._stored.remove(topic)
             new = find_columns([row.payload for row in rows[:SAMPLE_ROWS]])
-            if topic in self._tables:  # Its stored rows may have values of any kind there.
+            if topic in self._tables:  # The table's stored rows may hold values of any type in the new columns.
                 new = replace(new, types={name: _decided(type) for name, type in new.types.items()})
             self._use(topic, self._columns[topic].with_new(new))
             self._check(topic)
@@ -185,7 +194,10 @@ class Queries:
         return QueryResults(results, dead, late)
 
     def _change(self, topic: str, columns: TopicColumns, rows: Sequence[InputRow]) -> list[tuple[int, str]]:
-        """New rows of a table. Those that come again would undo later ones. Returns index and reason of unfit ones."""
+        """Applies new rows to a table, and returns the index and reason for each row that does not fit.
+
+        Rows that are read again are skipped, because they would undo later changes.
+        """
         found = [(index, row) for index, row in enumerate(rows) if row.is_new]
         places, new = [index for index, _ in found], [row for _, row in found]
         widened, unfit = self._tables[topic].change(columns, new)
@@ -197,7 +209,7 @@ class Queries:
     def _responses(
         self, topic: str, table: pa.Table, rows: RowGroup, dead: dict[int, str]
     ) -> list[tuple[str, list[StepResult]]]:
-        """Results of the queries that work row by row. dead: as in `_Query.response`."""
+        """Returns the results of the row-by-row queries. For `dead`, see `_Query.response`."""
         queries = [query for query in self._steps if topic in query.streams]
         if not queries:
             return []
@@ -209,7 +221,7 @@ class Queries:
         return results
 
     def close_windows(self, now_s: float) -> list[tuple[str, list[StepResult]]]:
-        """Results of the next windows that can close. Empty: there is none left. Raises StepFailed."""
+        """Returns the results of the next windows that can close, or an empty list if none can. Raises StepFailed."""
         found = [(step.step.target, step.close(now_s)) for step in self.windows]
         return [(target, results) for target, results in found if results is not None]
 
@@ -219,7 +231,7 @@ class Queries:
             self._state.put(COLUMNS, topic, StateRow(columns.encode()))
 
     def _use(self, topic: str, columns: TopicColumns) -> None:
-        """Let queries see the topic with these columns."""
+        """Makes the topic visible to queries with these columns."""
         if self._columns.get(topic) == columns:
             return
         self._keep(topic, columns)
@@ -246,7 +258,7 @@ class Queries:
                 self._check_windows(step)
 
     def _types_in(self, step: SqlStep) -> dict[str, str]:
-        """Name -> type of all columns that the step may read."""
+        """Returns the type of each column that the step may read."""
         return {name: type for topic in step.topics for name, type in self._columns[topic].types.items()}
 
     def _check_windows(self, step: WindowStep) -> None:
@@ -258,7 +270,11 @@ class Queries:
 
 
 def _connect(memory: str | None) -> duckdb.DuckDBPyConnection:
-    """What needs more than this memory goes to temporary files, up to ten times as much. Raises InvalidArgument."""
+    """Opens DuckDB. Data beyond `memory` spills to temporary files, up to ten times that size.
+
+    Raises:
+        InvalidArgument: `memory` is malformed or too small.
+    """
     quarter = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 4
     folder = os.path.join(tempfile.gettempdir(), f"magnetar-pipeline-{os.getpid()}")
     connection = duckdb.connect(":memory:", config={**SETTINGS, "threads": 1, "temp_directory": folder})
@@ -280,7 +296,7 @@ def _no_capacity(memory: str | None) -> InvalidArgument:
 
 
 class _Query:
-    """A step, and its query with INDEX."""
+    """A row-by-row step, with its query rewritten to output INDEX."""
 
     def __init__(self, step: SqlStep, connection: duckdb.DuckDBPyConnection, results: ResultColumns) -> None:
         self.step = step
@@ -292,7 +308,7 @@ class _Query:
         self._results = results
 
     def use(self, columns: Mapping[str, str]) -> None:
-        """The topics have these columns. Call it before the others, and whenever they change."""
+        """Sets the columns of the topics. Must be called before the other methods, and whenever the columns change."""
         self._columns = columns
         names = {one.name.lower() for one in self.step.streams}
         self._text = row_by_row(self.step.query, lambda table: table.lower() in names, columns)
@@ -311,9 +327,13 @@ class _Query:
         return [(name, str(type)) for name, type in zip(found.columns, found.types, strict=True) if name != INDEX]
 
     def response(self, name: str, table: pa.Table, rows: Sequence[InputRow], dead: dict[int, str]) -> list[StepResult]:
-        """The results of these rows of a stream. Raises StepFailed, which names a row.
+        """Runs the query on these rows of a stream and returns the results.
 
-        dead   gets index and reason of the rows that fail, if the step makes dead letters of them
+        Args:
+            dead: Receives the index and reason for each failing row, if the step dead-letters such rows.
+
+        Raises:
+            StepFailed: The query failed. The message names the row.
         """
         self._connection.register(name, table.drop_columns([TIME]))
         try:
@@ -326,7 +346,7 @@ class _Query:
             shown = found.select([at for at, column in enumerate(found.column_names) if column != INDEX])
             return results_of(self.step, shown, types, times, self._results)
         except (duckdb.Error, ArithmeticError, TypeError, ValueError) as error:
-            if len(table) > 1:  # Which row is it?
+            if len(table) > 1:  # Bisect to find the failing row.
                 half = len(table) // 2
                 return [
                     *self.response(name, table.slice(0, half), rows, dead),
@@ -344,7 +364,7 @@ def _decided(type: str) -> str:
 
 
 def check_columns(step: SqlStep, columns: Sequence[tuple[str, str]], results: ResultColumns) -> None:
-    """Name and type of each column of the results. Raises InvalidArgument for what the target cannot have."""
+    """Validates the names and types of a step's result columns. Raises InvalidArgument if the target rejects them."""
     names = [name for name, _ in columns]
     for name in names:
         if names.count(name) > 1:
@@ -355,7 +375,7 @@ def check_columns(step: SqlStep, columns: Sequence[tuple[str, str]], results: Re
 
 
 def explained(error: Exception, step: SqlStep, columns: Mapping[str, str]) -> str:
-    """One line with the remedy. columns: name -> type, of those that the step may read."""
+    """Returns a one-line error message with a suggested fix. `columns` has the types of the step's input columns."""
     text = re.sub(r"^[\w ]+ Error: ", "", str(error)).partition("\n")[0]
     if missing := re.match(r'Referenced column "(.+?)" (?:was )?not found', text):
         names = [one.name for one in step.inputs]

@@ -1,4 +1,7 @@
-"""Makes results of what a query answers, as if a function had returned its rows. Pure."""
+"""Converts the output of a query to results, as if a function had returned its rows.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +18,18 @@ from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._state.result_columns import ResultColumns
 
 _CONVERTED = ("DECIMAL", "HUGEINT", "DATE", "TIME", "INTERVAL", "STRUCT", "[", "MAP", "UNION")
-"""Words in the types of columns whose values may not be JSON."""
+"""Substrings of the column types whose values may need conversion to JSON."""
 
 
 def results_of(
     step: SqlStep, table: pa.Table, types: Mapping[str, str], times_us: Sequence[int | None], columns: ResultColumns
 ) -> list[StepResult]:
-    """A result for each row. Raises TypeError, ValueError for values that no result can have.
+    """Returns a result for each row. Raises TypeError or ValueError for a value that a result cannot hold.
 
-    types      those of DuckDB, since Arrow has JSON as text
-    times_us   event time of each result
-    columns    of the table to which the results go
+    Args:
+        types: The DuckDB column types, needed because Arrow represents JSON as text.
+        times_us: The event time of each result.
+        columns: The columns of the table that receives the results.
     """
     names = table.column_names
     values = [_column(table.column(name), types[name]) for name in names]
@@ -36,7 +40,7 @@ def results_of(
 
 
 def target_type(type: str) -> str:
-    """The type of a column in a database or a lake that takes these values."""
+    """Returns the type of the sink column that stores values of this DuckDB type."""
     match type:
         case "BOOLEAN" | "DOUBLE" | "JSON" | "TIMESTAMP":
             return type
@@ -60,7 +64,7 @@ def _column(column: pa.ChunkedArray, type: str) -> list[Any]:
 
 def _plain(value: Any) -> Any:
     match value:
-        case Decimal():  # DuckDB's sum of integers is one, too.
+        case Decimal():  # DuckDB also returns a sum of integers as a Decimal.
             return int(value) if value == value.to_integral_value() else _exact(value)
         case datetime():
             return value
@@ -76,14 +80,14 @@ def _plain(value: Any) -> Any:
 
 
 def _exact(value: Decimal) -> float:
-    """Raises ValueError if it would be rounded."""
+    """Converts a decimal to a float. Raises ValueError if it would be rounded."""
     if Decimal(repr(float(value))) != value:
         raise ValueError(f"{value} has more digits than a DOUBLE: cast it, ::VARCHAR keeps them and ::DOUBLE rounds")
     return float(value)
 
 
 def _duration(months: int, days: int, nanoseconds: int) -> str:
-    """As databases read it: `1 days 00:00:30`."""
+    """Formats an interval in the form that databases parse, such as `1 days 00:00:30`."""
     seconds, fraction = divmod(abs(nanoseconds) // 1000, 1_000_000)
     parts = [f"{months} months"] if months else []
     parts += [f"{days} days"] if days else []

@@ -1,7 +1,7 @@
-"""The history of a table, for queries that ask for the row of a key as it was at a time: `ASOF JOIN prices_history`.
+"""The history of a table, for queries that look up a key's row as of a given time: `ASOF JOIN prices_history`.
 
-Windows see all versions before their end. Kept are those since the oldest open window began, and the last one of each
-key before: an older one is not an answer to any time that is left.
+A window sees all versions before its end. The history keeps the versions since the start of the oldest open window, and
+the last earlier version of each key. An older version cannot match any time that can still be queried.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from magnetar.pipelines._sql.watermark import StepWatermarks
 from magnetar.pipelines._sql.window_buffer import AFTER, KEY, WINDOW, OpenRows
 
 GARBAGE_VERSIONS_MIN = 1000
-"""With so many, and twice those that were left then, old ones are looked for."""
+"""Old versions are removed once there are this many versions, and twice as many as after the last cleanup."""
 
 VersionId: TypeAlias = tuple[str, int]
 """Key and time."""
 
 
 class TableVersions(OpenRows):
-    """Rows with their key in the column KEY. A later row takes the place of one with the same key and time."""
+    """Row versions, with their key in the column KEY. A later row replaces a row with the same key and time."""
 
     def __init__(self, step: str, stream: str, of: StepWatermarks, connection: duckdb.DuckDBPyConnection) -> None:
         super().__init__(step, stream, of, connection)
@@ -77,11 +77,11 @@ class TableVersions(OpenRows):
         super().add(rows)
 
     def load(self, rows: pa.Table) -> None:
-        """Versions that an earlier start had."""
+        """Loads the versions that an earlier run stored."""
         super().add(rows)
 
     def take_changes(self) -> tuple[list[tuple[int, VersionId, int]], list[VersionId]]:
-        """Since the last call: INDEX, id and AFTER of new versions, and the ids of those that no window needs."""
+        """Returns the changes since the last call: INDEX, id and AFTER of new versions, and the ids of removed ones."""
         changes = self._new, self._forgotten
         self._new, self._forgotten = [], []
         return changes

@@ -24,7 +24,7 @@ NULL = b"null"
 """Kafka Connect publishes this for a deleted row if its converter writes JSON without schemas."""
 
 LOADED_ROWS = 10_000
-"""Rows of the state that become columns at once."""
+"""Number of state rows that are converted to columns at once."""
 
 
 class Table:
@@ -38,12 +38,12 @@ class Table:
         self._stored = quoted(f"_table_{of.name}")
         self._schema: pa.Schema | None = None
         self._has_keys = False
-        """The rows in the state have the keys that the column `key` gives them."""
+        """Whether the rows in the state are known to be keyed by the current `key` column."""
         self.versions = pa.table({})
-        """The rows of the last change, with KEY. INDEX is their place among the rows that `change` got."""
+        """The rows of the last change, with KEY. INDEX is each row's position among the rows passed to `change`."""
 
     def load(self, columns: TopicColumns) -> None:
-        """Give DuckDB the rows of the state. Raises InvalidArgument if there is no column for the key."""
+        """Loads the rows of the state into DuckDB. Raises InvalidArgument if the key column is missing."""
         if self._of.key is not None and self._of.key not in columns.types:
             raise InvalidArgument(
                 f"{self._of.name} has no column {self._of.key}, which is its key: columns=`{', '.join(columns.types)}`"
@@ -60,7 +60,7 @@ class Table:
         self._has_keys = True
 
     def _stored_rows(self, columns: TopicColumns) -> Iterator[tuple[pa.Table, list[str], list[StateRow]]]:
-        """With their keys, a part at a time. There is one part at least."""
+        """Yields the stored rows with their keys in chunks. There is always at least one chunk."""
         stored, is_first = iter(self._state.rows(self._space).items()), True
         while (some := list(islice(stored, LOADED_ROWS))) or is_first:
             is_first = False
@@ -69,7 +69,7 @@ class Table:
             yield table, [key for key, _ in kept], [row for _, row in kept]
 
     def _change_keys(self, column: str, columns: TopicColumns) -> None:
-        """An earlier start had another key. Else queries would find a row twice after its next change."""
+        """Re-keys rows that an earlier run stored under another key. Otherwise, an update would duplicate a row."""
         newest: dict[str, StateRow] = {}
         for table, _, rows in self._stored_rows(columns):
             for key, row in zip(map(key_text, table[column].to_pylist()), rows, strict=True):
@@ -81,9 +81,10 @@ class Table:
             self._state.put(self._space, key, row)
 
     def change(self, columns: TopicColumns, rows: Sequence[InputRow]) -> tuple[TopicColumns, list[tuple[int, str]]]:
-        """New rows take the place of those with the same key; an empty payload or `null` deletes its key.
+        """Applies new rows, each replacing the row with the same key. An empty payload or `null` deletes its key.
 
-        Returns the columns, as a fraction may widen one, and index and reason of rows that do not fit.
+        Returns:
+            The columns, which a fraction may have widened, and the index and reason for each row that does not fit.
         """
         if any(row.payload == NULL for row in rows):
             rows = [row._replace(payload=b"") if row.payload == NULL else row for row in rows]
@@ -94,7 +95,7 @@ class Table:
         values = table[self._of.key].to_pylist() if self._of.key else None
         keys: dict[int, str] = {}
         newest: dict[str, int | None] = {}
-        """Key -> its place in the table; None: it is deleted."""
+        """The position of each key's newest row in the table, or None if the key is deleted."""
         for index, row in enumerate(rows):
             if row.payload and index not in places:
                 continue
@@ -146,7 +147,12 @@ class Table:
 
 
 def _with_keys(table: pa.Table, full: Sequence[int], keys: Mapping[int, str]) -> pa.Table:
-    """full: where the rows are from which the table was made. keys: place in the table -> key."""
+    """Adds the column KEY to a table and maps INDEX back to the original rows.
+
+    Args:
+        full: The original position of each row from which the table was built.
+        keys: The key for each position in the table.
+    """
     kept = table.take(pa.array(keys, pa.int64()))
     indexes = pa.array([full[index] for index in kept[INDEX].to_pylist()], pa.int64())
     kept = kept.set_column(kept.column_names.index(INDEX), INDEX, indexes)

@@ -1,28 +1,35 @@
-"""When the windows of a step close, and which rows are late for them. Pure.
+"""Decides when the windows of a step close, and which rows are late for them.
 
-Each shard has a watermark: the newest time among its rows, each counted at most up to its publish time. So a device
-with a wrong date closes no window.
+Each shard has a watermark: the newest event time among its rows, with each time capped at the row's publish time. A
+device with a wrong date therefore cannot close a window. The windowed stream is the input that is divided into windows.
+Other streams are visible around those windows.
 
-1. A window closes when all shards of the step's inputs have reached its limit: its end, and then how late rows may be.
-2. A row is late for a window if the watermark of its own shard had reached the limit before it. That depends on the log
-   alone. So the same rows are late in whatever order shards arrive.
-3. A shard that was read to its end, and had no new row for a while, is not waited for. One with a backlog, or out of
-   reach, is: it may hold rows of the window. A row that comes after its window has closed is late, too.
-4. While no shard of the stream that is cut into windows is waited for, its time goes on from its newest watermark, as
-   fast as the clock. So the last window closes too, and an import of old data that pauses does not jump to today: also
-   if other inputs have rows of today. Before its first row, time goes on from the first one around the windows: else
-   these would be kept without end.
-5. A sealed shard counts until it was read to its end and the shards that continue it are known. These begin with its
-   watermark, or with the lowest one if they continue several. Else a window could close between the two.
-6. No window closes before its limit has come by this machine's clock. Publish times never fall: after a broker's clock
-   was ahead for a moment, those of its shards stand still in the future. Without this rule the window of that time
-   would close, and all rows until then would be late.
+1. A window closes when all shards of the step's inputs have reached its limit, which is the window's end plus the
+   allowed lateness.
+2. A row is late for a window if the watermark of the row's own shard had reached the limit before that row. This
+   depends only on the log, so the same rows are late in whatever order the shards are delivered.
+3. The step does not wait for an idle shard, which has been read to its end and has had no new row for a while. It does
+   wait for a shard that has a backlog or is unreachable, because that shard may hold rows of the window. A row that
+   arrives after its window has closed is also late.
+4. While all shards of the windowed stream are idle, its time advances from its newest watermark at the speed of the
+   clock. The last window therefore closes too, and a paused import of old data does not jump to the present, even if
+   other inputs have current rows. Before the windowed stream's first row, time advances from the first row of the
+   surrounding streams, whose rows would otherwise be kept forever.
+5. A sealed shard counts until it has been read to its end and its child shards are known. A child starts with its
+   parent's watermark, or with the lowest watermark if it has several parents. Otherwise, a window could close between
+   parent and child.
+6. No window closes before this machine's clock has reached its limit. Publish times never decrease, so after a broker's
+   clock was briefly ahead, the publish times of its shards stay at a point in the future. Without this rule, the window
+   at that point would close, and all rows until then would be late.
 
+Example:
     marks = StepWatermarks(WindowSize(MINUTE, MINUTE), {"clicks": StreamTime()})
-    marks.layout("clicks", {7: ()})                       # shard -> its parents; again whenever that changes
+    marks.layout("clicks", {7: ()})  # The parents of each shard. Call again whenever they change.
     bounds = marks.rows("clicks", 7, first, last, times, published)
-    marks.at_end("clicks", 7, now_s)                      # or behind(), or finished()
+    marks.at_end("clicks", 7, now_s)  # Or behind(), or finished().
     marks.close(marks.reached(now_s))
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -39,16 +46,18 @@ NEVER = -(1 << 62)
 """Before all times."""
 
 WITHOUT_ROWS = NEVER + 1
-"""Watermark of a shard that continues one without rows, which may be deleted by the next start. Then the watermark of
-another parent alone would decide, and rows would be late that were not before. So this one is stored."""
+"""The watermark of a shard that has a parent without rows. It is stored because that parent may be deleted before the
+next run. Another parent's watermark would then decide alone, and rows would be late that were not late before.
+"""
 
 IDLE_S_MIN = 10.0
-"""By then a broker that was replaced without noticing has lost its session. Until then it may report an end at which
-the new owner has more rows."""
+"""Minimum time before a shard counts as idle. By then, a broker that was replaced without noticing has lost its
+session. Until then, that broker may report an end offset beyond which the new owner has more rows.
+"""
 
 
 class NeededRow(NamedTuple):
-    """From where a shard is read again after a restart. watermark: of the shard, before this row."""
+    """The offset from which a shard is read again after a restart, and the shard's watermark before that row."""
 
     offset: int
     watermark: int
@@ -57,12 +66,14 @@ class NeededRow(NamedTuple):
 class ShardTime:
     """What a step knows about a shard.
 
-    parents    the shards that it continues
-    watermark  the newest time among its rows
-    next       offset behind the last row
-    end_since  when it was seen to have no more rows; None: it has a backlog, or is out of reach
-    finished   it is sealed, and was read to its end
-    _open      ends of open windows, ascending, each with the first row that only windows up to there have
+    Attributes:
+        parents: The parent shards.
+        watermark: The newest time among the shard's rows.
+        next: The offset after the last row.
+        end_since: When the shard was seen to have no more rows, or None if it has a backlog or is unreachable.
+        finished: Whether the shard is sealed and has been read to its end.
+        _open: The ends of open windows in ascending order, each with the first row that is needed only by windows up to
+            that end.
     """
 
     def __init__(self, parents: Sequence[int]) -> None:
@@ -75,75 +86,76 @@ class ShardTime:
 
     @property
     def needed(self) -> NeededRow:
-        """The first row that an open window has; else the next one."""
+        """The first row that an open window contains, or the next row if there is none."""
         return self._open[0][1] if self._open else NeededRow(self.next, self.watermark)
 
     def hold(self, last_end: int, row: NeededRow) -> None:
-        """Windows up to this end have rows from this one on. Earlier rows that are needed for as long cover it."""
+        """Records that windows up to `last_end` need this row, unless an earlier row is held at least as long."""
         if not self._open or self._open[-1][0] < last_end:
             self._open.append((last_end, row))
 
     def close(self, end_us: int) -> None:
-        """Windows up to this end have closed."""
+        """Releases the rows held for windows up to this end, which have closed."""
         while self._open and self._open[0][0] <= end_us:
             self._open.popleft()
 
     def is_idle(self, now_s: float, late_us: int) -> bool:
-        """It is not waited for."""
+        """Returns whether the shard is idle, in which case windows do not wait for it."""
         if self.end_since is None or self.finished:
             return False
         return now_s - self.end_since >= max(IDLE_S_MIN, late_us / SECOND_US)
 
 
 class StepWatermarks:
-    """The watermarks of a step with windows. `closed_us`: the end of its last closed window; it never falls."""
+    """The watermarks of a windowed step. `closed_us` is the end of its last closed window and never decreases."""
 
     def __init__(self, size: WindowSize, inputs: Mapping[str, StreamTime], closed_us: int = NEVER) -> None:
         self.size = size
         self.inputs = inputs
         self.closed_us = closed_us
         self._begin_us = NEVER if size.closed_before(closed_us) == closed_us else closed_us
-        """Windows had another length before. The first new one is shorter: an earlier one had the rows until then."""
+        """Set if the window length changed. The first new window is shortened, as an old window covered earlier rows.
+        """
         self._newest = NEVER
-        """Watermark of the stream that is cut into windows."""
+        """The watermark of the windowed stream."""
         self._around, self._around_since = NEVER, 0.0
-        """The first time in a stream around them, and since when the one that is cut has been silent beside it."""
+        """The first event time in a surrounding stream, and since when the windowed stream has been silent."""
         self._shards: dict[str, dict[int, ShardTime]] = {stream: {} for stream in inputs}
         self.clock_us = -NEVER
-        """The time by this machine's clock. Until it is set, it holds back no window."""
+        """The time on this machine's clock. Until it is set, it delays no window."""
 
     # --- shards ---
 
     def layout(self, stream: str, parents: Mapping[int, Sequence[int]]) -> None:
-        """The stream has these shards, sealed ones included; of each its parents, which may be deleted."""
+        """Sets the shards of a stream, including sealed shards, each with its parents, which may have been deleted."""
         known = self._shards[stream]
         self._shards[stream] = {shard: known.get(shard) or ShardTime(above) for shard, above in parents.items()}
         self._begin_children(self._shards[stream])
 
     def resume(self, stream: str, shard: int, row: NeededRow) -> None:
-        """After a restart the shard is read again from this row on."""
+        """Resumes a shard after a restart, from which point it is read again starting at this row."""
         known = self._shards[stream][shard]
         known.next, known.watermark = row
         if row.watermark > WITHOUT_ROWS:
             self._see(stream, row.watermark, row.watermark)
 
     def at_end(self, stream: str, shard: int, now_s: float) -> None:
-        """All its rows came here. More may follow."""
+        """Records that all current rows of a shard have been received. More may follow."""
         known = self._shards[stream][shard]
         if known.end_since is None:
             known.end_since = now_s
 
     def behind(self, stream: str, shard: int) -> None:
-        """It has a backlog, or is out of reach."""
+        """Records that a shard has a backlog or is unreachable."""
         self._shards[stream][shard].end_since = None
 
     def finished(self, stream: str, shard: int) -> None:
-        """It is sealed, and all its rows came here. Those of the shards that continue it follow."""
+        """Records that a shard is sealed and fully received. The rows of its children follow."""
         self._shards[stream][shard].finished = True
         self._begin_children(self._shards[stream])
 
     def _begin_children(self, shards: Mapping[int, ShardTime]) -> None:
-        """Shards that begin have the lowest watermark of those that they continue. Parents come first."""
+        """Gives each shard that starts the lowest watermark of its parents. Parents are handled before children."""
         waiting = {
             id: above
             for id, shard in shards.items()
@@ -157,10 +169,10 @@ class StepWatermarks:
                 shards[id].watermark = max(WITHOUT_ROWS, lowest)
 
     def _counting(self, shards: Mapping[int, ShardTime]) -> list[ShardTime]:
-        """The shards that may have rows to come, and whose ancestors have none.
+        """Returns the shards that may still deliver rows and whose ancestors will not.
 
-        A finished shard counts until all that continue it have begun: one of them may also continue another shard,
-        and begin later, with the watermark of this one.
+        A finished shard counts until all its children have started. A child may have a second parent and so start
+        later, with the watermark of this shard.
         """
         continued = {parent for shard in shards.values() for parent in shard.parents}
         continued -= {parent for shard in shards.values() if not _begins(shard, shards) for parent in shard.parents}
@@ -171,7 +183,10 @@ class StepWatermarks:
     # --- rows ---
 
     def came(self, stream: str, last: Mapping[int, int]) -> None:
-        """Rows up to these offsets, by shard. No start needs those that `rows` does not get: they fit no window."""
+        """Records that rows were received up to these offsets, by shard.
+
+        Rows that are not passed to `rows` fit no window, so no later run needs them.
+        """
         for shard, offset in last.items():
             known = self._shards[stream][shard]
             known.next = max(known.next, offset + 1)
@@ -179,17 +194,24 @@ class StepWatermarks:
     def rows(
         self, stream: str, shard: int, first: int, last: int, times: Sequence[int], published: Sequence[int]
     ) -> list[int | None]:
-        """Rows of a shard, in its order: offsets of the first and the last, the time and the publish time of each.
+        """Advances a shard's watermark with its next rows, in order.
 
-        Returns for each row: it belongs to those of its windows that end later than this. None: to none of them, since
-        it is late for all.
+        Args:
+            first: The offset of the first row.
+            last: The offset of the last row.
+            times: The event time of each row.
+            published: The publish time of each row.
+
+        Returns:
+            A bound for each row: the row counts only in those of its windows that end after the bound. The bound is
+            None if the row is late for all its windows.
         """
         known, time = self._shards[stream][shard], self.inputs[stream]
         needed = NeededRow(first, known.watermark)
         *before, known.watermark = accumulate(map(min, times, published), max, initial=known.watermark)
         known.next, known.end_since = max(known.next, last + 1), None
         self._see(stream, min(times[0], published[0]), known.watermark)
-        if not time.versions:  # Those are in the state.
+        if not time.versions:  # Table versions are kept in the state.
             known.hold(self.size.last_end(max(times) + time.around_us), needed)
         return self._bounds(time, times, before)
 
@@ -213,11 +235,11 @@ class StepWatermarks:
         return [bound if bound < end else None for bound, end in zip(bounds, ends, strict=True)]
 
     def needed(self, stream: str) -> dict[int, NeededRow]:
-        """From where each shard has to be read again after a restart."""
+        """Returns the row from which each shard must be read again after a restart."""
         return {id: shard.needed for id, shard in self._shards[stream].items()}
 
     def is_done(self, stream: str, shard: int) -> bool:
-        """It is finished, and no open window has rows of it."""
+        """Returns whether the shard is finished and no open window contains its rows."""
         known = self._shards[stream][shard]
         return known.finished and known.needed.offset >= known.next
 
@@ -235,7 +257,7 @@ class StepWatermarks:
         return max(0, self._newest - self.clock_us)
 
     def reached(self, now_s: float) -> int:
-        """Windows that end up to here can close. now_s: of a monotonic clock."""
+        """Returns the time up to which windows can close. `now_s` is from a monotonic clock."""
         slowest = max(time.delay_us for time in self.inputs.values())
         waited = [self.clock_us - slowest]
         is_silent, idle_since = True, 0.0
@@ -259,7 +281,7 @@ class StepWatermarks:
         return max(self.closed_us, self.size.closed_before(limit))
 
     def close(self, end_us: int) -> None:
-        """All windows up to this end have closed."""
+        """Records that all windows up to this end have closed."""
         self.closed_us = max(self.closed_us, end_us)
         for shards in self._shards.values():
             for shard in shards.values():
@@ -267,5 +289,5 @@ class StepWatermarks:
 
 
 def _begins(shard: ShardTime, shards: Mapping[int, ShardTime]) -> bool:
-    """All shards that it continues have finished."""
+    """Returns whether all parents of the shard have finished."""
     return all(shards[parent].finished for parent in shard.parents if parent in shards)

@@ -1,4 +1,4 @@
-"""The rows of a stream that open windows may have, in DuckDB."""
+"""Buffers in DuckDB the rows of a stream that open windows may contain."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from magnetar.pipelines._model.value_types import quoted
 from magnetar.pipelines._sql.watermark import StepWatermarks
 
 WAITING_ROWS_MAX, WAITING_BYTES_MAX = 10_000, 16 << 20
-"""New rows wait for each other on their way to DuckDB, where each statement takes a millisecond."""
+"""New rows are batched up to these limits before they go to DuckDB, where each statement takes a millisecond."""
 
 GARBAGE_ROWS_MIN = 100_000
-"""A table is rewritten when it has this many rows, and twice as many as after the last time."""
+"""A table is rewritten when it has this many rows, and twice as many as after the last rewrite."""
 
 PANE, AFTER, WINDOW, KEY = (f"{OWN}{name}" for name in ("pane", "after", "window", "key"))
 HIDDEN = {TIME, INDEX, PANE, AFTER, WINDOW, KEY}
@@ -26,10 +26,12 @@ HIDDEN = {TIME, INDEX, PANE, AFTER, WINDOW, KEY}
 
 
 class OpenRows:
-    """The rows of a stream that open windows may have.
+    """The rows of a stream that open windows may contain.
 
-    AFTER    of a row: it belongs to those of its windows that end later
-    PANE     of a row: windows begin and end at multiples of `every`, and this is the one before its time
+    Each stored row has two hidden columns:
+
+    - AFTER: The row counts only in those of its windows that end after this time.
+    - PANE: The row's time rounded down to a multiple of `every`. Windows start and end at such multiples.
     """
 
     def __init__(self, step: str, stream: str, of: StepWatermarks, connection: duckdb.DuckDBPyConnection) -> None:
@@ -50,7 +52,7 @@ class OpenRows:
         return self._schema is not None
 
     def use(self, schema: pa.Schema) -> None:
-        """The stream has these columns from now on: new ones, or with a wider type."""
+        """Sets the columns of the stream, which may add columns or widen their types."""
         if schema == self._schema:
             return
         self.store()
@@ -63,7 +65,7 @@ class OpenRows:
         self._create_views([name for name in schema.names if name not in HIDDEN])
 
     def _create_views(self, names: Sequence[str]) -> None:
-        """One with the rows of all windows that `show` names, and one for the query, without WINDOW."""
+        """Creates a view of the rows of all windows passed to `show`, and a view for the query that omits WINDOW."""
         over, around = self._size.over_us, self.time.around_us
         of_window, limits = "", ""
         if self.time.is_cut:
@@ -84,7 +86,7 @@ class OpenRows:
         )
 
     def add(self, rows: pa.Table) -> None:
-        """With TIME and AFTER."""
+        """Adds rows, which must have the columns TIME and AFTER."""
         self.use(rows.drop_columns([AFTER]).schema)
         self._waiting.append(rows.drop_columns([INDEX]))
         self._waiting_rows += len(rows)
@@ -93,10 +95,11 @@ class OpenRows:
             self.store()
 
     def store(self) -> None:
-        """Give DuckDB the rows that wait."""
+        """Inserts the batched rows into DuckDB."""
         if self._waiting:
             every = self._size.every_us
-            shift = 10**17 // every * every  # Division rounds to zero, also below 1970.
+            # Keeps the dividend positive for times before 1970, because division rounds towards zero.
+            shift = 10**17 // every * every
             pane = f"(epoch_us({TIME}) + {shift}) // {every} * {every} - {shift}"
             self._connection.register("_new", pa.concat_tables(self._waiting))
             self._execute(f"INSERT INTO {self._stored} BY NAME SELECT *, {pane} AS {PANE} FROM _new")
@@ -104,7 +107,7 @@ class OpenRows:
             self._waiting, self._waiting_rows, self._waiting_bytes = [], 0, 0
 
     def _execute(self, statement: str) -> list[Any]:
-        """Returns its rows. Raises StepFailed if there is no room."""
+        """Executes a statement and returns its rows. Raises StepFailed if DuckDB runs out of space."""
         try:
             return self._connection.execute(statement).fetchall()
         except (duckdb.OutOfMemoryException, duckdb.TransactionException) as error:
@@ -127,24 +130,24 @@ class OpenRows:
         )
 
     def panes_of(self, end: int) -> range:
-        """Where the rows are that this window shows."""
+        """Returns the panes that hold the rows visible to the window with this end."""
         every, around = self._size.every_us, self.time.around_us
         return range((end - self._size.over_us - around) // every * every, end + around, every)
 
     @property
     def weight(self) -> int:
-        """What one more window costs in a statement, as a multiple of a row."""
+        """The cost of one more window in a statement, as a multiple of the cost of a row."""
         return len(self.panes_of(0))
 
     def show(self, ends: Sequence[int]) -> None:
-        """Let the view have the rows of these windows."""
+        """Makes the view show the rows of these windows."""
         pairs = [(pane, end) for end in ends for pane in self.panes_of(end)]
         panes, windows = zip(*pairs, strict=True) if pairs else ((), ())
         shown = pa.table({PANE: pa.array(panes, pa.int64()), WINDOW: pa.array(windows, pa.int64())})
         self._connection.register(self._panes[1:-1], shown)
 
     def forget(self, closed_us: int) -> None:
-        """Rows that no open window has can go."""
+        """Deletes the rows that no open window contains, once enough rows have accumulated."""
         if self._rows > self._rows_max:
             needed = self._size.needed_from(closed_us) - self.time.around_us
             living = f"FROM {self._stored} WHERE {TIME} >= make_timestamp({needed})"

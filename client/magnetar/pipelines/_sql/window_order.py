@@ -1,7 +1,10 @@
-"""Whether a query can run for several windows in one statement, which then puts its results in order. Pure.
+"""Decides whether a query can run for several windows in one statement, and how that statement orders the results.
 
-Alone, a query sees the rows of a window in the order in which they came. In one statement with other windows it does
-not: `last(price)` would be any price. So that is left to queries whose results do not depend on it.
+Run for a single window, a query sees the rows in arrival order. In a statement that covers several windows it does not,
+so `last(price)` could return any price. Windows are therefore combined only for queries whose results do not depend on
+the order of rows.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -18,20 +21,20 @@ UNORDERED = re.compile(
     r"|avg|favg|mean|median|mad|quantile\w*|percentile\w*|approx_\w+|stddev\w*|var\w*|covar\w*|corr|regr_\w+|skewness"
     r"|kurtosis\w*|entropy|sem|bool_and|bool_or|bit_\w+|histogram\w*"
 )
-"""Aggregates that give the same for rows in any order."""
+"""Aggregates whose result does not depend on the order of rows."""
 
 
 class ColumnOrder(NamedTuple):
-    """A part of ORDER BY. name: of a column of the results; None: all of them. direction: as SQL."""
+    """A term of ORDER BY. `name` is a result column, or None for all columns. `direction` is SQL text."""
 
     name: str | None
     direction: str
 
 
 def read_order(query: str, connection: duckdb.DuckDBPyConnection) -> tuple[str, list[ColumnOrder] | None]:
-    """The query without comments, and how its results are ordered.
+    """Returns the query without comments, and the ordering of its results.
 
-    None instead of an order: it has to run for each window alone.
+    The ordering is None if the query must run separately for each window.
     """
     [[text]] = connection.execute("SELECT json_serialize_sql(?)", [query]).fetchall()
     [[plain]] = connection.execute("SELECT json_deserialize_sql(?)", [text]).fetchall()
@@ -41,7 +44,7 @@ def read_order(query: str, connection: duckdb.DuckDBPyConnection) -> tuple[str, 
     used = [one for one in _functions(node) if one["class"] == "WINDOW" or one["function_name"] in names]
     orders = _orders(node)
     if not used and not orders and not node.get("group_expressions"):
-        return plain, None  # Rows in the order in which they came.
+        return plain, None  # The results are the rows in arrival order.
     return plain, None if any(map(_needs_order, used)) else orders
 
 
@@ -59,7 +62,7 @@ def _needs_order(function: Mapping[str, Any]) -> bool:
 
 
 def _orders(node: Mapping[str, Any]) -> list[ColumnOrder] | None:
-    """None: it is ordered by something that it does not put out."""
+    """Returns the ORDER BY terms, or None if the query orders by an expression that it does not output."""
     selected = node.get("select_list", ())  # UNION has none.
     names = {
         _place_free(one): one["alias"] or one["column_names"][-1]
@@ -85,13 +88,13 @@ def _orders(node: Mapping[str, Any]) -> list[ColumnOrder] | None:
 
 
 def _is_all(expression: Mapping[str, Any]) -> bool:
-    """ORDER BY ALL, or COLUMNS(*), which DuckDB takes for the same."""
+    """Returns whether the expression is ORDER BY ALL or COLUMNS(*), which DuckDB treats alike."""
     changed = ("exclude_list", "qualified_exclude_list", "replace_list", "rename_list", "expr")
     return expression["class"] == "STAR" and not any(expression.get(one) for one in changed)
 
 
 def _place_free(expression: Mapping[str, Any]) -> str:
-    """The same text for the same expression, wherever it is."""
+    """Serializes an expression without its alias and location, so that equal expressions give equal text."""
     return re.sub(r'"(alias|query_location\w*)": [^,}]*', "", json.dumps(expression))
 
 

@@ -1,8 +1,8 @@
-"""The windows of a running step, and what the next start needs to open them again.
+"""The windows of a running step, and the state that the next run needs to reopen them.
 
-Rows of open windows are not in the state: their topic has them. The state has, for each shard, the first row that an
-open window has, and the watermark there. The next start reads from that row on. Up to the committed position, such rows
-only fill windows again.
+The rows of open windows are not kept in the state, because their topic still has them. For each shard, the state
+records the first row that an open window contains and the watermark at that row. The next run reads from that row. Rows
+up to the committed position are then used only to refill windows.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import BEGINS, CLOSED, POSITIONS, VERSIONS, WINDOWS, PipelineState
 
 LOADED_ROWS = 10_000
-"""Rows of the state that become columns at once."""
+"""Number of state rows that are converted to columns at once."""
 
 
 class WindowStep:
@@ -48,19 +48,19 @@ class WindowStep:
         times = {one.name: StreamTime(one.late_us, step.within_us.get(one.name)) for one in step.streams}
         times |= {one.history: StreamTime(versions=True) for one in step.histories}
         size = WindowSize(step.every_us, step.over_us or step.every_us)
-        # All results have a `window_start` that is a time, whatever times rows have.
+        # This lower bound keeps `window_start` a valid time in every result, whatever times the rows have.
         closed_us = max(size.last_end(FIRST_US), NEVER if closed is None else int(closed.value))
         self.marks = StepWatermarks(size, times, closed_us)
         self.windows = Windows(step.name, step.query, self.marks, connection.cursor())
         self._names = {one.topic: one.name for one in step.streams}
-        """Topic -> its name in the query."""
+        """The name of each topic in the query."""
         self._names |= {one.topic: one.history for one in step.histories}
         self._parents: dict[str, Mapping[int, Sequence[int]]] = {}
-        """Topic -> its shards, and those that each continues."""
+        """The shards of each topic, each with its parents."""
         self._started: set[int] = set()
-        """Shards of which rows have come."""
+        """Shards from which rows have been received."""
         self._begun: dict[int, int] = {}
-        """Shard -> offset of the first row that counts: earlier ones are in closed windows alone."""
+        """The offset of each shard's first row that counts. Earlier rows belong only to closed windows."""
         topics = [one.topic for one in step.streams]
         begins = state.rows(self._space).get(BEGINS)
         self._begins = Beginnings(
@@ -73,11 +73,11 @@ class WindowStep:
 
     @property
     def topics(self) -> Sequence[str]:
-        """Topics whose shards have to reach the limit of a window: its streams, and tables with a history."""
+        """The topics whose shards must reach a window's limit: the step's streams, and its tables with a history."""
         return list(self._names)
 
     def layout(self, topic: str, parents: Mapping[int, Sequence[int]]) -> None:
-        """The topic has these shards. Those that an earlier start knew go on from there."""
+        """Sets the shards of a topic. Shards known to an earlier run resume from their stored position."""
         if topic not in self._names:
             return
         stream = self._names[topic]
@@ -92,7 +92,7 @@ class WindowStep:
                 self.marks.resume(stream, shard, needed)
 
     def received(self, topic: str, shard: int, *, at_end: bool, finished: bool, now_s: float) -> None:
-        """What the pipeline has handled of a shard."""
+        """Records whether the pipeline has processed a shard to its end, and whether the shard is finished."""
         if topic not in self._names:
             return
         stream = self._names[topic]
@@ -106,7 +106,7 @@ class WindowStep:
             self.marks.behind(stream, shard)
 
     def add(self, topic: str, table: pa.Table, rows: RowGroup) -> list[tuple[int, str]]:
-        """The table of some rows. Returns index and reason of those that are late for all their windows."""
+        """Adds rows, given also as a table. Returns the index and reason for each row that no window accepts."""
         if topic not in self._names:
             return []
         self.marks.came(self._names[topic], dict(zip(rows.shards, rows.offsets, strict=True)))
@@ -140,7 +140,7 @@ class WindowStep:
         return dead
 
     def load(self, topic: str, columns: TopicColumns) -> None:
-        """The topic is a table. Queries see its history with these columns, and with what an earlier start had."""
+        """Sets the columns of a table's history, and loads the versions that an earlier run stored."""
         if topic not in self._names:
             return
         history = self.windows.versions(self._names[topic])
@@ -159,7 +159,7 @@ class WindowStep:
             history.load(table.append_column(AFTER, pa.array(after, pa.int64())))
 
     def _begin_history(self, topic: str, columns: TopicColumns) -> None:
-        """With the newest row of each key: the pipeline may have read the table before this step did."""
+        """Seeds the history with each key's newest row. The pipeline may have read the table before this step."""
         newest = iter(self._state.rows(f"table/{topic}").items())
         while some := list(islice(newest, LOADED_ROWS)):
             table, _ = to_rows(columns, [InputRow(row.value, event_time_us=row.event_time_us) for _, row in some])
@@ -170,7 +170,7 @@ class WindowStep:
                 self._state.put(self._versions(topic), f"{time} {key}", version)
 
     def change(self, topic: str, versions: pa.Table, rows: Sequence[InputRow]) -> list[tuple[int, str]]:
-        """New versions of the rows of a table. Returns index and reason of those that cannot be used."""
+        """Adds new versions of a table's rows. Returns the index and reason for each version that cannot be used."""
         if topic not in self._names:
             return []
         self.marks.came(self._names[topic], {row.shard: row.offset for row in rows})
@@ -181,7 +181,7 @@ class WindowStep:
         return dead
 
     def _keep_versions(self, topic: str, rows: Sequence[InputRow] = ()) -> None:
-        """The topic may delete its rows, so the state has those that a window can ask for."""
+        """Keeps in the state the versions that a window may still need, because the topic may delete them."""
         new, forgotten = self.windows.versions(self._names[topic]).take_changes()
         for index, (key, time), after in new:
             row = StateRow(rows[index].payload, event_time_us=time, properties=json.dumps(after))
@@ -193,7 +193,7 @@ class WindowStep:
         return f"{VERSIONS}{self.step.name}/{topic}"
 
     def _parts(self, topic: str, table: pa.Table, shards: Sequence[int]) -> Iterator[pa.Table]:
-        """A shard that continues others begins with their watermarks: so the rows of these are added before."""
+        """Splits the rows so that parent shards are added before a child, which starts with their watermarks."""
         start = 0
         if {*shards} - self._started:
             for at, index in enumerate(table[INDEX].to_pylist()):
@@ -209,7 +209,7 @@ class WindowStep:
         yield table.slice(start)
 
     def close(self, now_s: float) -> list[StepResult] | None:
-        """Results of the next windows that can close. None: there is none left. Raises StepFailed."""
+        """Returns the results of the next windows that can close, or None if none can. Raises StepFailed."""
         closed = self.windows.close(now_s)
         if closed is None:
             return None
@@ -221,15 +221,15 @@ class WindowStep:
             raise StepFailed(f"{error}: step=`{self.step.name}`") from None
 
     def needed(self, topic: str) -> Mapping[int, NeededRow]:
-        """From where each shard of the topic has to be read again."""
+        """Returns the row from which each shard of the topic must be read again after a restart."""
         return self.marks.needed(self._names[topic]) if topic in self._names else {}
 
     def is_done(self, topic: str, shard: int) -> bool:
-        """No start needs the shard again: also if its last rows fit into no window, or came before this step."""
+        """Returns whether no later run needs the shard, even if its last rows fit no window or predate this step."""
         return self.marks.is_done(self._names[topic], shard)
 
     def save(self) -> None:
-        """Put into the state what the next start needs."""
+        """Writes to the state what the next run needs to reopen the windows."""
         self._begins.looked(self._parents)
         rows = {CLOSED: str(self.marks.closed_us), BEGINS: self._begins.encode()}
         for topic in self._names:

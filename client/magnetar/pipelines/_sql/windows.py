@@ -1,15 +1,17 @@
-"""Runs the query of a step once for each window. DuckDB has the rows of open windows.
+"""Runs the query of a step once for each window. DuckDB holds the rows of open windows.
 
+The query sees each stream as a view of the same name that contains only the rows of the window. When many windows close
+at once, a single statement computes them all, because a statement per window costs some milliseconds, which is more
+than the window's rows cost.
+
+Example:
     marks = StepWatermarks(WindowSize(MINUTE_US, MINUTE_US), {"clicks": StreamTime()}, closed_us)
     windows = Windows("views", "SELECT window_start, count(*) AS views FROM clicks GROUP BY ALL", marks, connection)
-    windows.use("clicks", to_rows(columns, [])[0])          # their columns, before the first rows
+    windows.use("clicks", to_rows(columns, [])[0])  # Set the columns before the first rows.
     dead = windows.add("clicks", table, shards, offsets, published)
-    while closed := windows.close(now_s):                   # a part of them at a time
+    while closed := windows.close(now_s):  # Each call closes some of the windows.
         ...
-    commit(marks.closed_us, marks.needed("clicks"))         # with the results
-
-The query sees a view with the name of each stream, which has the rows of the window alone. While many windows close at
-once, one statement computes them all: a window costs some milliseconds, which is more than its rows.
+    commit(marks.closed_us, marks.needed("clicks"))  # Commit together with the results.
 """
 
 from __future__ import annotations
@@ -33,18 +35,19 @@ from magnetar.pipelines._sql.window_order import read_order
 
 WINDOWS_AT_ONCE = 1000
 WEIGHT_AT_ONCE = 100_000
-"""Windows that close at once, and their parts of the length `every`."""
+"""Limits on the windows that close at once, and on their panes (the parts of length `every`)."""
 
 LATE = "the windows of its time have closed"
 AHEAD = "its time is more than a day ahead of the time at which it was published"
 
 
 class ClosedWindows(NamedTuple):
-    """Results of windows that have closed, in order.
+    """The results of closed windows, in order.
 
-    results    their columns are those of the query
-    types      of these columns, as DuckDB names them
-    starts_us  of each result: where its window begins
+    Attributes:
+        results: The result rows, with the columns of the query.
+        types: The DuckDB type of each column.
+        starts_us: The window start of each result.
     """
 
     results: pa.Table
@@ -53,9 +56,11 @@ class ClosedWindows(NamedTuple):
 
 
 class Windows:
-    """The open windows of a step. One of its streams is cut into windows, the others are seen around them.
+    """The open windows of a step. One stream is divided into windows, and the others are visible around them.
 
-    connection   of a database that has the tables of the query. It is used here alone: take `connection.cursor()`
+    Args:
+        connection: A connection to the database that holds the query's tables. It must not be shared, so pass
+            `connection.cursor()`.
     """
 
     def __init__(self, step: str, query: str, marks: StepWatermarks, connection: duckdb.DuckDBPyConnection) -> None:
@@ -69,12 +74,12 @@ class Windows:
         }
         [self._cut] = [rows for rows in self._streams.values() if rows.time.is_cut]
         self._next_end: int | None = None
-        """End of the first open window that has rows. None: there is none."""
+        """The end of the first open window that has rows, or None if there is none."""
         self._together: str | None = None
         """A statement for several windows."""
 
     def use(self, stream: str, columns: pa.Table) -> None:
-        """The stream has these columns. Call it for each before the first rows, then only if they change."""
+        """Sets the columns of a stream. Call it for each stream before the first rows, and then only on changes."""
         self._streams[stream].use(columns.schema)
         self._together = None
 
@@ -92,10 +97,14 @@ class Windows:
     def add(
         self, stream: str, rows: pa.Table, shards: Sequence[int], offsets: Sequence[int], published: Sequence[int]
     ) -> list[tuple[int, str]]:
-        """New rows of a stream, those of a shard in its order. Returns index and reason of those that no window has.
+        """Adds new rows of a stream. The rows of each shard must be in order.
 
-        rows   with the columns TIME, and INDEX: the place of each row in `shards`, `offsets` and `published`.
-               Versions of a table have KEY, too
+        Args:
+            rows: A table with the columns TIME and INDEX, which is each row's position in `shards`, `offsets` and
+                `published`. Versions of a table also have KEY.
+
+        Returns:
+            The index and reason for each row that no window accepts.
         """
         dead: list[tuple[int, str]] = []
         rows, indexes, times = _with_times(rows)
@@ -126,7 +135,7 @@ class Windows:
             self._next_end = end if self._next_end is None else min(end, self._next_end)
 
     def close(self, now_s: float) -> ClosedWindows | None:
-        """Run the query for the next windows that can close. None: there is none left. Raises StepFailed."""
+        """Runs the query for the next windows that can close. Returns None if none can. Raises StepFailed."""
         reached = self.marks.reached(now_s)
         if self._next_end is None or reached < self._next_end:
             self._closed(reached)
@@ -154,7 +163,8 @@ class Windows:
                 try:
                     return self._run_together(self._together, ends)
                 except duckdb.Error:
-                    self._together = ""  # One after the other needs less memory, and shows in which one an error is.
+                    # Running each window separately needs less memory and shows which window fails.
+                    self._together = ""
         return self._run_each(ends)
 
     def _run_each(self, ends: Sequence[int]) -> ClosedWindows:
@@ -190,7 +200,7 @@ class Windows:
         return ClosedWindows(found.remove_column(last), types, starts)
 
     def _for_several(self) -> str:
-        """A statement that runs the query for each of several windows. Empty: this query has to run for each alone."""
+        """Returns a statement that runs the query for several windows, or "" if each window must run separately."""
         if self._order is None:
             return ""
         streams = ", ".join(
@@ -211,11 +221,11 @@ class Windows:
         self._connection.register("_windows", pa.table({WINDOW: pa.array([], pa.int64())}))
         try:
             self._connection.sql(statement)
-        except duckdb.Error:  # For example, it orders by what it does not put out.
+        except duckdb.Error:  # For example, the query orders by an expression that it does not output.
             return ""
         return statement
 
 
 def _with_times(rows: pa.Table) -> tuple[pa.Table, list[int], list[int]]:
-    """The rows with INDEX and TIME of each."""
+    """Returns the rows together with the INDEX and TIME of each row."""
     return rows, rows[INDEX].to_pylist(), rows[TIME].cast(pa.int64()).to_pylist()
