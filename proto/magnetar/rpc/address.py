@@ -1,4 +1,7 @@
-"""Addresses of servers: host:port, where an IPv6 host has brackets. Pure."""
+"""Parses server addresses of the form host:port, where an IPv6 host is in brackets.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,10 @@ BROKER_PORT = 7650
 
 
 def split_address(text: str, *, port_min: int = 0, usual_port: int = BROKER_PORT) -> tuple[str, int]:
-    """The host, with its brackets, and the port. Port 0 is for servers that listen: any free one.
+    """Returns the host, including any brackets, and the port. For a listening server, port 0 means any free port.
 
-    Raises ValueError; its message shows how the address should have been written.
+    Raises:
+        ValueError: The address is invalid. The message shows how it should have been written.
     """
     host, _, port = text.rpartition(":")
     named = re.fullmatch(r"[^\s\[\]/:]+", host) or (host[:1] + host[-1:] == "[]" and _is_ipv6(host[1:-1]))
@@ -26,12 +30,12 @@ def split_address(text: str, *, port_min: int = 0, usual_port: int = BROKER_PORT
 
 
 def bracketed(host: str) -> str:
-    """A host as it is written before a port: an IPv6 address has brackets."""
+    """Returns a host in the form that precedes a port, with brackets around an IPv6 address."""
     return f"[{host}]" if ":" in host and not host.startswith("[") else host
 
 
 def _corrected(text: str, usual_port: int) -> str:
-    """What was probably meant by a URL, a host or a port alone, or an IPv6 address without brackets."""
+    """Guesses the intended address from a URL, a host or port alone, or an IPv6 address without brackets."""
     rest = re.sub(r"^\w+://|/.*$", "", text.strip())
     host, _, port = rest.rpartition(":")
     if not re.fullmatch(r"[0-9]{4,5}", port) or int(port) > PORT_MAX:

@@ -1,4 +1,4 @@
-"""What all gRPC clients of the product share: how they connect, and how they read the errors of a server."""
+"""Code shared by all of Magnetar's gRPC clients: how they connect, and how they read a server's errors."""
 
 from __future__ import annotations
 
@@ -14,29 +14,30 @@ from magnetar.v1 import common_pb2
 Options: TypeAlias = tuple[tuple[str, int | str], ...]
 
 MESSAGE_BYTES_MAX = 8 << 20
-"""Hard limit of one frame on every channel."""
+"""The hard limit on the size of one frame, on every channel."""
 
 CONNECTION_OPTIONS: Options = (
-    # A proxy that the environment names is for the web. It refuses connections between servers, or sees their traffic.
+    # A proxy set in the environment is meant for web traffic. It would reject connections between servers, or see their
+    # traffic.
     ("grpc.enable_http_proxy", 0),
-    # Without pings, a connection to a host that lost its power hangs until TCP gives up, about 15 minutes later.
-    # etcd closes connections that ping more often than every 5 s.
+    # Without pings, a connection to a host that lost power hangs until TCP gives up, about 15 minutes later. etcd
+    # closes connections that ping more often than every 5 s.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.http2.max_pings_without_data", 0),
-    # Callers wait between their own attempts, and mostly longer than this.
+    # Callers have their own backoff between attempts, which is usually longer than this.
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 1_000),
-    # Not a pause, whatever its name says: the time that one attempt to connect gets.
+    # Despite its name, this is not a delay but the timeout of one connection attempt.
     ("grpc.min_reconnect_backoff_ms", 2_000),
-    # The pause until gRPC looks a name up again, by default 30 s. In Kubernetes a restarted server has a new address.
+    # The minimum time between DNS lookups, 30 s by default. In Kubernetes, a restarted server has a new address.
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
     # A broken connection is not shared with the channel that replaces it.
     ("grpc.use_local_subchannel_pool", 1),
     # Only the caller knows whether a request may be sent again.
     ("grpc.enable_retries", 0),
 )
-"""For any server, etcd included."""
+"""Channel options for any server, including etcd."""
 
 CHANNEL_OPTIONS: Options = (
     *CONNECTION_OPTIONS,
@@ -44,13 +45,13 @@ CHANNEL_OPTIONS: Options = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
 )
-"""For Magnetar's own servers."""
+"""Channel options for Magnetar's own servers."""
 
 ERROR_METADATA_KEY = "magnetar-error-bin"
 
 
 class Channel(Protocol):
-    """What callers use of a channel of gRPC. Each method returns a function that begins a call."""
+    """The part of a gRPC channel that callers use. Each RPC method returns a function that starts a call."""
 
     def unary_unary(self, method: str) -> Any: ...
 
@@ -63,10 +64,12 @@ class Channel(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ChannelTls:
-    """What a client needs for an encrypted connection, as PEM.
+    """A client's TLS credentials, in PEM format.
 
-    roots             certificates of the authorities that it trusts
-    certificate, key  by which it proves who it is; empty: it does not
+    Attributes:
+        roots: The certificates of the authorities that the client trusts.
+        certificate: The certificate with which the client authenticates, or empty if it does not.
+        key: The private key for `certificate`, or empty.
     """
 
     roots: bytes = field(repr=False)
@@ -78,19 +81,22 @@ class ChannelTls:
 
 
 def open_channel(address: str, options: Options = CHANNEL_OPTIONS, tls: ChannelTls | None = None) -> grpc.aio.Channel:
-    """The only place that makes channels. Nothing connects before the first call. Without `tls` it is plain text."""
+    """Creates a channel, which connects on its first call. Without `tls`, the connection is not encrypted.
+
+    All channels are created by this function.
+    """
     if tls is not None:
         return grpc.aio.secure_channel(address, tls.credentials(), options=options)
     return grpc.aio.insecure_channel(address, options=options)
 
 
 def error_metadata(error: common_pb2.Error) -> tuple[tuple[str, bytes], ...]:
-    """The trailing metadata with which a server ends a call that it refuses."""
+    """Returns the trailing metadata with which a server ends a call that it rejects."""
     return ((ERROR_METADATA_KEY, error.SerializeToString()),)
 
 
 def error_of(failed: grpc.aio.AioRpcError) -> common_pb2.Error | None:
-    """The error that the server sent in `error_metadata`; None if the call failed without one."""
+    """Returns the error that the server sent in `error_metadata`, or None if the call failed without one."""
     for key, value in failed.trailing_metadata() or ():
         if key == ERROR_METADATA_KEY:
             try:
@@ -101,10 +107,10 @@ def error_of(failed: grpc.aio.AioRpcError) -> common_pb2.Error | None:
 
 
 def other_protocol(failed: grpc.aio.AioRpcError) -> str:
-    """What the server speaks if it is not gRPC; empty if it may be."""
+    """Returns the protocol that the server speaks if it is not gRPC, or an empty string if it may be gRPC."""
     details = failed.details() or ""
     if "http1.x" in details:
         return "HTTP/1"
-    # With TLS it has to choose HTTP/2 in the handshake, by ALPN.
+    # With TLS, a gRPC server must select HTTP/2 through ALPN during the handshake.
     is_other = "Failed parsing HTTP/2" in details or "missing selected ALPN" in details
     return "another protocol" if is_other else ""

@@ -1,4 +1,4 @@
-"""An encrypted channel that outlives the certificate with which it began."""
+"""An encrypted channel that keeps working when its certificate is renewed."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from magnetar.runtime.tasks import TaskSet
 
 
 class RenewedChannel:
-    """Makes calls as a channel of gRPC does, which cannot change its certificate.
+    """Acts as a gRPC channel, but picks up renewed certificates, which a gRPC channel cannot do.
 
-    After a renewal the next call opens a new channel. The old one closes with its last call: streams between servers
-    stay open for as long as both run.
+    After a renewal, the next call opens a new channel. The old channel is closed only when its last call finishes,
+    because streams between servers stay open for as long as both servers run.
 
-    tls   returns what is valid at the moment: the same object until it changes; None: plain text
+    Args:
+        tls: Returns the current credentials, or None for an unencrypted connection. It must return the same object
+            until the credentials change.
     """
 
     def __init__(self, address: str, tls: Callable[[], ChannelTls | None], options: Options = CHANNEL_OPTIONS) -> None:
@@ -28,7 +30,7 @@ class RenewedChannel:
         self._used = tls()
         self._channel: Channel = open_channel(address, options, self._used)
         self._calls: Counter[Channel] = Counter()
-        """How many calls go on in each channel."""
+        """The number of calls in progress on each channel."""
         self._closing = TaskSet()
 
     def unary_unary(self, method: str) -> Any:
@@ -41,7 +43,7 @@ class RenewedChannel:
         return partial(self._begin, "stream_stream", method)
 
     async def close(self, grace: float | None = None) -> None:
-        """Ends all calls, after `grace` seconds."""
+        """Closes all channels, cancelling the calls that are still running after `grace` seconds."""
         await asyncio.gather(*self._closing, *(channel.close(grace) for channel in {self._channel, *self._calls}))
 
     def _begin(self, kind: str, method: str, *arguments: Any, **options: Any) -> Any:

@@ -1,7 +1,9 @@
-"""The version of this software, and which side of a connection is too old. Pure.
+"""The software version, and the check for which side of a connection is too old.
 
-VERSION grows with each change of a protocol or of a stored format. The package, `magnetar --version` and every
-registration have it from here; the changelog names it.
+VERSION increases with each change to a protocol or a storage format. The package, `magnetar --version` and every
+registration take it from this module, and the changelog lists it.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -10,9 +12,11 @@ VERSION = "0.2.0.dev0"
 
 
 def too_old(caller: str, theirs: tuple[int, int], server: str, ours: tuple[int, int]) -> str:
-    """Which side a server wants upgraded; empty if they have a protocol in common.
+    """Returns a message that says which side must be upgraded, or "" if both support a common protocol version.
 
-    theirs, ours   the oldest and the newest protocol of the caller and of this server
+    Args:
+        theirs: The oldest and the newest protocol version of the caller.
+        ours: The oldest and the newest protocol version of this server.
     """
     if theirs[1] < ours[0]:
         problem = f"the {caller} is too old for this {server}: upgrade it to {VERSION}"

@@ -1,4 +1,4 @@
-"""How a task that sends frames or commits them waits for its next work."""
+"""A lightweight signal on which a task that sends or commits frames waits for more work."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import asyncio
 
 
 class Wakeup:
-    """One task at a time waits here until another one notifies it. Create it in its event loop.
+    """Lets one task at a time wait until another task notifies it. Create it in the event loop that uses it.
 
-    A notification without a waiter is not remembered: check the condition, and wait without an `await` in between.
-    It takes a third of the calls of an `asyncio.Event`, and one message wakes a dozen tasks on its way.
+    A notification is lost if no task is waiting, so do not `await` between checking the condition and calling `wait`.
+
+    This class needs a third of the function calls of an `asyncio.Event`, which matters because each message wakes about
+    a dozen tasks.
     """
 
     __slots__ = ("_create_future", "_waiter")
@@ -19,7 +21,7 @@ class Wakeup:
         self._waiter: asyncio.Future[None] | None = None
 
     def wait(self) -> asyncio.Future[None]:
-        """Completes at the next `notify`. It may be cancelled."""
+        """Returns a future that completes at the next `notify`. The future may be cancelled."""
         assert self._waiter is None or self._waiter.done(), "only one task can wait"
         self._waiter = waiter = self._create_future()
         return waiter

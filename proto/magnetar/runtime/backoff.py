@@ -1,4 +1,7 @@
-"""How long to wait before the next attempt: doubling, with jitter, bounded. Pure: randomness is an argument."""
+"""Bounded exponential backoff with jitter.
+
+Pure: the source of randomness is an argument.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,10 @@ DELAY_S_MAX = 2.0
 
 
 class ExponentialBackoff:
-    """The waits between attempts. Call `reset` after progress.
+    """Computes the delays between attempts. Call `reset` after making progress.
 
-    uniform   a number drawn evenly from 0 to 1
+    Args:
+        uniform: Returns a random number that is uniformly distributed between 0 and 1.
     """
 
     __slots__ = ("_attempts", "_first_s", "_max_s", "_uniform")
@@ -25,16 +29,20 @@ class ExponentialBackoff:
         self._attempts = 0
 
     def next_s(self, *, at_least_s: float = 0.0, at_once: bool = False) -> float:
-        """Seconds to wait now: between half and all of a bound that doubles with each attempt, up to the maximum.
+        """Returns the next delay in seconds.
 
-        at_once      no wait before the first attempt after a `reset`: a broker named the next address
-        at_least_s   what the broker requested, at most the maximum
+        The delay is between half and all of a bound that doubles with each attempt, up to the maximum.
+
+        Args:
+            at_least_s: The minimum delay that the broker requested. It is capped at the maximum.
+            at_once: Whether the first attempt after a `reset` is made without a delay, as when a broker has named the
+                next address to try.
         """
         attempts = self._attempts
         self._attempts += 1
         if at_once and attempts == 0:
             return 0.0
-        # The exponent is bounded: a float overflows after a thousand attempts.
+        # The exponent is capped because a float would overflow after about a thousand attempts.
         bound_s = min(self._max_s, self._first_s * 2.0 ** min(attempts, 30))
         return max(min(at_least_s, self._max_s), bound_s * (0.5 + 0.5 * self._uniform()))
 

@@ -1,1 +1,1 @@
-"""The hand-written wire format: names, slots, entry envelopes, columnar batches and entries of many batches. Pure."""
+"""The hand-written wire format: names, slots, entry envelopes, columnar batches and multi-batch entries. Pure."""

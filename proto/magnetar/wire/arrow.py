@@ -1,7 +1,7 @@
-"""The columns of a batch as a pyarrow RecordBatch. The only module here that needs pyarrow.
+"""Converts the columns of a batch to a pyarrow RecordBatch. This is the only module here that needs pyarrow.
 
-A column of payloads or keys is what Arrow calls binary: offsets and one buffer. The buffer is the batch's own. Arrow's
-bitmaps are like selections: lowest bit first.
+A column of payloads or keys has the layout of Arrow's binary type: offsets into one buffer. The batch's own buffer is
+used. Arrow's bitmaps have the same bit order as selections, lowest bit first.
 """
 
 from __future__ import annotations
@@ -26,9 +26,14 @@ SCHEMA = pa.schema(
 
 
 def record_batch(block: Block, payload_offsets: array[int], chosen: bytes) -> pa.RecordBatch:
-    """The chosen messages of a block; raises MalformedBatch if properties are damaged.
+    """Returns the selected messages of a block as a RecordBatch.
 
-    payload_offsets   in bytes from the block's payload_start, one more than messages
+    Args:
+        payload_offsets: The byte offsets of the payloads, relative to the block's `payload_start`. There is one more
+            offset than there are messages.
+
+    Raises:
+        MalformedBatch: The properties are corrupt.
     """
     count = len(block.payload_lengths)
     payload = _binary(block.source, block.payload_start, payload_offsets, None)
@@ -69,7 +74,7 @@ def _properties(block: Block, count: int) -> pa.Array:
 
 
 def _text(value: str) -> str:
-    """With a replacement character for what is not UTF-8: Arrow's strings cannot have it."""
+    """Substitutes a replacement character for invalid UTF-8, which Arrow's strings cannot contain."""
     return columnar.property_bytes(value).decode(errors="replace")
 
 
@@ -81,7 +86,7 @@ def _event_times(block: Block, count: int) -> pa.Array:
 
 
 def _validity(column: array[int], absent: int) -> pa.Buffer | None:
-    """A bitmap of the values that exist; None if all do."""
+    """Returns a bitmap of the values that are present, or None if all are."""
     if absent not in column:
         return None
     return pa.py_buffer(selection.pack(bytes([value != absent for value in column])))

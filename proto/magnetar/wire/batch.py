@@ -1,28 +1,41 @@
-"""A batch: messages that a producer packed together. Brokers read the header only, consumers also the body.
+"""The batch format. A batch holds messages that a producer packed together.
 
-Header, big-endian, 72 bytes:
+Brokers read only the header. Consumers also read the body.
 
-     0 magic u16 = 0x4D42   2 version u8 = 1   3 reserved u8   4 length u32, of the whole batch
-     8 crc32c u32, of all bytes from 12 on
-    12 flags u16: 1 = keyed, a slot for each message   14 codec u8   15 reserved u8   16 count u32
-    20 min_slot u16   22 max_slot u16   24 producer_id 16 bytes   40 epoch u64
-    48 previous i64, last sequence of the producer's batch before, -1 = none   56 last i64
-    64 body size u32, uncompressed   68 body_offset u32
+The header is big-endian and has 72 bytes:
 
-then, if keyed, count slots u16; then extensions up to body_offset: type u16 (0x8000 = a decoder must know this type or
-refuse the batch), length u32, bytes. Sequences are consecutive: the first is last - count + 1. A batch without keys has
-one slot, min_slot = max_slot.
+     0 magic u16 = 0x4D42
+     2 version u8 = 1
+     3 reserved u8
+     4 length u32: the length of the whole batch
+     8 crc32c u32: covers all bytes from byte 12 on
+    12 flags u16: 1 = keyed, which means that each message has its own slot
+    14 codec u8
+    15 reserved u8
+    16 count u32
+    20 min_slot u16
+    22 max_slot u16
+    24 producer_id, 16 bytes
+    40 epoch u64
+    48 previous i64: the last sequence number of the producer's previous batch, or -1 if there is none
+    56 last i64
+    64 body size u32, uncompressed
+    68 body_offset u32
 
-A batch whose only extension is KAFKA_RECORDS, without data, has a record batch of Kafka as its body, byte for byte as
-the producer sent it (`kafka_records.py`). Its codec is NONE, and its body size is that of the record batch.
+In a keyed batch, `count` slots (u16) follow the header. Then come extensions, up to body_offset. Each has a type u16, a
+length u32 and its bytes. If bit 0x8000 of the type is set, a decoder must know the type or reject the batch. Sequence
+numbers are consecutive, so the first is last - count + 1. A batch without keys has a single slot, min_slot = max_slot.
 
-Any other body begins with its directory, big-endian: block count u16, reserved u16, then for each block first message
+If a batch's only extension is KAFKA_RECORDS, with no data, its body is a Kafka record batch, byte for byte as the
+producer sent it (see `kafka_records.py`). Its codec is NONE, and its body size is the size of the record batch.
+
+Any other body starts with a big-endian directory: block count u16, reserved u16, and then for each block: first message
 u32, count u32, min_slot u16, max_slot u16, uncompressed size u32, compressed size u32. The blocks follow, each
-compressed separately; `columns.py` has their form. The body size of the header is the sum of the blocks' uncompressed
-sizes.
+compressed separately. `columns.py` describes their format. The body size in the header is the sum of the blocks'
+uncompressed sizes.
 
-A decoder checks each number against the bytes that it has before it uses the number, and never allocates more than the
-header's body size, which is limited.
+A decoder checks each number against the available bytes before using it, and never allocates more than the body size in
+the header, which is limited.
 """
 
 from __future__ import annotations
@@ -102,16 +115,16 @@ ENCRYPTION_KEY = 6
 ORIGIN = 7
 KEY_TYPE = 8
 FOR_SUBSCRIPTION = 12
-"""Name of the only subscription that gets the messages. Readers see them, too."""
+"""Extension that names the only subscription that receives the messages. Readers see the messages too."""
 MUST_UNDERSTAND = 0x8000
 KAFKA_RECORDS = 9 | MUST_UNDERSTAND
-"""The body is a record batch of Kafka. Only brokers make such batches."""
+"""Extension that marks the body as a Kafka record batch. Only brokers create such batches."""
 
 COUNT_MAX = 1_000_000
-"""Messages of a batch."""
+"""Maximum number of messages in a batch."""
 
 BODY_BYTES_MAX = 64 << 20
-"""Uncompressed bytes of a body. Brokers and consumers have the same limit, so consumers can read each stored batch."""
+"""Maximum uncompressed size of a body. Brokers and consumers share it, so consumers can read every stored batch."""
 
 _START = struct.Struct(">HBxII")
 _FIELDS = struct.Struct(">HBxIHH16sQqqII")
@@ -137,11 +150,11 @@ assert _HEADER.size == HEADER_SIZE == _START.size + _FIELDS.size
 
 
 class UnknownExtension(MalformedBatch):
-    """The batch has an extension that a decoder must know, and this one does not."""
+    """The batch has a must-understand extension that this decoder does not know."""
 
 
 class BatchHeader(NamedTuple):
-    """The header of a batch, checked. Fields as in the module's docstring; `length` and `body_offset` in bytes."""
+    """A validated batch header. The module docstring describes the fields. `length` and `body_offset` are in bytes."""
 
     length: int
     crc: int
@@ -178,9 +191,10 @@ def encode_batch(
     codec: int = Codec.NONE,
     extensions: Sequence[tuple[int, bytes]] = (),
 ) -> bytes:
-    """The bytes of a batch: keyed if there are slots, one a message, else of the one slot.
+    """Encodes a batch. With `slots`, one per message, the batch is keyed. Otherwise all messages have `slot`.
 
-    Raises ValueError if it is empty, too large, or if a value does not fit the format.
+    Raises:
+        ValueError: The batch is empty or too large, or a value does not fit the format.
     """
     count = len(columns.payloads)
     if not 1 <= count <= COUNT_MAX:
@@ -218,8 +232,7 @@ def encode_batch(
 def wrap_kafka_records(
     records: bytes | memoryview, *, count: int, producer_id: bytes, epoch: int, previous: int, last: int, slot: int
 ) -> bytes:
-    """The batch whose body is this record batch of Kafka, which was checked before. Raises ValueError as
-    `encode_batch`."""
+    """Wraps an already validated Kafka record batch in a batch. Raises ValueError like `encode_batch`."""
     if not 1 <= count <= COUNT_MAX:
         raise ValueError(f"batch has no messages or too many: count=`{count}` max=`{COUNT_MAX}`")
     size = len(records)
@@ -229,7 +242,7 @@ def wrap_kafka_records(
 
 
 def kafka_records_of(data: bytes | memoryview) -> memoryview | None:
-    """The record batch of Kafka that is the body of this batch, not copied; None: it has another body."""
+    """Returns a view of the Kafka record batch that is this batch's body, or None if the body has another format."""
     if data[HEADER_SIZE:_KAFKA_BODY_AT] != _KAFKA_EXTENSION:
         return None
     if _FLAGS_AND_BODY_OFFSET.unpack_from(data, _FLAGS_AT) != (0, _KAFKA_BODY_AT):
@@ -238,11 +251,16 @@ def kafka_records_of(data: bytes | memoryview) -> memoryview | None:
 
 
 def parse_header(data: bytes | memoryview, *, check: bool = True) -> BatchHeader:
-    """The header of the batch that is exactly these bytes; raises MalformedBatch.
+    """Parses the header of a batch. `data` must be exactly one batch.
 
-    On return the header is consistent and each range that it names is inside the data. With `check`, the checksum is
-    right, each slot is in min_slot..max_slot, and there is no unknown extension that a decoder must know
-    (UnknownExtension). Pass False only for bytes that were checked before.
+    The returned header is consistent, and every range that it refers to lies within the data.
+
+    Args:
+        check: Whether to also verify the checksum, that each slot is in min_slot..max_slot, and that there is no
+            unknown must-understand extension. Pass False only for bytes that were verified before.
+
+    Raises:
+        MalformedBatch: The batch is invalid. An unknown must-understand extension raises the subclass UnknownExtension.
     """
     if len(data) < HEADER_SIZE:
         raise MalformedBatch(f"batch is short: bytes=`{len(data)}`")
@@ -266,7 +284,7 @@ def parse_header(data: bytes | memoryview, *, check: bool = True) -> BatchHeader
 
 
 def count_of(data: bytes | memoryview) -> int:
-    """The number of messages, read from the header alone; raises MalformedBatch."""
+    """Returns the number of messages, reading only the header. Raises MalformedBatch."""
     if len(data) < HEADER_SIZE:
         raise MalformedBatch(f"batch is short: bytes=`{len(data)}`")
     magic, version, length, _ = _START.unpack_from(data)
@@ -277,7 +295,7 @@ def count_of(data: bytes | memoryview) -> int:
 
 
 def slots(data: bytes | memoryview, header: BatchHeader) -> array[int]:
-    """The slot of each message, an array of typecode "H"; raises MalformedBatch if the data is too short for it."""
+    """Returns each message's slot, in an array of typecode "H". Raises MalformedBatch if the data is too short."""
     if not header.keyed:
         return array("H", [header.min_slot]) * header.count
     column = bytes(data[HEADER_SIZE : _slots_end(header)])
@@ -290,7 +308,7 @@ def slots(data: bytes | memoryview, header: BatchHeader) -> array[int]:
 
 
 def extensions(data: bytes | memoryview, header: BatchHeader) -> list[tuple[int, bytes]]:
-    """Type, with its must-understand bit, and bytes of each extension; raises MalformedBatch."""
+    """Returns each extension's type, including the must-understand bit, and its bytes. Raises MalformedBatch."""
     found: list[tuple[int, bytes]] = []
     position, end = _slots_end(header), min(header.body_offset, len(data))
     while position < end:
@@ -306,7 +324,7 @@ def extensions(data: bytes | memoryview, header: BatchHeader) -> list[tuple[int,
 
 
 def only_subscription(data: bytes | memoryview, count: int) -> str:
-    """The subscription that alone gets the messages; "": all do. For a batch that was checked before."""
+    """Returns the only subscription that receives the messages, or "" if all do. The batch must be validated."""
     flags, body_offset = _FLAGS_AND_BODY_OFFSET.unpack_from(data, _FLAGS_AT)
     if body_offset == HEADER_SIZE + (count * _SLOT_SIZE if flags & KEYED else 0) or kafka_records_of(data) is not None:
         return ""
@@ -315,9 +333,9 @@ def only_subscription(data: bytes | memoryview, count: int) -> str:
 
 
 def restamp(data: bytes, *, previous: int, epoch: int | None = None, last: int | None = None) -> bytes:
-    """The batch with another predecessor in the producer's chain, and another epoch or last sequence if given.
+    """Returns the batch with a new `previous` sequence number and, if given, a new epoch or last sequence number.
 
-    Raises MalformedBatch if the data is damaged: a new checksum must never cover that up.
+    Raises MalformedBatch if the data is corrupt, because a new checksum must never hide corruption.
     """
     header = parse_header(data)
     last = header.last if last is None else last
@@ -341,9 +359,9 @@ def restamp(data: bytes, *, previous: int, epoch: int | None = None, last: int |
 
 
 class BatchBody:
-    """The messages of a batch. Each column is decoded in bulk at its first use, and then kept.
+    """The messages of a batch. Each column is decoded in bulk on first use and then cached.
 
-    With a selection, its lists hold the selected messages only. A list column is None if no message of the batch has
+    With a selection, the lists contain only the selected messages. A list column is None if no message in the batch has
     such a value. The constructor and `properties` raise MalformedBatch.
     """
 
@@ -355,16 +373,17 @@ class BatchBody:
         selection: bytes = selection.ALL,
         max_body_bytes: int = BODY_BYTES_MAX,
     ) -> None:
-        """Check and find the columns, decompressing if need be.
+        """Validates the body and locates its columns, decompressing it if necessary.
 
-        header   the result of `parse_header` for these bytes, None = check them here
+        Args:
+            header: The result of `parse_header` for these bytes, or None to parse and verify them here.
         """
         self.header = parse_header(data) if header is None else header
         self._block = _parse_body(bytes(data), self.header, max_body_bytes)
         self._narrow(selection)
 
     def select(self, chosen: bytes) -> BatchBody:
-        """The messages that are also in the given selection of the batch; nothing is parsed again."""
+        """Returns a body narrowed to the messages that are also in `chosen`, without parsing anything again."""
         body = object.__new__(BatchBody)
         body.header, body._block = self.header, self._block
         _check_selection(chosen, self.header.count)
@@ -398,39 +417,40 @@ class BatchBody:
 
     @property
     def encoded_properties(self) -> list[bytes] | None:
-        """The properties of each message as `columns.py` stores them, b"" = none."""
+        """The properties of each message in the format of `columns.py`, with b"" for a message that has none."""
         return columnar.encoded_properties_of(self._block, self._mask)
 
     @cached_property
     def event_times(self) -> list[int | None] | None:
-        """Microseconds UTC."""
+        """The event time of each message, in microseconds since the epoch, UTC."""
         return columnar.event_times_of(self._block, self._mask)
 
     @cached_property
     def deleted(self) -> Sequence[int] | None:
-        """1 for each message that says that its key was deleted, else 0; None: none says it."""
+        """For each message, 1 if it is a tombstone for its key and otherwise 0. None if the batch has no tombstones."""
         flags = self._block.deleted
         return flags if flags is None or self._mask is None else bytes(compress(flags, self._mask))
 
     @property
     def payload_column(self) -> memoryview:
-        """The payloads of all messages of the batch, selected or not, in one piece and not copied."""
+        """A view of the concatenated payloads of all messages in the batch, whether selected or not."""
         start = self._block.payload_start
         return memoryview(self._block.source)[start : start + sum(self._block.payload_lengths)]
 
     @cached_property
     def payload_offsets(self) -> array[int]:
-        """Where in the payload column each message of the batch begins, and at last the column's end."""
+        """The start of each of the batch's messages in the payload column, followed by the end of the column."""
         return array("i", accumulate(self._block.payload_lengths, initial=0))
 
     def columns(self) -> Columns:
-        """All columns."""
+        """Returns all columns."""
         return Columns(self.payloads, self.keys, self.properties, self.event_times)
 
     def to_arrow(self) -> pyarrow.RecordBatch:
-        """Columns payload, key, properties and event_time (null where there is none); raises MalformedBatch.
+        """Returns the columns payload, key, properties and event_time, with nulls for missing values.
 
-        Payloads are not copied if the selection is one contiguous range; else the selected ones are copied once.
+        Payloads are not copied if the selection is one contiguous range. Otherwise the selected payloads are copied
+        once. Raises MalformedBatch.
         """
         from magnetar.wire import arrow
 
@@ -440,22 +460,22 @@ class BatchBody:
 def decode_batch(
     data: bytes | memoryview, header: BatchHeader | None = None, *, max_body_bytes: int = BODY_BYTES_MAX
 ) -> Columns:
-    """All messages of a batch; raises MalformedBatch, also if its body is larger than the limit."""
+    """Decodes all messages of a batch. Raises MalformedBatch if it is invalid or its body exceeds the limit."""
     return BatchBody(data, header, max_body_bytes=max_body_bytes).columns()
 
 
 def to_arrow(
     data: bytes | memoryview, selection: bytes | None = None, *, max_body_bytes: int = BODY_BYTES_MAX
 ) -> pyarrow.RecordBatch:
-    """The messages of a batch, or the selected ones, as `BatchBody.to_arrow` returns them; raises MalformedBatch."""
+    """Returns all or the selected messages of a batch, like `BatchBody.to_arrow`. Raises MalformedBatch."""
     return BatchBody(data, selection=selection or b"", max_body_bytes=max_body_bytes).to_arrow()
 
 
 def _seal(parts: Sequence[bytes | memoryview]) -> bytes:
-    """The batch made of everything from byte 12 on.
+    """Builds a batch from the parts that make up everything from byte 12 on.
 
-    The checksum is written into the joined bytes in place, which a BytesIO allows while it has the only reference to
-    them: a large batch is allocated and copied once.
+    The checksum is written into the joined bytes in place, which a BytesIO allows while it holds the only reference to
+    them. A large batch is therefore allocated and copied only once.
     """
     sealed = BytesIO(b"".join((bytes(_CHECKED_FROM), *parts)))
     with sealed.getbuffer() as view:
@@ -481,7 +501,7 @@ def _slots_to_bytes(slots: array[int]) -> bytes:
 def _check_fields(
     count: int, slot: int, producer_id: bytes, epoch: int, previous: int, last: int, body_size: int
 ) -> None:
-    """Raise ValueError if a number does not fit the header."""
+    """Raises ValueError if a value does not fit the header."""
     if len(producer_id) != PRODUCER_ID_SIZE:
         raise ValueError(f"producer id is not {PRODUCER_ID_SIZE} bytes long: bytes=`{len(producer_id)}`")
     if not (NO_SEQUENCE <= previous <= _SEQUENCE_MAX and count - 1 <= last <= _SEQUENCE_MAX):
@@ -531,7 +551,7 @@ def _check_selection(chosen: bytes, count: int) -> None:
 
 
 def _parse_body(data: bytes, header: BatchHeader, max_body_bytes: int) -> Block:
-    """The columns of all messages; checks all sizes before it decompresses."""
+    """Returns the columns of all messages. All sizes are checked before anything is decompressed."""
     if header.body_size > max_body_bytes:
         raise MalformedBatch(f"body is too large: bytes=`{header.body_size}` max=`{max_body_bytes}`")
     records = kafka_records_of(data)
@@ -554,7 +574,10 @@ def _parse_body(data: bytes, header: BatchHeader, max_body_bytes: int) -> Block:
 
 
 def _parse_directory(data: bytes, header: BatchHeader) -> tuple[int, list[tuple[int, int, int]]]:
-    """The start of the first block, and count, uncompressed and compressed size of each. The blocks fill the data."""
+    """Returns where the first block starts, and each block's count, uncompressed size and compressed size.
+
+    The blocks must fill the rest of the data exactly.
+    """
     start = header.body_offset + _DIRECTORY.size
     if start > len(data):
         raise MalformedBatch(f"directory is cut off: body_offset=`{header.body_offset}` bytes=`{len(data)}`")

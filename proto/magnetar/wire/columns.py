@@ -1,18 +1,19 @@
-"""The messages of a block as columns, little-endian. This is what a batch compresses.
+"""The block format, which stores messages as little-endian columns. A block is the unit that a batch compresses.
 
     flags u8 (1 keys, 2 properties, 4 event times) | 3 bytes reserved
     payload lengths
-    [key lengths, key bytes]                a length is stored + 1: 0 = no key
-    [property lengths, property bytes]      0 = none
-    [event times: i64 a message, microseconds UTC, INT64_MIN = none]
+    [key lengths, key bytes]                each length is stored plus 1, and 0 means no key
+    [property lengths, property bytes]      0 means no properties
+    [event times]                           one i64 per message, microseconds UTC, and INT64_MIN means none
     payload bytes
 
 A column of lengths is: width u8 (1, 2 or 4) | 3 bytes reserved | count * width bytes. The properties of a message are:
-count u16, then for each key length u16, key, value length u32, value, both UTF-8. Headers of Kafka may be any bytes:
-Python has those that are not UTF-8 as lone surrogates (`surrogateescape`), and can send them on as they were.
+count u16, and then for each property: key length u16, key, value length u32, value. Keys and values are UTF-8. Kafka
+headers may contain arbitrary bytes, so bytes that are not valid UTF-8 are represented in Python as lone surrogates
+(`surrogateescape`), and can be sent on unchanged.
 
-The only objects that are created for each message are the values that the caller reads: lengths are arrays, and values
-are cut from one buffer in C.
+The only objects that are created per message are the values that the caller reads. Lengths are kept in arrays, and
+values are sliced from one buffer in C.
 """
 
 from __future__ import annotations
@@ -42,14 +43,15 @@ assert all(array(code).itemsize == width for width, code in _TYPECODES.items())
 
 
 class MalformedBatch(ValueError):
-    """These bytes are not a batch, or not the batch that its header describes; the message has the reason."""
+    """The bytes are not a valid batch, or do not match their header. The error message gives the reason."""
 
 
 @dataclass(slots=True)
 class Columns:
-    """The messages of a batch, each column as long as `payloads` or None if no message has such a value.
+    """The messages of a batch as columns. Each is as long as `payloads`, or None if no message has such a value.
 
-    event_times   microseconds UTC
+    Attributes:
+        event_times: The event times, in microseconds since the epoch, UTC.
     """
 
     payloads: list[bytes]
@@ -60,11 +62,14 @@ class Columns:
 
 @dataclass(slots=True)
 class Block:
-    """Where the columns of a block are in `source`; their values are not decoded yet.
+    """The locations of a block's columns in `source`. The values are not decoded yet.
 
-    *_lengths    one number a message; keys + 1, None where the block has no such column
-    *_start      where the values of the column begin in `source`
-    deleted      a byte for each message, 1 = it says that its key was deleted; None: none does
+    Each `*_lengths` attribute has one number per message, or is None if the block lacks that column. Key lengths are
+    stored plus 1. Each `*_start` attribute is the position in `source` where the column's values begin.
+
+    Attributes:
+        deleted: One byte per message, which is 1 if the message is a tombstone for its key. None if there are no
+            tombstones.
     """
 
     source: bytes
@@ -79,7 +84,7 @@ class Block:
 
 
 def encode_block(columns: Columns) -> list[bytes]:
-    """The parts whose concatenation is the block; the last ones are the payloads.
+    """Encodes a block as a list of parts to concatenate. The last parts are the payloads.
 
     Raises ValueError if a column is not as long as the payloads, or a value does not fit its field.
     """
@@ -110,9 +115,9 @@ def encode_block(columns: Columns) -> list[bytes]:
 
 
 def parse_block(source: bytes, start: int, end: int, count: int) -> Block:
-    """Find the columns of the block at start..end of the source; raises MalformedBatch.
+    """Locates the columns of the block in `source[start:end]`. Raises MalformedBatch.
 
-    On return every column is inside the block and the payloads end where it ends.
+    On return, every column lies within the block, and the payloads end exactly at the end of the block.
     """
     if end - start < _PREFIX_SIZE:
         raise MalformedBatch(f"block is short: bytes=`{end - start}`")
@@ -141,7 +146,7 @@ def parse_block(source: bytes, start: int, end: int, count: int) -> Block:
 
 
 def join_blocks(blocks: Sequence[Block]) -> Block:
-    """One block with the messages of all, in order. Copies, if there are several."""
+    """Returns one block with the messages of all the blocks, in order. The data is copied if there are several."""
     if len(blocks) == 1:
         return blocks[0]
     columns = [
@@ -164,12 +169,12 @@ def join_blocks(blocks: Sequence[Block]) -> Block:
 
 
 def payloads_of(block: Block, mask: bytes | None = None) -> list[bytes]:
-    """The payloads, of the messages whose byte in the mask is 1 if there is a mask."""
+    """Returns the payloads. With a mask, returns only the payloads of the messages whose mask byte is 1."""
     return _cut(block.source, block.payload_start, block.payload_lengths, mask)
 
 
 def keys_of(block: Block, mask: bytes | None = None) -> list[bytes | None] | None:
-    """The keys, masked like the payloads; None without such a column."""
+    """Returns the keys, masked as in `payloads_of`, or None if the block has no key column."""
     stored = block.key_lengths
     if stored is None:
         return None
@@ -181,20 +186,20 @@ def keys_of(block: Block, mask: bytes | None = None) -> list[bytes | None] | Non
 
 
 def properties_of(block: Block, mask: bytes | None = None) -> list[Mapping[str, str] | None] | None:
-    """The properties, masked like the payloads; None without such a column. Raises MalformedBatch."""
+    """Returns the properties, masked as in `payloads_of`, or None if there are none. Raises MalformedBatch."""
     encoded = encoded_properties_of(block, mask)
     return None if encoded is None else [decode_properties(data) if data else None for data in encoded]
 
 
 def encoded_properties_of(block: Block, mask: bytes | None = None) -> list[bytes] | None:
-    """The properties as they are stored, b"" = none, masked like the payloads; None without such a column."""
+    """Like `properties_of`, but returns the stored bytes, with b"" for a message without properties."""
     if block.property_lengths is None:
         return None
     return _cut(block.source, block.property_start, block.property_lengths, mask)
 
 
 def event_times_of(block: Block, mask: bytes | None = None) -> list[int | None] | None:
-    """The event times, masked like the payloads; None without such a column."""
+    """Returns the event times, masked as in `payloads_of`, or None if the block has no such column."""
     if block.event_times is None:
         return None
     times: Iterable[int] = block.event_times if mask is None else compress(block.event_times, mask)
@@ -202,7 +207,7 @@ def event_times_of(block: Block, mask: bytes | None = None) -> list[int | None] 
 
 
 def encode_properties(pairs: Mapping[str, str]) -> bytes:
-    """The properties of one message; raises ValueError if they do not fit the format."""
+    """Encodes the properties of one message. Raises ValueError if they do not fit the format."""
     try:
         parts = [_U16.pack(len(pairs))]
         for key, value in pairs.items():
@@ -214,7 +219,7 @@ def encode_properties(pairs: Mapping[str, str]) -> bytes:
 
 
 def decode_properties(data: bytes) -> dict[str, str]:
-    """The inverse of `encode_properties`, for at least one pair; raises MalformedBatch."""
+    """Decodes the output of `encode_properties`, which must contain at least one pair. Raises MalformedBatch."""
     try:
         (count,) = _U16.unpack_from(data)
         position = _U16.size
@@ -237,12 +242,12 @@ def decode_properties(data: bytes) -> dict[str, str]:
 
 
 def property_bytes(text: str) -> bytes:
-    """The name or value of a property as it is stored. Raises UnicodeEncodeError for text that stands for no bytes."""
+    """Encodes a property name or value for storage. Raises UnicodeEncodeError if the text cannot be encoded."""
     return text.encode("utf-8", "surrogateescape")
 
 
 def key_sizes(block: Block) -> array[int] | None:
-    """The bytes of each key, 0 for no key; None without such a column."""
+    """Returns the size of each key in bytes, with 0 for no key, or None if the block has no key column."""
     return None if block.key_lengths is None else _key_sizes(block.key_lengths)
 
 
@@ -255,7 +260,7 @@ def _key_sizes(stored: array[int] | None) -> array[int]:
 
 
 def _cut(source: bytes, start: int, lengths: array[int], mask: bytes | None) -> list[bytes]:
-    """The values that follow each other from start on."""
+    """Slices consecutive values of these lengths from `source`, beginning at `start`."""
     if mask is None:
         # A BytesIO shares the buffer, and its read() creates each value without a slice object or an offset.
         reader = BytesIO(source)
@@ -274,9 +279,10 @@ def _encode_event_times(times: list[int]) -> bytes:
 
 
 def _encode_lengths(lengths: list[int]) -> bytes:
-    """The column of lengths, in the smallest width that holds them all."""
+    """Encodes a column of lengths, using the smallest width that holds them all."""
     for width, typecode in _TYPECODES.items():
-        # Too small a width fails at the first number that does not fit: cheaper than a search for the largest.
+        # A width that is too small fails at the first number that does not fit, which is cheaper than finding the
+        # maximum.
         try:
             return bytes((width, 0, 0, 0)) + _little_endian(typecode, lengths)
         except OverflowError:
@@ -285,7 +291,7 @@ def _encode_lengths(lengths: list[int]) -> bytes:
 
 
 def _parse_lengths(source: bytes, position: int, end: int, count: int) -> tuple[array[int], int]:
-    """The column of lengths at the position, and where it ends, which is inside the block."""
+    """Returns the column of lengths at `position`, and its end, which is checked to lie within the block."""
     start = _advance(position, _PREFIX_SIZE, end)
     typecode = _TYPECODES.get(source[position])
     if typecode is None:
@@ -301,7 +307,7 @@ def _advance(position: int, size: int, end: int) -> int:
 
 
 def _little_endian(typecode: str, numbers: list[int]) -> bytes:
-    """Raises OverflowError if a number does not fit."""
+    """Encodes numbers as a little-endian array. Raises OverflowError if a number does not fit."""
     column = array(typecode, numbers)
     if sys.byteorder == "big":
         column.byteswap()
@@ -318,7 +324,7 @@ def _from_little_endian(typecode: str, data: bytes) -> array[int]:
 def _joined(
     typecode: str, columns: Sequence[array[int] | None], counts: Sequence[int], absent: int
 ) -> array[int] | None:
-    """The columns joined, with `absent` for each message of a block without this column; None if no block has it."""
+    """Concatenates columns, using `absent` for messages of blocks that lack the column. Returns None if all do."""
     if all(column is None for column in columns):
         return None
     joined = array(typecode)

@@ -1,8 +1,9 @@
-"""Compression of the blocks of a batch. The size of the result is known before; data of another size is refused.
+"""Compresses and decompresses the blocks of a batch.
 
-Compressed data may come from any client. So decompression allocates no more than the size, and refuses a size that so
-few compressed bytes cannot reach. Every codec stores empty data as empty data. Each call creates its own zstandard
-context: threads must not share one, and it costs 15 microseconds.
+The uncompressed size is known in advance, and data that decompresses to another size is rejected. Compressed data may
+come from any client, so decompression allocates no more than that size, and rejects a size that the compressed bytes
+are too few to produce. Every codec stores empty data as empty data. Each call creates its own zstandard context,
+because threads must not share a context and creating one takes only 15 microseconds.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class DecompressionFailed(ValueError):
 
 
 def compress(codec: int, data: bytes) -> bytes:
-    """The data in the form of the codec; raises ValueError for an unknown codec."""
+    """Compresses data with a codec. Raises ValueError for an unknown codec."""
     codec = Codec(codec)
     if codec is Codec.NONE or not data:
         return data
@@ -43,9 +44,9 @@ def compress(codec: int, data: bytes) -> bytes:
 
 
 def decompress(codec: int, data: bytes | memoryview, size: int) -> bytes:
-    """The original data, exactly `size` bytes; raises DecompressionFailed. Allocates no more than `size`.
+    """Decompresses data to exactly `size` bytes, allocating no more than that. Raises DecompressionFailed.
 
-    The caller limits the size.
+    The caller is responsible for limiting `size`.
     """
     if codec not in (Codec.NONE, Codec.LZ4, Codec.ZSTD):
         raise DecompressionFailed(f"codec is unknown: codec=`{codec}`")
@@ -71,7 +72,7 @@ def _decompress_lz4(data: bytes | memoryview, size: int) -> bytes:
 def _decompress_zstd(data: bytes | memoryview, size: int) -> bytes:
     _check_expansion(data, size, _ZSTD_EXPANSION_MAX)
     try:
-        # The library allocates the size that the frame claims: it must be the one that the caller limits.
+        # The library allocates the size that the frame declares, so that must equal the size that the caller limited.
         claimed = zstandard.frame_content_size(data)
         if claimed != size:
             raise DecompressionFailed(f"zstd frame is of another size: size=`{size}` frame=`{claimed}`")

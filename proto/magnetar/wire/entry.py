@@ -1,10 +1,15 @@
-"""The payload of an entry in a shard's data ledger: batches of any producers, with offsets and a publish time.
+"""The payload of an entry in a shard's data ledger: batches from any producers, with offsets and a publish time.
 
-Big-endian: kind u8 (1 messages, 2 control, 4 lost) | version u8 = 1 | batch count u16 | message count u32 | first
-offset u64 | publish time i64, microseconds UTC; then for each batch: batch length u32, selection length u32; then for
-each batch its selection and its bytes. Only selected messages count; they have consecutive offsets from the first one
-on. A control entry has no batch and uses no offset; its first offset is that of the next message. A lost entry has no
-batch either: it replaces entries that no bookie had, and its offsets are those of the messages in them.
+The format is big-endian:
+
+    kind u8 (1 messages, 2 control, 4 lost) | version u8 = 1 | batch count u16 | message count u32
+    first offset u64 | publish time i64, microseconds UTC
+    for each batch: batch length u32, selection length u32
+    for each batch: its selection, its bytes
+
+Only selected messages count, and they have consecutive offsets starting at the first offset. A control entry has no
+batches and uses no offsets. Its first offset is the offset of the next message. A lost entry has no batches either. It
+replaces entries that no bookie had, and covers the offsets of the messages in them.
 """
 
 from __future__ import annotations
@@ -25,15 +30,17 @@ _LENGTHS = struct.Struct(">II")
 
 HEADER_SIZE = _HEADER.size
 BATCH_OVERHEAD = _LENGTHS.size
-"""Bytes that each batch adds to an entry besides its own and its selection's."""
+"""Bytes that each batch adds to an entry, in addition to the batch itself and its selection."""
 
 VIEWED_BYTES_MIN = 64 << 10
-"""A batch of this size that has an entry for itself is not copied out of it. Of a small batch a view costs more than a
-copy, and a view of one among others would keep them all in memory."""
+"""A batch of at least this size that is alone in its entry is returned as a view rather than copied.
+
+For a small batch, a view costs more than a copy. A view of one batch among several would keep all of them in memory.
+"""
 
 
 class MalformedEntry(ValueError):
-    """These bytes are not the payload of a data ledger's entry; the message has the reason."""
+    """The bytes are not a valid payload of a data ledger entry. The error message gives the reason."""
 
 
 class EntryKind(IntEnum):
@@ -57,12 +64,12 @@ class EntryInfo(NamedTuple):
 
     @property
     def end_offset(self) -> int:
-        """One past the offset of its last message."""
+        """The offset after the entry's last message."""
         return self.first_offset + self.message_count
 
 
 class EntryBatch(NamedTuple):
-    """A batch as an entry stores it: `count` messages, those of the selection, from `first_offset` on."""
+    """A batch as stored in an entry. Its `count` selected messages have offsets starting at `first_offset`."""
 
     first_offset: int
     count: int  # type: ignore[assignment]  # of messages; hides tuple.count, which a batch does not need
@@ -71,12 +78,12 @@ class EntryBatch(NamedTuple):
 
     @property
     def end_offset(self) -> int:
-        """One past the offset of its last message."""
+        """The offset after the batch's last message."""
         return self.first_offset + self.count
 
 
 def encode_entry(first_offset: int, publish_time_us: int, batches: Sequence[tuple[bytes, bytes, int]]) -> bytes:
-    """The payload for these (batch, selection, count of selected messages); raises ValueError if there are too many."""
+    """Encodes an entry from tuples of batch, selection and selected count. Raises ValueError if there are too many."""
     if not 1 <= len(batches) <= BATCH_COUNT_MAX:
         raise ValueError(f"entry has no batch or too many: batches=`{len(batches)}` max=`{BATCH_COUNT_MAX}`")
     message_count = 0
@@ -93,19 +100,19 @@ def encode_entry(first_offset: int, publish_time_us: int, batches: Sequence[tupl
 
 
 def encode_control(first_offset: int, publish_time_us: int) -> bytes:
-    """The payload of an entry without messages."""
+    """Encodes a control entry, which has no messages."""
     return _HEADER.pack(EntryKind.CONTROL, VERSION, 0, 0, first_offset, publish_time_us)
 
 
 def encode_lost(first_offset: int, end_offset: int, publish_time_us: int) -> bytes:
-    """The payload of an entry that replaces others, whose messages are lost. Without any it is a control entry."""
+    """Encodes an entry that replaces entries whose messages are lost, or a control entry if the range is empty."""
     if first_offset == end_offset:
         return encode_control(first_offset, publish_time_us)
     return _HEADER.pack(EntryKind.LOST, VERSION, 0, end_offset - first_offset, first_offset, publish_time_us)
 
 
 def peek_entry(payload: bytes | memoryview) -> EntryInfo:
-    """The header alone; raises MalformedEntry."""
+    """Parses only the header. Raises MalformedEntry."""
     if len(payload) < HEADER_SIZE:
         raise MalformedEntry(f"entry is short: bytes=`{len(payload)}`")
     kind, version, batch_count, message_count, first_offset, publish_time_us = _HEADER.unpack_from(payload)
@@ -123,9 +130,9 @@ def peek_entry(payload: bytes | memoryview) -> EntryInfo:
 
 
 def split_entry(payload: bytes | memoryview) -> tuple[EntryInfo, list[EntryBatch]]:
-    """The header and the batches with their offsets; raises MalformedEntry.
+    """Returns the header, and the batches with their offsets. Raises MalformedEntry.
 
-    Of a batch it checks only the length and the count in its header: the envelope's checksum covers the rest.
+    Only the length and the count in each batch's header are checked, because the envelope's checksum covers the rest.
     """
     info = peek_entry(payload)
     if info.kind is EntryKind.LOST:

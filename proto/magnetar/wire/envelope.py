@@ -1,9 +1,11 @@
-"""The envelope of a ledger's entry: the same bytes when sent, stored, read and verified. Big-endian, 40 bytes.
+"""The envelope of a ledger entry. The same bytes are sent, stored, read and verified.
+
+The header is big-endian and has 40 bytes:
 
     version u8 = 1 | flags u8 = 0 | reserved u16 = 0 | ledger_id u64 | entry_id u64 | lac i64 | length u64 | crc32c u32
 
-and then the payload. The checksum covers everything else: the 36 bytes before it and the payload. For one (ledger,
-entry) only one byte string ever exists, so flags and reserved are zero, and other values are refused.
+The payload follows. The checksum covers everything else: the 36 bytes before it and the payload. Only one byte string
+may ever exist for a given ledger and entry, so flags and reserved must be zero, and other values are rejected.
 """
 
 from __future__ import annotations
@@ -22,14 +24,15 @@ _HEADER = struct.Struct(">BBHQQqQI")
 
 
 class DamagedEnvelope(ValueError):
-    """These bytes are not the expected envelope; the message has the difference."""
+    """The bytes are not the expected envelope. The error message describes the mismatch."""
 
 
 class Envelope(NamedTuple):
     """The header of an entry.
 
-    lac      last entry known to be confirmed when this one was added, -1 = none
-    length   payload bytes of the ledger up to and with this entry
+    Attributes:
+        lac: The last entry that was known to be confirmed when this entry was added, or -1 if there was none.
+        length: The total payload bytes in the ledger, up to and including this entry.
     """
 
     ledger_id: int
@@ -39,19 +42,19 @@ class Envelope(NamedTuple):
 
 
 def encode(ledger_id: int, entry_id: int, lac: int, length: int, payload: bytes | memoryview) -> bytes:
-    """The envelope's bytes, header and payload."""
+    """Encodes an envelope: the header followed by the payload."""
     fields = _FIELDS.pack(VERSION, 0, 0, ledger_id, entry_id, lac, length)
     checksum = crc32.iscsi(payload, crc32.iscsi(fields))
     return b"".join((fields, _CHECKSUM.pack(checksum), payload))
 
 
 def peek(data: bytes | memoryview) -> Envelope:
-    """The header alone, its checksum not checked; raises DamagedEnvelope if it is short or of another version."""
+    """Parses the header without verifying the checksum. Raises DamagedEnvelope if it is short or unsupported."""
     return _parse(data)[0]
 
 
 def verify(data: bytes | memoryview, ledger_id: int | None = None, entry_id: int | None = None) -> Envelope:
-    """The header, after a check of everything; raises DamagedEnvelope with the first difference."""
+    """Verifies the whole envelope and returns its header. Raises DamagedEnvelope for the first mismatch."""
     envelope, stored = _parse(data)
     view = memoryview(data)
     computed = crc32.iscsi(view[HEADER_SIZE:], crc32.iscsi(view[: _FIELDS.size]))
@@ -65,14 +68,14 @@ def verify(data: bytes | memoryview, ledger_id: int | None = None, entry_id: int
 
 
 def payload(data: bytes | memoryview) -> memoryview:
-    """The bytes after the header, not copied; raises DamagedEnvelope if there is no whole header."""
+    """Returns a view of the bytes after the header. Raises DamagedEnvelope if the header is incomplete."""
     if len(data) < HEADER_SIZE:
         raise DamagedEnvelope(f"envelope is short: bytes=`{len(data)}`")
     return memoryview(data)[HEADER_SIZE:]
 
 
 def _parse(data: bytes | memoryview) -> tuple[Envelope, int]:
-    """The header and its stored checksum."""
+    """Returns the header and its stored checksum."""
     if len(data) < HEADER_SIZE:
         raise DamagedEnvelope(f"envelope is short: bytes=`{len(data)}`")
     version, flags, reserved, ledger_id, entry_id, lac, length, stored = _HEADER.unpack_from(data)

@@ -1,8 +1,11 @@
-"""Protobuf messages that carry payload, joined from pieces. Pure.
+"""Assembles Protobuf messages that carry payloads from pieces, to avoid copies.
 
-protobuf copies bytes when they are put into a message, and several times more when it is serialized: 1 MiB costs 1.3 to
-2.8 ms, joined from pieces 0.03 ms. The fields of a message may be in any order. So the message without its payload, as
-protobuf serialized it, followed by the payload with its tag and length, is the whole message.
+The protobuf library copies bytes when they are put into a message, and several more times when the message is
+serialized. For 1 MiB that takes 1.3 to 2.8 ms, whereas joining pieces takes 0.03 ms. The fields of a message may come
+in any order, so the serialized message without its payload, followed by the payload with its tag and length, is a valid
+encoding of the whole message.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ _LENGTH_DELIMITED = 2
 
 
 def bytes_fields(number: int, values: Iterable[bytes | memoryview]) -> Pieces:
-    """A repeated field of type bytes."""
+    """Encodes a repeated field of type bytes."""
     tag = _varint(number << 3 | _LENGTH_DELIMITED)
     pieces: Pieces = []
     for value in values:
@@ -26,13 +29,13 @@ def bytes_fields(number: int, values: Iterable[bytes | memoryview]) -> Pieces:
 
 
 def message_field(number: int, message: Pieces) -> Pieces:
-    """A field that is a message itself."""
+    """Encodes a field that is a nested message."""
     return [_varint(number << 3 | _LENGTH_DELIMITED), _varint(sum(map(len, message))), *message]
 
 
 @lru_cache(maxsize=4096)
 def _varint(value: int) -> bytes:
-    """Sizes repeat: a lookup costs a tenth of the encoding."""
+    """Encodes a varint. Results are cached, because sizes repeat and a lookup costs a tenth of the encoding."""
     encoded = bytearray()
     while value > 0x7F:
         encoded.append(value & 0x7F | 0x80)

@@ -1,11 +1,14 @@
-"""Sets the environment variables that gRPC reads when it is imported, so import this module first. Keeps those that are
-set.
+"""Sets the environment variables that gRPC reads when it is imported. Import this module before gRPC.
 
-- GRPC_ENABLE_FORK_SUPPORT: the fork handlers make a forked child hang or crash at times, and a client cannot be used
-  across a fork anyway.
-- GRPC_VERBOSITY: a lost connection does not belong on a program's stderr. The client reconnects, or raises an error.
-- GRPC_EXPERIMENTS: the thread that waits for a connection also reads it. By default other threads read and pass on the
-  data, which makes a round trip a quarter longer. grpcio prints a warning for a name that it does not know.
+Variables that are already set are left unchanged.
+
+- GRPC_ENABLE_FORK_SUPPORT: Disabled, because the fork handlers sometimes make a forked child hang or crash, and a
+  client cannot be used across a fork anyway.
+- GRPC_VERBOSITY: Reduced, so that a lost connection is not reported on the program's stderr. The client reconnects or
+  raises an error.
+- GRPC_EXPERIMENTS: Makes the thread that waits on a connection also read from it. By default, other threads read the
+  data and hand it over, which makes a round trip 25% longer. grpcio prints a warning for an experiment that it does not
+  know.
 """
 
 import os
@@ -18,11 +21,14 @@ NEWEST_KNOWN = (1, 86)
 
 
 def grpcio_version() -> tuple[int, ...]:
-    """Major and minor. pip has them in the name of a folder; importing importlib.metadata takes a tenth of a client's
-    start."""
+    """Returns the major and minor version of grpcio.
+
+    The version is taken from the name of pip's metadata directory if possible, because importing importlib.metadata
+    takes a tenth of a client's startup time.
+    """
     package = find_spec("grpc")
     if package is not None and package.origin:
-        with suppress(OSError):  # It may come from something that is not a folder.
+        with suppress(OSError):  # The package may not have been loaded from a directory.
             for name in os.listdir(os.path.dirname(os.path.dirname(package.origin))):
                 if found := re.match(r"grpcio-(\d+)\.(\d+)\b.*\.dist-info$", name):
                     return int(found[1]), int(found[2])

@@ -1,4 +1,7 @@
-"""Decompression of Kafka's records. Their size is not given, so the output is limited while it grows. Pure."""
+"""Decompresses Kafka records. Their size is not known in advance, so the output is limited as it grows.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,13 @@ _LZ4_EXPANSION_MAX = 255
 _SMALLEST_EXPANSION = 64
 _ZSTD_CHUNK_BYTES = 1 << 20
 _XERIAL = b"\x82SNAPPY\x00"
-"""Clients in Java cut the data into blocks and put this before them; librdkafka sends one block without it."""
+"""Java clients split the data into blocks and put this prefix first. librdkafka sends one block with no prefix."""
 _XERIAL_HEADER_SIZE = 16
 _BLOCK_SIZE = struct.Struct(">I")
 
 
 class RecordsCodec(IntEnum):
-    """The numbers that Kafka gives them."""
+    """The compression codecs, with the numbers that Kafka uses."""
 
     NONE = 0
     GZIP = 1
@@ -34,11 +37,14 @@ class RecordsCodec(IntEnum):
 
 
 class CodecMissing(MalformedBatch):
-    """The batch is whole, but this installation cannot decompress it."""
+    """The batch is intact, but this installation lacks the package needed to decompress it."""
 
 
 def decompress_records(codec: int, data: memoryview, size_bytes_max: int) -> bytes:
-    """The records, at most so many bytes; raises MalformedBatch, or CodecMissing if a package is not installed."""
+    """Decompresses records to at most `size_bytes_max` bytes.
+
+    Raises MalformedBatch, or CodecMissing if a required package is not installed.
+    """
     try:
         records = _DECOMPRESS[codec](data, size_bytes_max)
     except (zlib.error, RuntimeError, ValueError, zstandard.ZstdError) as error:
@@ -59,7 +65,7 @@ def _gzip(data: memoryview, size_bytes_max: int) -> bytes:
 
 
 def _lz4(data: memoryview, size_bytes_max: int) -> bytes:
-    # The library allocates as much as may come.
+    # The library allocates `max_length` bytes, so limit it to what the data can expand to.
     possible = _SMALLEST_EXPANSION + len(data) * _LZ4_EXPANSION_MAX
     decompressor = lz4.frame.LZ4FrameDecompressor()
     return cast(bytes, decompressor.decompress(data, max_length=min(possible, size_bytes_max + 1)))
@@ -99,7 +105,7 @@ def _snappy_block(data: memoryview, size_bytes_max: int) -> bytes:
             "records are compressed with snappy, and a package that reads it is missing: `pip install "
             "'magnetar[snappy]'`"
         ) from None
-    # The library allocates the size that the block claims.
+    # The library allocates the size that the block declares, so check that size first.
     try:
         size = snappy.decompress_raw_len(data)
         if size <= size_bytes_max:

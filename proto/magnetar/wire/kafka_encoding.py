@@ -1,4 +1,7 @@
-"""Encodes messages as Kafka's records. `kafka_messages.py` describes the format and does the reverse. Pure."""
+"""Encodes messages as Kafka records. `kafka_messages.py` describes the format and does the reverse.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +14,14 @@ from magnetar.wire.columns import MalformedBatch
 from magnetar.wire.kafka_records import APPEND_TIME, seal_records
 
 SLICE = 1000
-"""Messages that become one record batch. Converting them takes some 2 ms."""
+"""Maximum number of messages in one record batch. Converting this many takes about 2 ms."""
 
 _U16 = struct.Struct("<H")
 _U32 = struct.Struct("<I")
 
 
 class _Varints(dict[int, bytes]):
-    """The zigzag varint of a number. Those of small ones are kept: most lengths and deltas."""
+    """Maps numbers to their zigzag varints. Small numbers, which cover most lengths and deltas, are cached."""
 
     def __missing__(self, number: int) -> bytes:
         rest = number << 1 if number >= 0 else (-number << 1) - 1
@@ -35,15 +38,15 @@ class _Varints(dict[int, bytes]):
 _KEPT_MAX = 1 << 14
 _varint = _Varints()
 _UNTIMED = [b"\0\0" + _varint[index] for index in range(SLICE)]
-"""How each record of a slice begins if all have the time of the batch."""
+"""The leading bytes of each record in a slice, for the case that all records have the batch's timestamp."""
 
 
 def records_of_body(body: BatchBody, first_offset: int, publish_time_ms: int) -> Iterator[bytes]:
-    """The selected messages as record batches with consecutive offsets, SLICE messages at most in each.
+    """Yields the selected messages as record batches with consecutive offsets, at most SLICE messages in each.
 
-    Between two of them the caller can let others run. Raises MalformedBatch at the first one.
+    The caller can let other tasks run between record batches. MalformedBatch is raised when the first one is requested.
 
-    If no message has an event time, the batch has append time: all have the publish time.
+    If no message has an event time, the record batches use log append time, and all records have the publish time.
     """
     values, keys, properties = body.payloads, body.keys, body.encoded_properties
     event_times, deleted = body.event_times, body.deleted
@@ -77,7 +80,7 @@ def _encode(
     headers: Sequence[bytes] | None,
     deltas: Sequence[int] | None,
 ) -> list[bytes]:
-    """The pieces of the records. A column is None if no message has such a value."""
+    """Encodes records as a list of pieces. A column is None if no message has such a value."""
     varint, null = _varint, _varint[-1]
     count = len(values)
     heads = _UNTIMED[:count]
@@ -100,13 +103,13 @@ def _encode(
 
 
 def _all_headers(properties: list[bytes]) -> list[bytes]:
-    """The headers of many messages, which often are the same. Raises MalformedBatch."""
+    """Encodes the headers of many messages, converting identical properties only once. Raises MalformedBatch."""
     found = {pairs: _headers(pairs) for pairs in set(properties)}
     return [found[pairs] for pairs in properties]
 
 
 def _headers(pairs: bytes) -> bytes:
-    """Properties, as they are stored, as Kafka's headers. Raises MalformedBatch."""
+    """Converts properties from their stored format to Kafka headers. Raises MalformedBatch."""
     if not pairs:
         return b"\0"
     try:

@@ -1,16 +1,22 @@
-"""Decodes Kafka's records as messages. `kafka_encoding.py` does the reverse. Pure.
+"""Decodes Kafka records as messages. `kafka_encoding.py` does the reverse.
 
-A record is: length | attributes i8 = 0 | timestamp delta | offset delta | key length, key | value length, value |
-header count, and for each header name length, name, value length, value. Numbers are zigzag varints, and a length of -1
-is a null. Deltas count from the first timestamp and offset of the batch.
+A record consists of:
 
-Message i of a batch has the i-th offset for every client, whichever format the batch has.
+    length | attributes i8 = 0 | timestamp delta | offset delta | key length, key | value length, value
+    header count | for each header: name length, name, value length, value
 
-| Kafka | a message |
+Numbers are zigzag varints, and a length of -1 means null. Deltas are relative to the batch's first timestamp and first
+offset.
+
+Every client sees the i-th message of a batch at the batch's i-th offset, whichever format the batch has.
+
+| Kafka record | Magnetar message |
 |---|---|
-| null value | empty payload, `deleted` |
-| headers | properties: of equal names the last one wins, and a null is empty |
-| timestamp, ms | event time. With append time, or without a timestamp, none |
+| null value | An empty payload, marked as `deleted`. |
+| headers | Properties. If a name is repeated, the last value wins. A null becomes an empty string. |
+| timestamp, in ms | The event time. There is none with log append time, or if the record has no timestamp. |
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -27,7 +33,7 @@ from magnetar.wire.kafka_records import (
 )
 
 _NULL = 1
-"""This bit of a length says that it is negative: there is no value."""
+"""The sign bit of a zigzag length. A negative length means null."""
 _VARINT_BITS_MAX = 70
 _TIMESTAMP_MS_MAX = ((1 << 63) - 1) // 1000
 _U16 = struct.Struct("<H")
@@ -36,9 +42,13 @@ _NAME_BYTES_MAX = 0xFFFF
 
 
 def block_of_records(batch: memoryview, count: int, size_bytes_max: int) -> Block:
-    """The messages of a stored record batch as columns; raises MalformedBatch, also if they need more bytes.
+    """Converts a stored record batch to columns.
 
-    count   as the batch says around it
+    Args:
+        count: The message count in the header of the enclosing batch.
+
+    Raises:
+        MalformedBatch: The records are invalid, or need more than `size_bytes_max` bytes.
     """
     header = parse_records_header(batch, check=False)
     if header.count != count:
@@ -63,10 +73,12 @@ def block_of_records(batch: memoryview, count: int, size_bytes_max: int) -> Bloc
 
 
 def _parse(records: bytes, count: int) -> tuple[list[bytes | None], list[bytes | None], list[bytes], list[int]]:
-    """Key, value, properties as they are stored, and timestamp delta of each record. Raises IndexError if the records
-    are cut off.
+    """Returns the keys, values, properties in stored format, and timestamp deltas of the records.
 
-    Nearly all numbers are varints of one byte, lengths of records of two: those are read here without a call.
+    Raises IndexError if the records are truncated.
+
+    Nearly all numbers are one-byte varints, and record lengths are two-byte varints. These cases are decoded inline,
+    without a function call.
     """
     keys: list[bytes | None] = []
     values: list[bytes | None] = []
@@ -120,14 +132,15 @@ def _parse(records: bytes, count: int) -> tuple[list[bytes | None], list[bytes |
             properties.append(b"")
         if position != end:
             raise MalformedBatch(f"record is not of its length: end=`{end}` parsed=`{position}`")
-    # Each value was cut where the one before it ended: if the last one ends with the data, none was cut short.
+    # Each value was sliced from where the previous value ended. If the last record ends exactly at the end of the data,
+    # no slice was truncated.
     if position != len(records):
         raise MalformedBatch(f"records are not the batch: bytes=`{len(records)}` parsed=`{position}`")
     return keys, values, properties, deltas
 
 
 def _unsigned(data: bytes, position: int) -> tuple[int, int]:
-    """The varint at the position before its zigzag is undone, and where it ends."""
+    """Returns the varint at `position`, without zigzag decoding, and the position after it."""
     number = data[position]
     position += 1
     if number < 128:
@@ -143,7 +156,7 @@ def _unsigned(data: bytes, position: int) -> tuple[int, int]:
 
 
 def _parse_headers(records: bytes, position: int) -> tuple[bytes, int]:
-    """The headers at the position as properties are stored, and where they end."""
+    """Returns the headers at `position` in the stored format of properties, and the position after them."""
     count, position = _unsigned(records, position)
     found: dict[bytes, bytes] = {}
     for _ in range(count >> 1):

@@ -1,15 +1,25 @@
-"""Kafka's record batch, version 2, as producers send it and consumers get it. Pure.
+"""Kafka's record batch format, version 2, as producers send it and consumers receive it.
 
-Big-endian, 61 bytes:
+The header is big-endian and has 61 bytes:
 
-     0 first offset i64   8 length i32, of everything from byte 12 on   12 leader epoch i32   16 magic i8 = 2
-    17 crc32c u32, of everything from byte 21 on
-    21 attributes i16: 0-2 codec, 3 append time, 4 transactional, 5 control   23 last offset delta i32
-    27 first timestamp i64   35 maximum timestamp i64, both milliseconds UTC
-    43 producer id i64   51 producer epoch i16   53 first sequence i32   57 count i32
+     0 first offset i64
+     8 length i32: the length of everything from byte 12 on
+    12 leader epoch i32
+    16 magic i8 = 2
+    17 crc32c u32: covers everything from byte 21 on
+    21 attributes i16: bits 0-2 codec, 3 append time, 4 transactional, 5 control
+    23 last offset delta i32
+    27 first timestamp i64, milliseconds UTC
+    35 maximum timestamp i64, milliseconds UTC
+    43 producer id i64
+    51 producer epoch i16
+    53 first sequence i32
+    57 count i32
 
-then the records, compressed together. Shards store the batch as the producer sent it, because the checksum covers
-neither the offset nor the leader epoch: both are replaced when the batch is delivered.
+The records follow, compressed together. Shards store the batch as the producer sent it. That is possible because the
+checksum covers neither the offset nor the leader epoch, which are both replaced when the batch is delivered.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -50,18 +60,20 @@ assert _PLACE.size == _MAGIC_AT
 
 
 class MalformedRecords(MalformedBatch):
-    """These bytes are not one record batch that a producer may send."""
+    """The bytes are not a single record batch that a producer may send."""
 
 
 class DamagedRecords(MalformedRecords):
-    """The record batch was changed on its way: its checksum is wrong, or it is cut off."""
+    """The record batch was corrupted in transit: its checksum is wrong, or it is truncated."""
 
 
 class RecordsHeader(NamedTuple):
-    """The header of a record batch, checked.
+    """The validated header of a record batch.
 
-    first_sequence                     -1 without a producer id
-    first_timestamp, max_timestamp     milliseconds UTC, -1 = none
+    Attributes:
+        first_timestamp: Milliseconds since the epoch, UTC, or -1 if there is no timestamp.
+        max_timestamp: The largest timestamp, in the same form.
+        first_sequence: The first sequence number, or -1 if there is no producer ID.
     """
 
     attributes: int
@@ -82,10 +94,16 @@ class RecordsHeader(NamedTuple):
 
 
 def parse_records_header(records: bytes | memoryview, *, check: bool = True) -> RecordsHeader:
-    """The header of the one record batch that is exactly these bytes.
+    """Parses the header of a record batch. `records` must be exactly one record batch.
 
-    Raises DamagedRecords or MalformedRecords. The records themselves are not looked at. Pass False for `check` only for
-    bytes that were checked before: the checksum is not computed again.
+    The records themselves are not inspected.
+
+    Args:
+        check: Whether to verify the checksum. Pass False only for bytes that were verified before.
+
+    Raises:
+        DamagedRecords: The batch is truncated, or its checksum is wrong.
+        MalformedRecords: The batch is not one that a producer may send.
     """
     size = len(records)
     if size > _MAGIC_AT and records[_MAGIC_AT] != MAGIC:
@@ -113,7 +131,7 @@ def parse_records_header(records: bytes | memoryview, *, check: bool = True) -> 
 
 
 def placed(records: bytes | memoryview, first_offset: int) -> tuple[bytes, memoryview]:
-    """A stored record batch as consumers get it, in two pieces that follow each other: the second is not copied."""
+    """Returns a stored record batch as consumers receive it, in two consecutive pieces. The second is a view."""
     (length,) = _LENGTH.unpack_from(records)
     return _PLACE.pack(first_offset, length, _NO_LEADER_EPOCH), memoryview(records)[_MAGIC_AT:]
 
@@ -127,19 +145,19 @@ def seal_records(
     first_timestamp: int,
     max_timestamp: int,
 ) -> bytes:
-    """A record batch of no producer, with these records: encoded, and not compressed."""
+    """Builds an uncompressed record batch, without a producer ID, from already encoded records."""
     return _sealed(first_offset, (attributes, count - 1, first_timestamp, max_timestamp), count, records)
 
 
 def no_records(first_offset: int, end_offset: int) -> bytes:
-    """A record batch without records, which takes clients from the first offset to the end: messages there are lost."""
+    """Builds an empty record batch that moves clients from `first_offset` to `end_offset`, past lost messages."""
     first_offset = max(first_offset, end_offset - _DELTA_MAX)
     last_delta = end_offset - first_offset - 1
     return _sealed(first_offset, (0, last_delta, NO_TIMESTAMP, NO_TIMESTAMP), 0, ())
 
 
 def _sealed(first_offset: int, times: tuple[int, int, int, int], count: int, records: Sequence[bytes]) -> bytes:
-    """times   attributes, last offset delta, first and maximum timestamp"""
+    """Builds a record batch. `times` holds the attributes, last offset delta, and first and maximum timestamps."""
     size = RECORDS_HEADER_SIZE - _LENGTH_FROM + sum(map(len, records))
     head = _HEADER.pack(first_offset, size, _NO_LEADER_EPOCH, MAGIC, 0, *times, NO_PRODUCER, -1, -1, count)
     sealed = bytearray(b"".join((head, *records)))
@@ -148,9 +166,9 @@ def _sealed(first_offset: int, times: tuple[int, int, int, int], count: int, rec
 
 
 def with_append_time(records: bytes | memoryview, time_ms: int) -> bytes:
-    """The record batch with the time of its publishing in place of the producer's timestamps.
+    """Returns the record batch changed to use its publish time instead of the producer's timestamps.
 
-    For records that were checked: the new checksum would cover damage up.
+    The records must have been verified, because the new checksum would hide any corruption.
     """
     attributes, last_delta, first_ms, _ = _TIMES.unpack_from(records, _CHECKED_FROM)
     changed = bytearray(records)

@@ -1,7 +1,7 @@
-"""Names of topics, subscriptions, producers and ids: what a name may look like.
+"""The rules for the names of topics, subscriptions and producers, and for IDs.
 
-Names are used unchanged in keys of the metadata store, in file names and in messages. So a name has no separator, no
-blank and no character that needs an escape, and it never starts with a dot.
+Names are used unchanged in metadata store keys, file names and messages. A name therefore contains no separator, no
+whitespace and no character that needs escaping, and never starts with a dot.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ DEFAULT_TENANT = "public"
 DEFAULT_NAMESPACE = "default"
 SCHEDULE_SUFFIX = ".later"
 REDRIVE = "redrive"
-"""The subscription that keeps dead letters until they are published again."""
+"""The subscription that retains dead letters until they are republished."""
 DUE_PROPERTY = "magnetar.due"
-"""A property of a message in a schedule: when it enters its topic, in microseconds UTC."""
+"""The property of a scheduled message that says when it enters its topic, in microseconds since the epoch, UTC."""
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,248}", re.ASCII)
 _SHOWN_LENGTH_MAX = 64
@@ -27,12 +27,12 @@ class InvalidName(ValueError):
 
 
 def is_name(value: str) -> bool:
-    """Whether a topic or a subscription can have this name. Groups of Kafka clients have others, too."""
+    """Returns whether this is a valid topic or subscription name. Kafka consumer groups may have other names too."""
     return _NAME.fullmatch(value) is not None
 
 
 def check_name(kind: str, value: str) -> str:
-    """Return the value if it is a valid name; raises InvalidName, which names the kind."""
+    """Returns the value if it is a valid name. Otherwise raises InvalidName with a message that mentions `kind`."""
     if not is_name(value):
         raise InvalidName(
             f"a {kind} must have 1 to {NAME_LENGTH_MAX} letters, digits, '_', '.' or '-', not first '.' or '-': "
@@ -43,7 +43,7 @@ def check_name(kind: str, value: str) -> str:
 
 @dataclass(frozen=True, slots=True, order=True)
 class TopicName:
-    """`tenant/namespace/topic`. Its parts are checked names."""
+    """A full topic name, `tenant/namespace/topic`. Each part is a valid name."""
 
     tenant: str
     namespace: str
@@ -56,7 +56,7 @@ class TopicName:
 
     @classmethod
     def parse(cls, text: str) -> TopicName:
-        """Read `topic`, which means `public/default/topic`, or `tenant/namespace/topic`; raises InvalidName."""
+        """Parses `tenant/namespace/topic`, or `topic`, which means `public/default/topic`. Raises InvalidName."""
         match text.split("/", 3):
             case [topic]:
                 return cls(DEFAULT_TENANT, DEFAULT_NAMESPACE, topic)
@@ -70,11 +70,11 @@ class TopicName:
 
 
 def schedule_of(topic: str) -> str:
-    """The name of the topic that keeps messages until they are due and enter this one."""
+    """Returns the name of the topic that holds this topic's scheduled messages until they are due."""
     return topic + SCHEDULE_SUFFIX
 
 
 def _shown(value: str) -> str:
-    """The value as one short printable line: it came from a user and goes into logs."""
+    """Returns the value as one short printable line, because it comes from a user and is written to logs."""
     short = value if len(value) <= _SHOWN_LENGTH_MAX else value[:_SHOWN_LENGTH_MAX] + "..."
     return ascii(short)[1:-1]

@@ -1,8 +1,8 @@
-"""Selections: which messages of a batch are selected.
+"""Selections, which identify a subset of the messages in a batch.
 
-A selection is a bitmap: bit i (in byte i // 8, lowest bit first) is message i of the batch. It is exactly
-as long as the count of the batch needs, with no bit beyond the count. Empty bytes mean all messages, and a selection
-of all messages has no other form; a selection of none is a bitmap of zeros.
+A selection is a bitmap in which bit i (in byte i // 8, lowest bit first) stands for message i of the batch. It has
+exactly as many bytes as the batch's message count requires, and no bit is set beyond that count. Empty bytes mean all
+messages, and are the only form for selecting all. A selection of no messages is a bitmap of zeros.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ _TO_DIGITS = bytes([ord("0"), ord("1")]) + bytes(254)
 
 
 class InvalidSelection(ValueError):
-    """A bitmap that does not fit the count of its batch, or indices outside of it."""
+    """A bitmap does not match its batch's message count, or an index is outside the batch."""
 
 
 def from_indices(count: int, indices: Iterable[int]) -> bytes:
-    """The selection of these messages; raises InvalidSelection if one is not in the batch."""
+    """Returns the selection of these messages. Raises InvalidSelection if an index is outside the batch."""
     mask = bytearray(count)
     for index in indices:
         if not 0 <= index < count:
@@ -31,7 +31,7 @@ def from_indices(count: int, indices: Iterable[int]) -> bytes:
 
 
 def from_ranges(count: int, ranges: Iterable[tuple[int, int]]) -> bytes:
-    """The selection of the messages start <= i < end of each (start, end); raises InvalidSelection beyond the batch."""
+    """Returns the selection of these half-open ranges. Raises InvalidSelection if one is outside the batch."""
     mask = bytearray(count)
     for start, end in ranges:
         if not 0 <= start <= end <= count:
@@ -41,20 +41,20 @@ def from_ranges(count: int, ranges: Iterable[tuple[int, int]]) -> bytes:
 
 
 def from_mask(mask: bytes | bytearray) -> bytes:
-    """The selection of the messages whose byte in the mask is 1; all other bytes are 0."""
+    """Returns the selection of the messages whose byte in the mask is 1. All other bytes must be 0."""
     return ALL if 0 not in mask else pack(mask)
 
 
 def pack(mask: bytes | bytearray) -> bytes:
-    """The mask, a byte of 0 or 1 for each message, as a bitmap, also where all are set."""
+    """Packs a mask, with one byte of 0 or 1 per message, into a bitmap, even if all messages are selected."""
     if not mask:
         return b""
-    # A base of 2 makes int() linear; the digits have the highest bit first, the bitmap the lowest.
+    # int() takes linear time in base 2. The digits are reversed because the bitmap has the lowest bit first.
     return int(mask.translate(_TO_DIGITS)[::-1], 2).to_bytes(_size(len(mask)), "little")
 
 
 def to_mask(selection: bytes, count: int) -> bytes:
-    """A byte for each message: 1 if it is selected, else 0; raises InvalidSelection."""
+    """Returns one byte per message, 1 if it is selected and otherwise 0. Raises InvalidSelection."""
     check(selection, count)
     if not selection:
         return b"\x01" * count
@@ -62,20 +62,20 @@ def to_mask(selection: bytes, count: int) -> bytes:
 
 
 def indices(selection: bytes, count: int) -> list[int]:
-    """The selected messages, ascending; raises InvalidSelection."""
+    """Returns the indices of the selected messages in ascending order. Raises InvalidSelection."""
     if not selection:
         return list(range(count))
     return list(compress(range(count), to_mask(selection, count)))
 
 
 def count_of(selection: bytes, count: int) -> int:
-    """How many messages are selected; raises InvalidSelection."""
+    """Returns the number of selected messages. Raises InvalidSelection."""
     check(selection, count)
     return int.from_bytes(selection, "little").bit_count() if selection else count
 
 
 def intersect(first: bytes, second: bytes, count: int) -> bytes:
-    """The messages that are in both; raises InvalidSelection."""
+    """Returns the selection of the messages that are in both selections. Raises InvalidSelection."""
     check(first, count)
     check(second, count)
     if not first or not second:
@@ -85,12 +85,12 @@ def intersect(first: bytes, second: bytes, count: int) -> bytes:
 
 
 def normalise(selection: bytes, count: int) -> bytes:
-    """The one form of a selection: empty if all are selected; raises InvalidSelection."""
+    """Returns the canonical form of a selection, which is empty if all are selected. Raises InvalidSelection."""
     return ALL if count_of(selection, count) == count else bytes(selection)
 
 
 def check(selection: bytes, count: int) -> None:
-    """Raise InvalidSelection unless it is empty, or as long as the count needs with no bit beyond it."""
+    """Raises InvalidSelection unless the selection is empty, or has the right length and no bit beyond `count`."""
     if not selection:
         return
     if len(selection) != _size(count):
@@ -100,5 +100,5 @@ def check(selection: bytes, count: int) -> None:
 
 
 def _size(count: int) -> int:
-    """Bytes of the bitmap of so many messages."""
+    """Returns the size in bytes of the bitmap for this many messages."""
     return (count + 7) >> 3

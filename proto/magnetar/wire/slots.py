@@ -1,8 +1,8 @@
-"""Slots: the 16-bit hash of a key, which determines the shard of its messages.
+"""Slots. A slot is the 16-bit hash of a key, and determines the shard for that key's messages.
 
-`slot(key) = reverse_bits16(murmur2(key) & 0xffff)`, with murmur2 as in Kafka. Reversing the bits turns "equal low bits"
-into "equal high bits": for N = 2^k each of Kafka's partitions `murmur2(key) mod N` is one contiguous range of slots.
-A message without a key has no slot of its own: the producer chooses one for its batch.
+`slot(key) = reverse_bits16(murmur2(key) & 0xffff)`, with the same murmur2 as in Kafka. Reversing the bits turns "equal
+low bits" into "equal high bits", so for N = 2^k each Kafka partition `murmur2(key) mod N` is one contiguous range of
+slots. A message without a key has no slot of its own, and the producer chooses a slot for its batch.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ SLOTS = 65536
 SEED = 0x9747B28C
 
 CACHED_KEYS_MAX = 65536
-"""Recent keys whose slots are cached. A full cache is cleared."""
+"""Maximum number of recent keys whose slots are cached. The cache is cleared when it is full."""
 
 CACHED_KEY_BYTES_MAX = 64
 """Longer keys are hashed each time, so that the cache is bounded in bytes too."""
@@ -28,19 +28,19 @@ _recent: dict[bytes, int] = {}
 
 
 def murmur2(key: bytes) -> int:
-    """Kafka's hash of a key, as an unsigned 32-bit number."""
+    """Returns Kafka's hash of a key, as an unsigned 32-bit number."""
     hashed: int = murmurhash2(key, SEED)
     return hashed
 
 
 def slot_of(key: bytes) -> int:
-    """The slot of a key, 0 to 65535."""
+    """Returns the slot of a key, from 0 to 65535."""
     slot = _recent.get(key)
     return _remembered(key) if slot is None else slot
 
 
 def slots_of(keys: Sequence[bytes]) -> array[int]:
-    """The slot of each key, in bulk: an array of typecode "H"."""
+    """Returns the slots of many keys, in an array of typecode "H"."""
     found = list(map(_recent.get, keys))
     if None in found:
         return array("H", [_remembered(key) if slot is None else slot for key, slot in zip(keys, found, strict=True)])

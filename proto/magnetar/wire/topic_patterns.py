@@ -1,6 +1,8 @@
-"""Patterns for names of topics: `*` stands for any characters, and `?` for one. Pure.
+"""Topic name patterns, in which `*` matches any number of characters and `?` matches one.
 
-Only the last part of a full name can have them, so a pattern stays within one namespace.
+Only the last part of a full name may contain wildcards, so a pattern stays within one namespace.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ def is_pattern(text: str) -> bool:
 
 
 def full_pattern(text: str) -> str:
-    """A name or pattern as `tenant/namespace/pattern`. Raises InvalidName."""
+    """Expands a name or pattern to `tenant/namespace/pattern`. Raises InvalidName."""
     if not is_pattern(text):
         return str(TopicName.parse(text))
     namespace, slash, name = text.rpartition("/")
@@ -37,19 +39,19 @@ def full_pattern(text: str) -> str:
 
 
 def literal_start(pattern: str) -> str:
-    """What every matching name begins with."""
+    """Returns the literal prefix with which every matching name begins."""
     return re.split(r"[*?]", pattern, maxsplit=1)[0]
 
 
 class TopicPatterns:
-    """Full names and patterns. A topic matches if one of them does."""
+    """A set of full topic names and patterns. A topic matches if it matches any of them."""
 
     def __init__(self, patterns: Iterable[str]) -> None:
         self.all = tuple(dict.fromkeys(patterns))
         self._names = {text for text in self.all if not is_pattern(text)}
-        # No part of a name has a slash, so `*` cannot leave the namespace.
+        # No part of a name contains a slash, so `*` cannot match beyond the namespace.
         self._patterns = [re.compile(translate(text)) for text in self.all if is_pattern(text)]
 
     def match(self, topic: str) -> bool:
-        """`topic`: a full name."""
+        """Returns whether this full topic name matches."""
         return topic in self._names or any(pattern.match(topic) for pattern in self._patterns)

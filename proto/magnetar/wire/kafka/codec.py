@@ -1,10 +1,13 @@
-"""Decodes Kafka's requests and encodes its answers. Pure.
+"""Decodes Kafka requests and encodes Kafka responses.
 
-A message is a dict with Kafka's names of the fields in snake_case. Arrays are lists, structures are dicts, `records`
-are a memoryview of the frame. To encode `records`, a list of buffers is accepted, too: they are sent without a copy.
+A message is a dict whose keys are Kafka's field names in snake_case. Arrays are lists, structures are dicts, and
+`records` is a memoryview of the frame. For encoding, `records` may also be a list of buffers, which are sent without
+being copied.
 
-From the fields of a message (`tables.py`) straight Python source is written for each version when it is first used: a
-function that interprets the fields for each message would be several times as slow.
+When a version of a message is first used, Python source code for it is generated from the message's fields in
+`tables.py`. A function that interpreted the fields for every message would be several times slower.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,12 +22,12 @@ from magnetar.wire.kafka.tables import MESSAGES
 
 Message = dict[str, Any]
 Decode = Callable[[bytes | bytearray, int, int], tuple[Message, int]]
-"""The message that begins at an offset of the bytes and ends before another; and where it ended."""
+"""Decodes the message between a start and an end offset, and returns it with the position where it ended."""
 Encode = Callable[[Message, Callable[[Any], None]], None]
-"""Gives the message to a function, piece by piece."""
+"""Encodes a message, passing each piece to a callback."""
 
 ITEMS_MAX = 100_000
-"""Elements of all arrays of a message together: each becomes an object that is larger than its bytes."""
+"""Maximum total number of array elements in a message. Each becomes an object that is larger than its bytes."""
 
 FORMATS = {
     "bool": "?",
@@ -41,16 +44,16 @@ LENGTH_FORMATS = {"string": "h", "bytes": "i", "records": "i"}
 
 
 class MalformedMessage(ValueError):
-    """These bytes are not a message of this API and version."""
+    """The bytes are not a valid message of this API and version."""
 
 
 def decode_request(key: int, version: int, data: bytes | bytearray, start: int, end: int) -> Message:
-    """Raises MalformedMessage."""
+    """Decodes the request in `data[start:end]`. Raises MalformedMessage."""
     return _decode(request_decoder(key, version), data, start, end)
 
 
 def decode_response(key: int, version: int, data: bytes, start: int, end: int) -> Message:
-    """Raises MalformedMessage."""
+    """Decodes the response in `data[start:end]`. Raises MalformedMessage."""
     messages = MESSAGES[key]
     return _decode(_decoder(messages.response, version, version >= messages.flexible_from), data, start, end)
 
@@ -62,7 +65,7 @@ def encode_request(key: int, version: int, message: Message) -> list[Any]:
 
 
 def encode_response(key: int, version: int, message: Message) -> list[Any]:
-    """The message as buffers. Raises KeyError for a field that is missing."""
+    """Encodes a response as a list of buffers. Raises KeyError if a required field is missing."""
     pieces = list[Any]()
     response_encoder(key, version)(message, pieces.append)
     return pieces
@@ -90,11 +93,11 @@ def _decode(decode: Decode, data: bytes | bytearray, start: int, end: int) -> Me
     return message
 
 
-# --- what the generated functions call ---
+# --- helpers for the generated functions ---
 
 
 def uvarint(number: int) -> bytes:
-    """A length or tag: 7 bits a byte, the lowest first."""
+    """Encodes a length or tag as an unsigned varint: 7 bits per byte, lowest bits first."""
     if number < 128:
         return _SMALL[number]
     found = bytearray()
@@ -129,8 +132,10 @@ def _size(value: Any) -> int:
 
 
 class _FunctionSource:
-    """A function that is being written: its lines, and the fixed fields that are not yet written, since neighbours are
-    packed together."""
+    """The source code of a function that is being generated.
+
+    Fixed-size fields are collected before their code is emitted, so that adjacent fields are packed in one call.
+    """
 
     def __init__(self, head: str, version: int, flexible: bool) -> None:
         self.version, self.flexible = version, flexible
@@ -162,11 +167,11 @@ class _FunctionSource:
         return f"v{self._names}"
 
     def fixed(self, code: str, text: str) -> None:
-        """`text`: the value to pack, or the name for the one that is unpacked."""
+        """Queues a fixed-size field. `text` is the expression to pack, or the variable to unpack into."""
         self._run.append((code, text))
 
     def take_run(self, method: str) -> tuple[str, str, int] | None:
-        """The packing or unpacking function of the fixed fields, their texts, and their size."""
+        """Takes the queued fixed-size fields. Returns their pack or unpack function's name, their texts and size."""
         if not self._run:
             return None
         layout = struct.Struct(">" + "".join(code for code, _ in self._run))
@@ -177,7 +182,7 @@ class _FunctionSource:
         return function, texts, layout.size
 
     def here(self, fields: Sequence[Field]) -> tuple[list[Field], list[Field]]:
-        """The fields of this version: in their order, and by tag."""
+        """Returns this version's untagged fields in order, and its tagged fields sorted by tag."""
         present = [field for field in fields if field.first <= self.version <= field.last]
         tagged = sorted((field for field in present if field.tag >= 0), key=lambda field: field.tag)
         return [field for field in present if field.tag < 0], tagged
@@ -197,13 +202,16 @@ def _decoder(fields: Sequence[Field], version: int, flexible: bool) -> Decode:
 
 
 class _DecoderSource:
-    """Writes how fields are decoded. `at` is the position in `data`, `items` how many elements are still allowed."""
+    """Generates the code that decodes fields.
+
+    In that code, `at` is the position in `data`, and `items` is the number of array elements that are still allowed.
+    """
 
     def __init__(self, source: _FunctionSource) -> None:
         self._source = source
 
     def structure(self, fields: Sequence[Field]) -> str:
-        """The dict as an expression."""
+        """Emits the code that decodes a structure, and returns an expression for the resulting dict."""
         source = self._source
         plain, tagged = source.here(fields)
         names = {field.name: source.name() for field in (*plain, *tagged)}
@@ -233,7 +241,7 @@ class _DecoderSource:
             self._text(field.type, name, field.nullable_from <= self._source.version)
 
     def _length(self, code: str) -> None:
-        """Leaves it in `length`; -1 is null."""
+        """Emits the code that reads a length into `length`, where -1 means null."""
         source = self._source
         if not source.flexible:
             source.fixed(code, "length")
@@ -286,7 +294,7 @@ class _DecoderSource:
         self._null(name, field.nullable_from <= source.version)
 
     def _tagged(self, fields: Sequence[Field], names: dict[str, str]) -> None:
-        """Unknown ones are skipped."""
+        """Emits the code that decodes tagged fields. Unknown tags are skipped."""
         source = self._source
         for field in fields:
             source.line(f"{names[field.name]} = {field.default!r}")
@@ -315,7 +323,7 @@ def _encoder(fields: Sequence[Field], version: int, flexible: bool) -> Encode:
 
 
 class _EncoderSource:
-    """Writes how fields are encoded. `write` is the name of the function that takes the pieces."""
+    """Generates the code that encodes fields. `write` is the name of the function that receives the pieces."""
 
     def __init__(self, source: _FunctionSource) -> None:
         self._source = source
@@ -401,7 +409,7 @@ class _EncoderSource:
         source.end()
 
     def _tagged(self, fields: Sequence[Field], message: str, write: str) -> None:
-        """Writes the tagged fields that differ from their default."""
+        """Emits the code that writes the tagged fields whose values differ from their defaults."""
         source = self._source
         if not fields:
             source.line(f"{write}(b'\\0')")

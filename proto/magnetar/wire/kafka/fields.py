@@ -1,23 +1,28 @@
-"""How Kafka's messages are described. Pure."""
+"""The types that describe the schemas of Kafka protocol messages.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
 from typing import Any, NamedTuple
 
 ANY = 32767
-"""Above every version."""
+"""A number that is higher than every version."""
 
 
 class Field(NamedTuple):
     """A field of a message.
 
-    type            bool, int8, int16, uint16, int32, uint32, int64, float64, uuid, string, bytes, records or struct;
-                    an array begins with []
-    first, last     the versions that have it
-    nullable_from   the first version in which it may be null
-    tag             not -1: it is one of the tagged fields at the end of its structure
-    default         what it is when it is left out; `...`: it must be given
-    fields          those of a struct
+    Attributes:
+        type: One of bool, int8, int16, uint16, int32, uint32, int64, float64, uuid, string, bytes, records or struct.
+            An array type has the prefix [].
+        first: The first version that has the field.
+        last: The last version that has the field.
+        nullable_from: The first version in which the field may be null.
+        tag: The tag if this is one of the tagged fields at the end of its structure, and otherwise -1.
+        default: The value used when the field is omitted, or `...` if the field is required.
+        fields: The fields of a struct.
     """
 
     name: str
@@ -31,7 +36,7 @@ class Field(NamedTuple):
 
 
 class Messages(NamedTuple):
-    """Request and response of an API. Versions from `flexible_from` on have compact lengths and tagged fields."""
+    """An API's request and response. Versions from `flexible_from` on use compact lengths and tagged fields."""
 
     name: str
     lowest: int

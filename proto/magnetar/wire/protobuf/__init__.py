@@ -1,1 +1,1 @@
-"""Schemas in Protobuf: their text, and what it describes."""
+"""Protobuf schemas: parses their text and builds their descriptors."""

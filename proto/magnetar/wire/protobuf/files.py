@@ -1,6 +1,6 @@
-"""Descriptors of schemas in Protobuf. No compiler is needed.
+"""Builds the descriptors of Protobuf schemas, without needing a compiler.
 
-A schema comes as the text of a `.proto` file, or as a descriptor in base64.
+A schema is given either as the text of a `.proto` file or as a base64-encoded descriptor.
 """
 
 from __future__ import annotations
@@ -21,15 +21,17 @@ from magnetar.wire.protobuf.parser import ProtoSyntaxError, parsed_proto
 FILE_NAME = "schema.proto"
 
 _OF_PROTOBUF = re.compile(r"google/(protobuf|type)/[a-z_]+\.proto")
-"""Files that every program with protobuf has."""
+"""Matches the standard files that are available to every program that uses protobuf."""
 
 
 def file_of(text: str, named: Iterable[tuple[str, str]]) -> Any:
-    """The file's descriptor, which has a message at least.
+    """Returns the schema's file descriptor, which contains at least one message.
 
-    named: name and text of the schemas that it imports, each after those that it imports itself
+    Args:
+        named: The name and text of each imported schema. Each must come after the schemas that it imports itself.
 
-    Raises ProtoSyntaxError.
+    Raises:
+        ProtoSyntaxError: A schema is invalid.
     """
     pool = DescriptorPool()
     try:
@@ -50,7 +52,7 @@ def file_of(text: str, named: Iterable[tuple[str, str]]) -> Any:
 
 
 def decoded_file(text: str) -> FileDescriptorProto | None:
-    """A descriptor in base64; None if the text is none."""
+    """Decodes a base64-encoded descriptor. Returns None if the text is not one."""
     try:
         data = base64.b64decode(text, validate=True)
         return FileDescriptorProto.FromString(data) if data else None
@@ -69,7 +71,7 @@ def _add(pool: DescriptorPool, name: str, text: str) -> None:
 
 
 def _add_known(pool: DescriptorPool, name: str) -> None:
-    """A file that comes with protobuf. Others have to be registered, and named as references."""
+    """Adds a file that ships with protobuf to the pool. Other files must be registered and listed as references."""
     if not _OF_PROTOBUF.fullmatch(name):
         return
     try:

@@ -1,6 +1,6 @@
-"""Reads the text of a `.proto` file, with syntax proto2 or proto3, into its descriptor.
+"""Parses the text of a `.proto` file, in proto2 or proto3 syntax, into its descriptor.
 
-Names of types stay as they are written: the descriptor pool finds what they mean, and checks the rest.
+Type names are kept as written. The descriptor pool resolves them and performs the remaining checks.
 """
 
 from __future__ import annotations
@@ -48,16 +48,16 @@ _LABELS = {
 
 
 class ProtoSyntaxError(ValueError):
-    """The message has the line."""
+    """A Protobuf schema is invalid. For a parse error, the message includes the line number."""
 
 
 def parsed_proto(text: str) -> FileDescriptorProto:
-    """Raises ProtoSyntaxError."""
+    """Parses the text of a `.proto` file. Raises ProtoSyntaxError."""
     return _Parser(text).file()
 
 
 class _Parser:
-    """One token is looked at before it is taken. Each method reads what it is named after."""
+    """A parser with one token of lookahead. Each method parses the construct that it is named after."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -69,7 +69,7 @@ class _Parser:
     # --- tokens ---
 
     def _next(self) -> str:
-        """Takes the present token, and returns it."""
+        """Consumes and returns the current token."""
         taken = self.token
         while self._at < len(self._text):
             found = _TOKEN.match(self._text, self._at)
@@ -180,7 +180,7 @@ class _Parser:
         message.name = self._simple_name()
         optional: list[FieldDescriptorProto] = []
         self._block(lambda: self._part_of_message(message, syntax, optional))
-        for field in optional:  # After all others, each in a group of its own.
+        for field in optional:  # Each optional field gets its own synthetic oneof, after all declared oneofs.
             field.oneof_index = len(message.oneof_decl)
             message.oneof_decl.add(name=f"_{field.name}")
 
@@ -277,7 +277,7 @@ class _Parser:
         self._expect(";")
 
     def _ranges(self, ranges: Any, highest: int, beyond: int) -> None:
-        """beyond: how far the stored end lies behind the last number."""
+        """Parses a list of number ranges. `beyond` is added to the last number of a range to get its stored end."""
         while True:
             first = last = self._integer(highest)
             if self._take("to"):
@@ -384,7 +384,7 @@ class _Parser:
             options.uninterpreted_option.append(option)
 
     def _constant(self) -> tuple[str, str]:
-        """Its kind and text."""
+        """Parses a constant, and returns its kind and its text."""
         if self.kind == "string":
             return "string", self._string()
         if self.token == "{":
@@ -414,7 +414,7 @@ def _unescaped(found: re.Match[str]) -> str:
 
 
 def _set_known(options: Any, option: UninterpretedOption, kind: str, value: str) -> bool:
-    """Whether it is one of protobuf's own options with a simple value; it is set then."""
+    """Sets the option if it is a built-in protobuf option with a simple value, and returns whether it was."""
     known = None if len(option.name) != 1 or option.name[0].is_extension else option.name[0].name_part
     field = options.DESCRIPTOR.fields_by_name.get(known)
     if field is None or field.name == "uninterpreted_option":
