@@ -1,1 +1,1 @@
-"""The log of a shard: a chain of segments, the cursors in it, trimming, the read cache."""
+"""The log of a shard: its chain of segments, its cursors, trimming and the read cache."""

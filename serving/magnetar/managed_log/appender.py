@@ -1,23 +1,23 @@
-"""Appending to a shard's log: batches become entries, entries go to the open ledger, ledgers follow each other.
+"""Appends to a shard's log: groups batches into entries, writes them to the open ledger, and rolls ledgers.
 
-States of the write side, and what changes them:
+The write side has these states and transitions:
 
-    CLOSED    no ledger is open                    -> OPEN      a batch waits: a ledger is linked
-    OPEN      entries go to the ledger             -> LEAVING   it is full, old, or has to end: no more entries
-                                                   -> LOST      its writer reports it
-    LEAVING   its last entries are being confirmed -> OPEN      in the next ledger, which was linked before
-                                                   -> CLOSED    its end is in the records
-                                                   -> LOST
-    LOST      this owner recovers it               -> OPEN, CLOSED, or the shard is released
-    FINISHED  the log is being closed, or the shard is sealed: other shards have its slots, and its end is final
+- CLOSED: No ledger is open. When a batch is waiting, a ledger is linked and the state becomes OPEN.
+- OPEN: Entries are written to the ledger. The state becomes LEAVING when the ledger is full, is too old or has to end,
+  and LOST when the writer reports that it has lost the ledger.
+- LEAVING: The ledger takes no more entries, and its last entries are being confirmed. The state becomes OPEN in the
+  next ledger if one was linked earlier, CLOSED once the ledger's end is recorded in the metadata, or LOST.
+- LOST: This broker recovers the ledger. The state becomes OPEN or CLOSED, or the shard is released.
+- FINISHED: The log is being closed, or the shard is sealed (other shards own its slots, and its end is final).
 
 Rules:
 
-1. No entry goes to a ledger before the transaction that links it returned, nor before the last entry of the previous
-   ledger is confirmed (or its recovery is in the records).
-2. A close is sent only for a ledger that was left for good.
-3. Self-clocking: while little is in flight, queued batches are sent at once; else they wait until they fill an entry.
-4. One task at most, and only while a step above is in progress: an idle log has none.
+1. No entry is written to a ledger until the transaction that links the ledger has returned and the last entry of the
+   previous ledger is confirmed (or the recovery of the previous ledger is recorded in the metadata).
+2. A ledger is closed only after the appender has permanently stopped writing to it.
+3. Batching is self-clocking: while few entries are in flight, queued batches are sent immediately. Otherwise they wait
+   until they fill an entry.
+4. At most one task runs the transitions above, and only while one is in progress. An idle log has no task.
 """
 
 from __future__ import annotations
@@ -57,7 +57,10 @@ LAST_TIME_ATTEMPTS = 5
 
 
 class PendingBatch:
-    """A batch to append: `count` messages, those of the selection (empty = all). `context` belongs to the caller."""
+    """A batch that is waiting to be appended.
+
+    It contributes `count` messages, chosen by `selection` (empty means all). `context` is reserved for the caller.
+    """
 
     __slots__ = ("context", "count", "data", "first_offset", "selection", "size")
 
@@ -71,7 +74,7 @@ class PendingBatch:
 
 
 class AppendedEntry:
-    """An entry as it was handed to the ledger. Its batches get their offsets when it is confirmed."""
+    """An entry that was passed to the ledger writer. Its batches get their offsets when the entry is confirmed."""
 
     __slots__ = ("batches", "end_offset", "entry_id", "first_offset", "publish_time_us")
 
@@ -85,22 +88,23 @@ class AppendedEntry:
 
 
 class AppendEvents(Protocol):
-    """How the log reacts to the appender."""
+    """The callbacks through which the appender notifies and queries the log."""
 
     def segment_started(self, ledger: LedgerRecord, last_entry: Callable[[], int]) -> None:
-        """Entries go to this ledger; `last_entry()` returns the last confirmed one."""
+        """Called when the appender starts writing to this ledger. `last_entry()` returns the last confirmed entry
+        id."""
         ...
 
     def entries_confirmed(self, ledger_id: int, entries: list[AppendedEntry]) -> None:
-        """In order; `end_offset` has moved."""
+        """Called with newly confirmed entries, in order, after `end_offset` has advanced."""
         ...
 
     def segment_ended(self, closed: LedgerRecord) -> None:
-        """The ledger was left for good; its CLOSED record is about to be committed."""
+        """Called with the CLOSED record of a ledger that the appender has permanently stopped writing to."""
         ...
 
     async def find_last_time(self) -> int:
-        """The publish time of the last message in the log, 0 = there is none. Raises ReadFailed."""
+        """Returns the publish time of the last message in the log, or 0 if there is none. Raises ReadFailed."""
         ...
 
 
@@ -116,13 +120,15 @@ _OPEN = WriteState.OPEN
 
 
 class Appender:
-    """The write side of one log. See the module.
+    """The write side of one log. It implements the state machine that the module docstring describes.
 
-    end_offset       one past the last confirmed message
-    _next_offset     one past the last message handed to a ledger
-    _last_time_us    publish time of the last entry handed to a ledger; no later one is older
-    _first_time_us   publish time of the open ledger's first entry, 0 = it has none
-    _ending          while the change that moves on to the next ledger is not committed: the end of the one before
+    Attributes:
+        end_offset: The offset after the last confirmed message.
+        _next_offset: The offset after the last message that was passed to a ledger writer.
+        _last_time_us: The publish time of the last entry passed to a ledger writer. No later entry gets an earlier
+            time.
+        _first_time_us: The publish time of the open ledger's first entry, or 0 if the ledger is empty.
+        _ending: The end of the previous ledger, while the switch to the next ledger is not yet committed.
     """
 
     def __init__(self, shard: OwnedShard, chain: Chain, end_offset: int, events: AppendEvents) -> None:
@@ -157,7 +163,7 @@ class Appender:
     # --- used by other parts ---
 
     def view(self, record: ShardRecord) -> ShardRecord:
-        """The shard record as readers must see it: with the ledger to which entries already go."""
+        """Returns the shard record as readers must see it, including the ledger that is already being written."""
         return record if self._ending is None else self._ending.move_on(record)[0]
 
     @property
@@ -170,11 +176,11 @@ class Appender:
 
     @property
     def is_idle(self) -> bool:
-        """Nothing is queued and nothing is in flight."""
+        """Whether no batch is queued and no entry is in flight."""
         return not self._queue and not self._in_flight
 
     def stalled_because(self) -> str:
-        """Why batches cannot be stored, "" if nothing holds them up."""
+        """Returns the reason why batches cannot be stored, or "" if nothing blocks them."""
         writer = self._writer
         if writer is not None and writer.stalled:
             return writer.stalled
@@ -183,7 +189,7 @@ class Appender:
 
     @property
     def lacks_space(self) -> bool:
-        """Entries wait for read-only bookies behind confirmed ones in the same ledger."""
+        """Whether the open ledger has confirmed entries, and later entries are blocked by read-only bookies."""
         return self._writer is not None and self._writer.lac != NO_ENTRY and self._writer.lacks_space
 
     def append(self, batch: PendingBatch) -> None:
@@ -197,33 +203,43 @@ class Appender:
         self._schedule_pump()
 
     def tick(self) -> None:
-        """Time has passed: the open segment may be too old."""
+        """Rolls the open segment if it has become too old. Called periodically."""
         self._wake_if_due()
 
     def end_segment(self) -> None:
-        """Ends the open segment soon: to free its space, or to leave its bookies. An empty one is deleted."""
+        """Requests that the open segment end soon, to free its space or to move off its bookies.
+
+        An empty segment is deleted.
+        """
         self._end_asked = True
         self._wake_if_due()
 
     def end_for_space(self) -> None:
-        """Ends the open segment although entries wait: recovery closes it before them, and they go to the next one."""
+        """Ends the open segment even though entries are pending.
+
+        Recovery closes the ledger before the pending entries, which are then written to the next ledger.
+        """
         if self._writer is not None:
             self._writer.give_up_for_space()
 
     def begin_in_last(self, last_time_us: int) -> None:
-        """The shard was handed off with an empty ledger as its last segment: entries go there at once.
+        """Starts writing immediately to the empty ledger that a hand-off left as the shard's last segment.
 
-        `last_time_us`: the publish time of the last message.
+        Args:
+            last_time_us: The publish time of the last message.
         """
         self._last_time_us = max(self._last_time_us, last_time_us)
         self._last_time_known = True
         self._go_on()
 
     async def finish(self, slow_members_s: float) -> ClosedSegment | None:
-        """Accepts no more batches, waits until all that was appended is confirmed, and leaves the ledger for good.
+        """Stops accepting batches, waits until all appends are confirmed, and permanently stops writing to the ledger.
 
-        `slow_members_s`: how long it waits for bookies beyond the ack quorum.
-        Returns what the caller has to commit; None if no ledger is open.
+        Args:
+            slow_members_s: How long to wait for bookies beyond the ack quorum.
+
+        Returns:
+            The closed segment, which the caller must commit, or None if no ledger is open.
         """
         self._stopping = True
         while self._shard.released is None and not self._can_finish():
@@ -238,7 +254,7 @@ class Appender:
         return ClosedSegment(self._segment_end(closed.length), closed)
 
     def sealed(self) -> None:
-        """After `finish`: the records have the end of the last ledger, and the log goes on without this part."""
+        """Called after `finish`, once the end of the last ledger is recorded. The log continues without an appender."""
         assert self.state is WriteState.FINISHED
         self._writer = None
 
@@ -247,7 +263,7 @@ class Appender:
         return no_step and self.is_idle
 
     async def learn_last_time(self) -> int:
-        """The publish time of the last message, 0 if there is none. Raises ReadFailed."""
+        """Returns the publish time of the last message, or 0 if there is none. Raises ReadFailed."""
         if not self._last_time_known:
             found = await self._events.find_last_time()
             self._last_time_us = max(self._last_time_us, found)
@@ -261,7 +277,7 @@ class Appender:
 
     @property
     def known_last_time_us(self) -> int:
-        """The publish time of the last message; 0 if there is none, or it is not known."""
+        """The publish time of the last message, or 0 if there is no message or the time is not known."""
         return self._last_time_us if self._last_time_known else 0
 
     def _stop(self, _: Released) -> None:
@@ -363,7 +379,7 @@ class Appender:
                 return None
 
     def _roll_step(self) -> RollStep:
-        """What to do about the open ledger, if there is one."""
+        """Returns the next roll step for the open ledger, or STAY if no ledger is open."""
         writer = self._writer
         if self.state is not WriteState.OPEN or writer is None:
             return RollStep.STAY
@@ -378,7 +394,10 @@ class Appender:
         return roll_step(self._roll_rules, segment, self._shard.now_us())
 
     def _plainly_stays(self) -> bool:
-        """Whether `roll_step` can only return STAY and no `finish` waits: a cheap check after each append."""
+        """Returns whether `roll_step` can only return STAY and no `finish` call is waiting.
+
+        This is a cheap check that runs after each append.
+        """
         writer, rules = self._writer, self._roll_rules
         return (
             self.state is _OPEN
@@ -411,7 +430,7 @@ class Appender:
         self._schedule_pump()
 
     def _start(self, ledger: LedgerRecord) -> None:
-        """Sends entries to this ledger: it is linked, and all entries of the previous one are confirmed."""
+        """Starts writing to this ledger. It must be linked, and all entries of the previous ledger confirmed."""
         assert not self._in_flight
         writer: WriterTask | None = None
 
@@ -457,7 +476,10 @@ class Appender:
         return ShardChange(linked, put_pages=pages)
 
     async def _take_last_time(self) -> None:
-        """So that publish times never go back. Gives up after a while: unreadable old data stops no append."""
+        """Looks up the last publish time, so that publish times never decrease.
+
+        Gives up after a few attempts, because unreadable old data must not block appends.
+        """
         retry = Retry(self._settings)
         for _ in range(LAST_TIME_ATTEMPTS):
             try:
@@ -483,7 +505,8 @@ class Appender:
         self._schedule_pump()
 
     async def _drain(self, writer: WriterTask) -> bool:
-        """Waits until all of the ledger that was left is confirmed; False if it was lost instead."""
+        """Waits until all entries of the outgoing ledger are confirmed. Returns False if the ledger was lost
+        instead."""
         try:
             await writer.confirmed()
         except LedgerLost:
@@ -491,7 +514,7 @@ class Appender:
         return self.state is WriteState.LEAVING
 
     async def _switch(self) -> None:
-        """OPEN -> LEAVING -> OPEN, in the next ledger; only then the old one is closed."""
+        """OPEN -> LEAVING -> OPEN in the next ledger. The old ledger is closed only after the switch."""
         left = self._leave()
         if not await self._drain(left):
             return
@@ -510,7 +533,7 @@ class Appender:
         self._go_on()
 
     def _go_on(self) -> None:
-        """The end is in the records: CLOSED, or OPEN in the next ledger if one was linked in the meantime."""
+        """Continues after a ledger's end is recorded: OPEN in the next ledger if one was linked, otherwise CLOSED."""
         self.state, self._writer = WriteState.CLOSED, None
         segments = self._shard.record.segments
         if segments and segments[-1].ledger_id in self._shard.ledgers:
@@ -522,12 +545,12 @@ class Appender:
         return self._writer
 
     def _segment_end(self, size_bytes: int) -> SegmentEnd:
-        """The end of the ledger that was left: as far as is confirmed now."""
+        """Returns the end of the outgoing ledger, based on the entries that are confirmed so far."""
         assert self._writer is not None
         return SegmentEnd(self._writer.ledger_id, self.end_offset, size_bytes, self._first_time_us)
 
     async def _closed(self, left: WriterTask, slow_members_s: float = SLOW_MEMBERS_S) -> LedgerRecord:
-        """The CLOSED record of a ledger that was left with everything confirmed; waits a moment for slow members."""
+        """Closes a fully confirmed ledger and returns its CLOSED record. Waits briefly for slow bookies."""
         try:
             return await left.close(slow_members_s)
         except LedgerLost:
@@ -545,7 +568,7 @@ class Appender:
         self._events.segment_ended(closed)
 
     async def _recover(self) -> None:
-        """LOST -> OPEN or CLOSED: recovers the ledger; entries that it does not hold go to the next one."""
+        """LOST -> OPEN or CLOSED. Recovers the ledger; entries that it does not hold are written to the next ledger."""
         lost = self._writer
         assert lost is not None
         closed = await self._recovered(lost)
@@ -556,7 +579,10 @@ class Appender:
         self._resume(closed.ledger_id, done, end_offset)
 
     async def _recovered(self, lost: WriterTask) -> LedgerRecord:
-        """The CLOSED record, to be committed, of this shard's own lost ledger. Raises LogDamaged, LogReleased."""
+        """Recovers a ledger that this broker was writing, and returns its CLOSED record, which is not yet committed.
+
+        Raises LogDamaged or LogReleased.
+        """
         lost.abandon()
         ledger = await self._shard.begin_recovery(lost.ledger_id, self._release_in_silence)
         if ledger is None:
@@ -573,7 +599,7 @@ class Appender:
         self._shard.release(Released(None, "the ledger was fenced and the metadata store does not answer"))
 
     def _resume(self, ledger_id: int, done: list[AppendedEntry], end_offset: int) -> None:
-        """After recovery is in the records: confirms what is stored, queues the rest again, in order."""
+        """Confirms the stored entries and requeues the remaining batches in order, once the recovery is recorded."""
         rest = [batch for entry in self._in_flight if entry.first_offset >= end_offset for batch in entry.batches]
         self._in_flight.clear()
         self._queue.extendleft(reversed(rest))

@@ -1,27 +1,28 @@
-"""How a log ends, and what its last transaction changes. Pure.
+"""The ways in which a log ends, and the changes that its last transaction makes.
 
-    way                called by, when                           leaves                          costs
-    close              ServedShards: the broker stops, and no    closed ledgers, no owner        one transaction
-                       other accepts a hand-off
-    close_idle         ServedShards: no client has used the      closed ledgers, the same owner  one transaction
-                       shard for a while
-    hand_off           HandOffTask: the shard moves to another   closed ledgers, and an empty    one transaction;
-                       broker                                    one of the new owner            producers wait
-    seal               ReshardTask: other shards get its slots.   closed data ledgers; consumers  a part of one
-                       Only its appends end                      go on                           transaction
-    retire             Retirement: nothing is left in a sealed   nothing                         a part of one
-                       shard                                                                     transaction
-    recover_and_close  Takeovers: a dead broker's shard was      closed ledgers, the same owner  a recovery of each open
-                       claimed, and no client needs it yet                                       ledger
-    delete             ServedShards: the topic is deleted        nothing                         a transaction for each
-                                                                                                 16 segments
-    abandon            ServedShards: another way failed or took  open ledgers with all that was  a recovery by the next
-                       too long, or bookies were fenced          confirmed                       owner
-    release            the log: another broker claimed the       the same; the broker is         the same
-                       shard, or a part of the log failed        notified
+- `close`: ServedShards calls it when the broker stops and no other broker accepts a hand-off. It leaves closed ledgers
+  and no owner, and costs one transaction.
+- `close_idle`: ServedShards calls it when no client has used the shard for a while. It leaves closed ledgers and the
+  same owner, and costs one transaction.
+- `hand_off`: HandOffTask calls it when the shard moves to another broker. It leaves closed ledgers and an empty ledger
+  for the new owner. It costs one transaction, during which producers wait.
+- `seal`: ReshardTask seals the shard when other shards take over its slots. Only appends end: the data ledgers are
+  closed, and consumers continue. It is part of one transaction.
+- `retire`: Retirement retires a sealed shard when nothing is left in it. It leaves nothing, and is part of one
+  transaction.
+- `recover_and_close`: Takeovers calls it when the shard of a dead broker was claimed and no client needs it yet. It
+  leaves closed ledgers and the same owner, and costs a recovery of each open ledger.
+- `delete`: ServedShards calls it when the topic is deleted. It leaves nothing, and costs one transaction for every 16
+  segments.
+- `abandon`: ServedShards calls it when another way failed or took too long, or when bookies were fenced. It leaves open
+  ledgers that hold everything that was confirmed, and the next owner has to recover them.
+- `release`: The log calls it when another broker has claimed the shard or a component of the log has failed. The result
+  and the cost are the same as for `abandon`, and the broker is notified.
 
-The first three store everything that was accepted before they return, so the next opening has nothing to recover.
-No broker appends to a shard whose record says SEALED: its end is final.
+The first three store everything that was accepted before they return, so there is nothing to recover when the log is
+next opened. No broker appends to a shard whose record says SEALED, because its end is final.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ CLOSED = Released(None, "the log was closed")
 
 @dataclass(frozen=True, slots=True)
 class ClosedSegment:
-    """The last segment, when its ledger gets no more entries. `ledger`: its CLOSED record, not committed yet."""
+    """The last segment, once its ledger takes no more entries. `ledger` is the uncommitted CLOSED record."""
 
     end: SegmentEnd
     ledger: LedgerRecord
@@ -47,11 +48,12 @@ class ClosedSegment:
 
 @dataclass(frozen=True, slots=True)
 class FinishedCursors:
-    """The cursors and producers of a log that is being closed, made durable.
+    """The durable cursor and producer state of a log that is being closed.
 
-    state    entries that hold all of it
-    inline   the same, if it is small enough for the shard record: the cursor ledger is deleted then
-    closed   else the CLOSED record of the cursor ledger, not committed yet; None if it was not open
+    Attributes:
+        state: The encoded entries that hold the complete state.
+        inline: The same state, if it is small enough for the shard record. The cursor ledger is then deleted.
+        closed: Otherwise, the uncommitted CLOSED record of the cursor ledger, or None if the ledger was not open.
     """
 
     state: tuple[bytes, ...]
@@ -62,9 +64,10 @@ class FinishedCursors:
 def sealing_change(
     record: ShardRecord, ledgers: Mapping[int, LedgerRecord], segment: ClosedSegment | None
 ) -> ShardChange:
-    """Ends the data ledgers for good, once all accepted appends are durable. Cursors stay as they are.
+    """Returns the change that permanently ends the data ledgers, once all accepted appends are durable.
 
-    As in `closing_change`, the last segment is closed, or deleted without messages, as is the ledger linked ahead.
+    Cursors are not affected. As in `closing_change`, the last segment is closed, or deleted if it has no messages. A
+    ledger that was linked in advance is deleted.
     """
     put: tuple[LedgerRecord, ...] = ()
     delete = tuple(ledgers[ledger_id] for ledger_id in (record.next_ledger,) if ledger_id)
@@ -86,18 +89,20 @@ def closing_change(
     new_owner: Owner | None,
     new_ledger: LedgerRecord | None = None,
 ) -> ShardChange:
-    """The last change of a log whose accepted appends and acknowledgements are all durable.
+    """Returns the last change of a log whose accepted appends and acknowledgements are all durable.
 
-    ledgers      those that the record links beside its segments: by `next_ledger`, `cursor_ledger` and `next_cursor`
-    segment      the one that was appended to; None if no ledger was open
-    new_owner    the record's owner: it keeps the shard. None: no broker owns it. Another one: it has the next epoch
-    new_ledger   an empty one of the new owner, in its epoch
-
-    1. A segment with messages is closed. Without messages its ledger is deleted.
-    2. Ledgers that were linked ahead are empty: they are deleted.
+    1. A segment with messages is closed. If the segment has no messages, its ledger is deleted.
+    2. Ledgers that were linked in advance are empty, so they are deleted.
     3. The cursor ledger is closed, or deleted if its state fits into the record.
-    4. `new_ledger` becomes the last segment, but only behind a segment that was open: no ledger is created for a
-       shard without producers. Thousands of them are handed off at once when a broker stops.
+    4. `new_ledger` becomes the last segment, but only after a segment that was open. No ledger is created for a shard
+       without producers, because thousands of such shards are handed off at once when a broker stops.
+
+    Args:
+        ledgers: The ledgers that the record links through `next_ledger`, `cursor_ledger` and `next_cursor`.
+        segment: The segment that was being appended to, or None if no ledger was open.
+        new_owner: The owner after the change. The current owner keeps the shard, None leaves the shard without an
+            owner, and any other broker gets the shard in the next epoch.
+        new_ledger: An empty ledger for the new owner, in the new owner's epoch.
     """
     put: list[LedgerRecord] = []
     delete = [ledgers[ledger_id] for ledger_id in (record.next_ledger, record.next_cursor) if ledger_id]

@@ -1,4 +1,4 @@
-"""Closes a log: stores what it has accepted, then commits the last change of its owner. See `closing`."""
+"""Closes a log: stores everything that it has accepted, then commits the owner's last change. See `closing`."""
 
 from __future__ import annotations
 
@@ -17,22 +17,25 @@ from magnetar.metadata.model.records import LedgerRecord, Owner, ShardRecord
 from magnetar.metadata.txns.shards import ShardChange, ShardTxn
 
 HAND_OFF_SLOW_MEMBERS_S = 0.1
-"""How long a hand-off waits for bookies beyond the ack quorum: producers wait meanwhile."""
+"""How long a hand-off waits for bookies beyond the ack quorum. Producers are blocked during this time."""
 
 INHERITED_BYTES_MAX = 2 << 20
-"""Bytes of cursors and producers that a hand-off sends along. The new owner reads a larger state from its ledger."""
+"""Maximum bytes of cursor and producer state sent with a hand-off. Larger state is read from the cursor ledger."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Finished:
-    """All that was accepted, durable but not closed in the records."""
+    """Everything that the log accepted. It is durable, but its ledgers are not yet recorded as closed."""
 
     segment: ClosedSegment | None
     cursors: FinishedCursors
 
 
 class ClosingTask:
-    """`close` and `hand_off` end the log, also if they fail: the next owner then recovers the open ledgers."""
+    """Closes, hands off, seals or retires one log.
+
+    `close` and `hand_off` end the log even if they fail. The next owner then recovers the open ledgers.
+    """
 
     def __init__(self, shard: OwnedShard, appender: Appender, cursors: CursorLedger) -> None:
         self._shard = shard
@@ -41,13 +44,16 @@ class ClosingTask:
         self._last_segment: ClosedSegment | None = None
 
     async def finish_appends(self) -> None:
-        """Appends are refused from the start. On return those before are durable, and their ledger has its end."""
+        """Rejects new appends immediately. On return, earlier appends are durable and their ledger's end is known."""
         self._shard.check_served()
         self._last_segment = await self._appender.finish(HAND_OFF_SLOW_MEMBERS_S)
 
     @asynccontextmanager
     async def sealing(self) -> AsyncIterator[ShardTxn]:
-        """After `finish_appends`: what a cut does to this shard. Until the context ends no other change is made."""
+        """Yields this shard's part of a reshard transaction. Call it after `finish_appends`.
+
+        No other change is made to the shard until the context exits.
+        """
         shard = self._shard
         async with shard.metadata.held():
             shard.check_served()
@@ -55,7 +61,10 @@ class ClosingTask:
             yield await shard.metadata.part_of_txn(shard.with_copies(change))
 
     async def sealed(self, part: ShardTxn, revision: int) -> LedgerRecord | None:
-        """The cut with this part was applied; call it while `sealing`. Returns the last data ledger, if it was open."""
+        """Records that the reshard transaction with this part was applied. Call it inside `sealing`.
+
+        Returns the last data ledger, if it was open.
+        """
         await self._shard.changed_by_reshard(part, revision)
         self._appender.sealed()
         segment, self._last_segment = self._last_segment, None
@@ -63,7 +72,7 @@ class ClosingTask:
 
     @asynccontextmanager
     async def retiring(self) -> AsyncIterator[ShardTxn]:
-        """The deletion of this shard, in which nothing is left. Until the context ends no other change is made."""
+        """Yields the transaction part that deletes this empty shard. Other changes wait until the context exits."""
         shard = self._shard
         async with shard.metadata.held():
             shard.check_served()
@@ -72,12 +81,16 @@ class ClosingTask:
             yield await shard.metadata.part_of_txn(ShardChange(record, delete_ledgers=ledgers, delete_shard=True))
 
     async def close(self, *, keep_shard: bool) -> None:
-        """`keep_shard`: this broker stays the owner."""
+        """Closes the log. If `keep_shard` is true, this broker remains the owner."""
         async with self._finished(SLOW_MEMBERS_S) as finished:
             await self._commit(finished, lambda record: record.owner if keep_shard else None)
 
     async def hand_off(self, new_owner: Owner, new_ledger: LedgerRecord | None) -> Inheritance:
-        """Raises SessionEnded after closing the log for this owner, if the new one's session is over."""
+        """Closes the log and transfers the shard to the new owner.
+
+        Raises:
+            SessionEnded: The new owner's session has expired. The log is closed, and this broker remains the owner.
+        """
         async with self._finished(HAND_OFF_SLOW_MEMBERS_S) as finished:
             try:
                 await self._commit(finished, lambda _: new_owner, new_ledger)
@@ -93,7 +106,7 @@ class ClosingTask:
 
     @asynccontextmanager
     async def _finished(self, slow_members_s: float) -> AsyncIterator[_Finished]:
-        """Appends are refused from the start, acknowledgements once all appends are durable."""
+        """Rejects new appends immediately, and new acknowledgements once all appends are durable."""
         self._shard.check_served()
         try:
             segment = await self._appender.finish(slow_members_s)

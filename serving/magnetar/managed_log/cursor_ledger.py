@@ -1,16 +1,19 @@
-"""The cursor ledger of a shard: makes the changes of its cursors durable, with the producers' table beside them.
+"""The cursor ledger of a shard, which durably stores cursor changes together with the producer table.
 
 Rules:
 
-1. One group of changes is stored at a time; changes that are queued meanwhile are the next group and share one future.
-2. The state is what the record names: `inline_cursors`, or the entries of `cursor_ledger` from its last complete
-   snapshot on, or nothing. The first ledger of a shard without any state is linked as `cursor_ledger` at once.
-3. A roll: (1) a new ledger is linked as `next_cursor`; changes go on to the old one. (2) When nothing is in flight, a
-   snapshot is taken; from now on nothing goes to the old one. (3) Its parts are stored in the new one. (4) One
-   transaction makes it `cursor_ledger`, deletes the old one and clears the inline state. Changes in the snapshot are
-   answered then. A crash before (4) leaves the old state whole; after it, the new one.
-4. While this broker owns the shard, the state in memory is at least as new as the stored one. So a lost ledger leads to
-   a roll, whose transactions fail if another broker owns the shard.
+1. One group of changes is stored at a time. Changes that are queued in the meantime form the next group and share one
+   future.
+2. The shard record determines the stored state. The state is `inline_cursors`, or the entries of `cursor_ledger`
+   starting at its last complete snapshot, or empty. The first ledger of a shard without any state is linked directly as
+   `cursor_ledger`.
+3. A roll has four steps. (1) A new ledger is linked as `next_cursor`, while changes are still written to the old
+   ledger. (2) When nothing is in flight, a snapshot is taken, and nothing more is written to the old ledger. (3) The
+   parts of the snapshot are stored in the new ledger. (4) One transaction makes the new ledger the `cursor_ledger`,
+   deletes the old ledger and clears the inline state. The futures of the changes in the snapshot then complete. A crash
+   before (4) leaves the old state intact, and a crash after (4) leaves the new state intact.
+4. While this broker owns the shard, the state in memory is at least as new as the stored state. A lost ledger is
+   therefore handled with a roll, whose transactions fail if another broker owns the shard.
 """
 
 from __future__ import annotations
@@ -33,15 +36,16 @@ ProducerSnapshot = Callable[[], tuple[Iterable[bytes], int]]
 
 
 class CursorLedger:
-    """See the module.
+    """Writes a shard's cursor changes and snapshots to its cursor ledger, and rolls that ledger.
 
-    table             all cursors; change it through here only
-    covered_offset    the producers' table of the last durable snapshot counts up to here
-    snapshot_bytes    size of the last snapshot
-    producer_snapshot returns the chunks of the producers' table and the offset up to which they count
-    _finishing        the log is being closed: no cursor may change
-    _storing          futures of groups that are being stored: more than one only after a ledger was lost
-    _broken           the ledger was lost, or is being replaced: a roll stores the groups that were sent to it
+    Attributes:
+        table: All cursors of the shard. Change the table only through this class.
+        covered_offset: The offset up to which the producer table in the last durable snapshot is complete.
+        snapshot_bytes: The size of the last snapshot.
+        producer_snapshot: Returns the chunks of the producer table and the offset up to which they are complete.
+        _finishing: Whether the log is being closed, so that no cursor may change.
+        _storing: The futures of the groups that are being stored. There are several only after a ledger was lost.
+        _broken: Whether the ledger was lost or is being replaced. A roll stores the groups that were sent to it.
     """
 
     def __init__(
@@ -74,7 +78,7 @@ class CursorLedger:
 
     @property
     def writer(self) -> WriterTask | None:
-        """The writer of the open ledger; None after its loss, and once the next one may have replaced it."""
+        """The writer of the open ledger, or None if that ledger was lost or may already have been replaced."""
         return None if self._broken else self._writer
 
     def check_changeable(self) -> None:
@@ -84,9 +88,10 @@ class CursorLedger:
             raise LogReleased(self._shard.shard_id, CLOSED)
 
     def persist_changes(self) -> asyncio.Future[None]:
-        """Stores what is queued in the table. The future completes when it is durable; it need not be awaited.
+        """Stores the changes that are queued in the table. Raises LogReleased.
 
-        The whole group shares it. Raises LogReleased.
+        Returns:
+            A future that completes when the changes are durable. The whole group shares it, and it need not be awaited.
         """
         self._shard.check_served()
         if self._queued is None:
@@ -95,7 +100,7 @@ class CursorLedger:
         return self._queued
 
     def pending_write(self) -> asyncio.Future[None]:
-        """Completes when everything that was queued so far is durable."""
+        """Returns a future that completes when all changes queued so far are durable."""
         if self._queued is not None:
             return self._queued
         if self._storing:
@@ -105,12 +110,12 @@ class CursorLedger:
         return done
 
     def store_snapshot(self) -> asyncio.Future[None]:
-        """Writes a snapshot of cursors and producers with the next group; completes when it is durable."""
+        """Writes a snapshot of cursors and producers with the next group. The future completes when it is durable."""
         self._snapshot_requested = True
         return self.persist_changes()
 
     def roll(self) -> None:
-        """Replaces the open ledger soon, because it has to leave bookies. Call it again until that is done."""
+        """Requests a new ledger, to move off the open ledger's bookies. Call it repeatedly until that has happened."""
         if self._writer is not None:
             self._roll_requested = True
             self.store_snapshot()
@@ -156,10 +161,10 @@ class CursorLedger:
         self._response()
 
     def _take_waiting(self) -> bool:
-        """Begins to store what is queued. Returns whether a snapshot was requested with it.
+        """Marks the queued group as being stored, and returns whether a snapshot was requested with it.
 
-        Take the table's changes after that: there may be more by then, which are answered with the next group. A group
-        whose ledger was lost stays in `_storing` until a roll.
+        Take the table's changes after this call. The table may hold more changes by then, and their future completes
+        with the next group. A group whose ledger was lost stays in `_storing` until a roll.
         """
         if self._queued is not None:
             self._storing.append(self._queued)
@@ -175,7 +180,10 @@ class CursorLedger:
         self._on_stored()
 
     async def _producers(self) -> tuple[list[bytes], int]:
-        """What `producer_snapshot` returns. To encode thousands of producers takes long: others run in between."""
+        """Returns the result of `producer_snapshot`.
+
+        Encoding thousands of producers is slow, so this yields to the event loop between chunks.
+        """
         chunks, covered_offset = self.producer_snapshot()
         encoded = []
         for chunk in chunks:
@@ -190,7 +198,7 @@ class CursorLedger:
         return payloads, covered_offset
 
     async def _add_all(self, writer: WriterTask, payloads: Sequence[bytes]) -> bool:
-        """Stores the payloads, one directly after the other; False when the ledger was lost."""
+        """Stores the payloads as consecutive entries. Returns False if the ledger was lost."""
         try:
             for payload in payloads:
                 if writer.in_flight_bytes >= self._shard.settings.max_in_flight_bytes:
@@ -213,12 +221,16 @@ class CursorLedger:
         return writer.length >= limit or bool(writer.needs_roll) or self._roll_requested
 
     def _must_roll(self, writer: WriterTask) -> bool:
-        """Only with the next ledger linked: while the store is silent, changes go on to this one."""
+        """Returns whether the ledger must be rolled before the next write.
+
+        Below the hard size limit, the next ledger must already be linked. Changes therefore continue to be written to
+        the current ledger while the metadata store is unresponsive.
+        """
         too_long = writer.length >= self._shard.settings.segment_bytes_hard
         return too_long or (self._is_full(writer) and self._shard.record.next_cursor != 0)
 
     def _open_writer(self, ledger_id: int) -> WriterTask:
-        """A lost ledger is noticed by the next group that goes to it."""
+        """Opens a writer without callbacks. The next group that is written notices if the ledger was lost."""
         return self._shard.writer(self._shard.ledgers[ledger_id], lambda _: None, lambda _: None)
 
     async def _begin_first(self) -> None:
@@ -229,7 +241,7 @@ class CursorLedger:
         self._writer = self._open_writer(self._shard.record.cursor_ledger)
 
     async def _link_next(self) -> None:
-        """Step 1 of a roll; nothing if it is done."""
+        """Performs step 1 of a roll, unless it is already done."""
 
         def link(ledger: LedgerRecord, record: ShardRecord) -> ShardChange | None:
             if record.next_cursor:
@@ -246,7 +258,7 @@ class CursorLedger:
             self._linking = None
 
     async def _roll(self) -> None:
-        """See rule 3."""
+        """Replaces the cursor ledger as described in rule 3 of the module docstring."""
         retry = Retry(self._shard.settings)
         while True:
             await self._link_next()
@@ -261,7 +273,7 @@ class CursorLedger:
             new.abandon()
             await self._shard.change(self._drop_next)
             await retry.wait()
-        self._broken = True  # Once the change is applied, a new owner does not fence it.
+        self._broken = True  # Once the change is applied, a new owner does not fence the old ledger.
         await self._shard.change(self._make_current)
         if self._writer is not None:
             self._writer.abandon()
@@ -275,16 +287,17 @@ class CursorLedger:
         return ShardChange(replace(record, next_cursor=0), delete_ledgers=(gone,))
 
     def _make_current(self, record: ShardRecord) -> ShardChange:
-        """Step 4 of a roll."""
+        """Returns the change for step 4 of a roll."""
         current = replace(record, cursor_ledger=record.next_cursor, next_cursor=0, inline_cursors=b"")
         return ShardChange(current, delete_ledgers=self._shard.linked(record.cursor_ledger))
 
     # --- the end ---
 
     async def finish(self, slow_members_s: float) -> FinishedCursors:
-        """Makes all state durable for a clean close; further changes are refused.
+        """Makes all state durable for a clean close, and rejects further changes.
 
-        `slow_members_s`: how long it waits for bookies beyond the ack quorum.
+        Args:
+            slow_members_s: How long to wait for bookies beyond the ack quorum.
         """
         self._finishing = True
         producers, covered_offset = await self._producers()
@@ -319,7 +332,7 @@ class CursorLedger:
 
 
 def _quiet_future() -> asyncio.Future[None]:
-    """A future whose exception may go unnoticed: acknowledgements need not be awaited."""
+    """Returns a future whose exception is not logged if unretrieved, since acknowledgements need not be awaited."""
     future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     future.add_done_callback(lambda done: None if done.cancelled() else done.exception() and None)
     return future

@@ -1,7 +1,8 @@
-"""Deleting a shard by its records alone: bookies delete the entries of ledgers without a record.
+"""Deletes a shard by changing only its metadata. Bookies delete the entries of ledgers that have no record.
 
-Nothing is recovered or read, so it works in any state of the ledgers. Each step is one transaction that unlinks some
-ledgers and deletes them; a crash between two leaves a smaller shard, which its next owner continues to delete.
+No ledger is recovered or read, so deletion works whatever state the ledgers are in. Each step is one transaction that
+unlinks and deletes some ledgers. A crash between two steps leaves a smaller shard, which the next owner continues to
+delete.
 """
 
 from __future__ import annotations
@@ -14,12 +15,15 @@ from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, LedgerS
 from magnetar.metadata.store import OPERATIONS_MAX
 
 OPERATIONS_BESIDE = 4
-"""Other operations of a transaction that deletes ledgers: for the shard record, a page, and a reserve."""
+"""Operations set aside in a transaction that deletes ledgers: for the shard record, a page, and a reserve."""
 
 
 def fitting(ledgers: list[LedgerRecord]) -> int:
-    """How many of them one transaction can delete: each costs its record and an index key for each bookie with a role,
-    the target of a copy that is claimed meanwhile included."""
+    """Returns how many of these ledgers one transaction can delete.
+
+    Each ledger costs one operation for its record and one for the index key of each bookie that it involves, including
+    the target of a copy task that is claimed in the meantime.
+    """
     capacity = OPERATIONS_MAX - OPERATIONS_BESIDE
     for position, ledger in enumerate(ledgers):
         capacity -= 2 + len(ledger.bookies())
@@ -29,9 +33,9 @@ def fitting(ledgers: list[LedgerRecord]) -> int:
 
 
 async def delete_shard(metadata: ShardMetadata) -> None:
-    """Deletes a claimed shard and all of its ledgers, also if an earlier attempt was cut off.
+    """Deletes a claimed shard and all of its ledgers, even if an earlier attempt was interrupted.
 
-    Raises OwnershipLost, MetadataUnavailable (try again).
+    Raises OwnershipLost or MetadataUnavailable (retriable).
     """
     if metadata.record.state is not ShardState.DELETING:
         await metadata.update(lambda: ShardChange(replace(metadata.record, state=ShardState.DELETING)))
@@ -70,7 +74,7 @@ async def _ledgers_of(metadata: ShardMetadata, segments: tuple[Segment, ...]) ->
 async def _delete_linked(metadata: ShardMetadata, ledger_id: int, unlinked: ShardRecord) -> None:
     if ledger_id == 0:
         return
-    # The transaction deletes the stored record of a closed one, or compares that there is none: only the id counts.
+    # For a closed ledger only the id matters: the transaction deletes the stored record or checks that there is none.
     closed = LedgerRecord(ledger_id, metadata.shard_id, LedgerPurpose.CURSOR, LedgerState.CLOSED, 0, b"", 0, 0, ())
     gone = metadata.ledgers.get(ledger_id, closed)
     await metadata.update(lambda: ShardChange(replace(unlinked, owner=metadata.record.owner), delete_ledgers=(gone,)))

@@ -1,11 +1,10 @@
-"""The errors of a log.
+"""The errors that a log raises. All are subclasses of LogError.
 
-LogError
-├── LogReleased     this broker does not own the shard: ask its owner
-├── OffsetTrimmed   the offset is below the log's start: continue there
-├── ReadFailed      the entries cannot be read at the moment: try again
-├── LogUndecided    the state of the log is unknown: open it again later
-└── LogDamaged      the stored log contradicts its records: an operator has to look
+- LogReleased: This broker does not own the shard. Send the request to the owner.
+- OffsetTrimmed: The offset is below the start of the log. Continue at the start.
+- ReadFailed: The entries cannot be read at the moment. Retry.
+- LogUndecided: The state of the log is unknown. Open the log again later.
+- LogDamaged: The stored log contradicts its metadata. An operator has to investigate.
 """
 
 from __future__ import annotations
@@ -17,18 +16,18 @@ from magnetar.metadata.model.records import Owner
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """Why a log was released; `owner` claimed the shard, None if that broker is not known."""
+    """The reason why a log was released. `owner` is the broker that claimed the shard, or None if it is not known."""
 
     owner: Owner | None
     reason: str
 
 
 class LogError(Exception):
-    """See the module."""
+    """The base class of the errors that a log raises."""
 
 
 class LogReleased(LogError):
-    """This broker does not own the shard. Changes without an answer have an unknown outcome."""
+    """This broker does not own the shard. The outcome of changes that were not yet confirmed is unknown."""
 
     def __init__(self, shard_id: int, released: Released) -> None:
         owner = released.owner.broker_id if released.owner else ""
@@ -53,4 +52,4 @@ class LogDamaged(LogError):
 
 
 class LogUndecided(LogError):
-    """Too few bookies answered to know where the log ends, or the outcome of a change is not known."""
+    """Too few bookies responded to determine where the log ends, or the outcome of a change is unknown."""

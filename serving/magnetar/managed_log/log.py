@@ -1,10 +1,12 @@
-"""The log of a shard: the endless sequence of its messages, and the cursors in it, while this broker owns the shard.
+"""The log of a shard that this broker owns: an unbounded sequence of messages, and the cursors into it.
 
-    append -> Appender -> WriterTask -> bookies            one entry for all that is queued; confirmed in order
-    read   <- ReadCache <- SegmentReads <- bookies         confirmed entries only
-    ack    -> CursorTable -> CursorLedger -> bookies       in memory at once, durable in groups
+- Appends pass through Appender and WriterTask to the bookies. Queued batches are grouped into one entry, and entries
+  are confirmed in order.
+- Reads pass from the bookies through SegmentReads and ReadCache. They return only confirmed entries.
+- Acknowledgements pass through CursorTable and CursorLedger to the bookies. They take effect in memory immediately and
+  become durable in groups.
 
-All changes of metadata go through one OwnedShard. An idle log has no task.
+All metadata changes go through one OwnedShard. An idle log runs no task.
 """
 
 from __future__ import annotations
@@ -55,17 +57,20 @@ from magnetar.metadata.txns.shards import ShardChange, ShardTxn
 from magnetar.wire.entry import EntryBatch
 
 STANDING_S = 2.0
-"""How long bookies may take to answer whether a ledger was fenced."""
+"""How long to wait for bookies to report whether a ledger was fenced."""
 
 
 class ManagedLog:
-    """One shard's log. Get it from `open`.
+    """The log of one shard. Use `open` to create an instance.
 
-    on_appended      called once per confirmed group, in order, after `end_offset` moved; the batches know their offsets
-    on_end           called after each move of `end_offset`
-    producer_chunks, producers_covered_offset   the producers' table as of the last durable snapshot at opening, until a
-                     producer_snapshot is set
-    has_lost_cursors cursors that should be there at opening may be missing
+    Attributes:
+        on_appended: Called once for each confirmed group of batches, in order, after `end_offset` has advanced. The
+            batches have their offsets by then.
+        on_end: Callbacks that are called each time `end_offset` advances.
+        producer_chunks: The producer table from the last durable snapshot when the log was opened. It is valid until
+            `producer_snapshot` is set.
+        producers_covered_offset: The offset up to which `producer_chunks` is complete.
+        has_lost_cursors: Whether cursors that should have existed when the log was opened may be missing.
     """
 
     def __init__(self, shard: OwnedShard, cache: ReadCache, taken: TakenOver) -> None:
@@ -96,10 +101,10 @@ class ManagedLog:
     async def open(
         cls, metadata: ShardMetadata, parts: LogParts, on_released: Callable[[Released], None]
     ) -> ManagedLog:
-        """Takes over the log of a shard that `metadata` has claimed; its open ledgers are recovered on return.
+        """Takes over the log of a shard that `metadata` has claimed, and recovers its open ledgers.
 
-        `on_released` is called once when the shard is lost, also if that is found out here.
-        Raises LogReleased; LogUndecided and ReadFailed (try again); LogDamaged.
+        `on_released` is called once when the shard is lost, even if the loss is detected during this call. Raises
+        LogReleased, LogUndecided (retriable), ReadFailed (retriable) or LogDamaged.
         """
         shard = OwnedShard(metadata, parts, on_released)
         opened = cls(shard, parts.cache, await take_over(shard))
@@ -107,10 +112,11 @@ class ManagedLog:
         return opened
 
     async def _return_to_end(self) -> None:
-        """Sets cursors back that are beyond the end, durably, before any message gets an offset there.
+        """Durably rewinds cursors that are beyond the end of the log, before any message gets an offset there.
 
-        That happens only after a loss that an operator accepted. Without it, subscriptions would skip new messages, and
-        the table of producers would count as complete where it is not.
+        A cursor can be beyond the end only after a data loss that an operator accepted. Without the rewind,
+        subscriptions would skip new messages, and the producer table would be considered complete for offsets that it
+        does not cover.
         """
         end, table = self.end_offset, self._cursors.table
         beyond = [
@@ -135,9 +141,9 @@ class ManagedLog:
         parts: LogParts,
         on_released: Callable[[Released], None],
     ) -> ManagedLog:
-        """Opens the log of a shard that its former owner has handed off to `metadata`: there is nothing to recover.
+        """Opens the log of a shard that the previous owner has handed off to `metadata`. No recovery is needed.
 
-        Raises as `open`.
+        Raises the same errors as `open`.
         """
         shard = OwnedShard(metadata, parts, on_released)
         taken = await inherit(shard, inherited)
@@ -148,10 +154,10 @@ class ManagedLog:
 
     @staticmethod
     async def recover_and_close(metadata: ShardMetadata, parts: LogParts, *, accept_loss: bool = False) -> None:
-        """Recovers and closes the ledgers that the former owner left open, without opening the log.
+        """Recovers and closes the ledgers that the previous owner left open, without opening the log.
 
-        `metadata` has claimed the shard, and keeps it as after `close_idle`. `accept_loss`: an operator gives up the
-        entries that no bookie returns. Raises as `open`.
+        `metadata` must have claimed the shard, and remains its owner, as after `close_idle`. `accept_loss` means that
+        an operator accepts the loss of the entries that no bookie returns. Raises the same errors as `open`.
         """
         shard = OwnedShard(metadata, parts, lambda released: None)
         try:
@@ -171,7 +177,7 @@ class ManagedLog:
 
     @property
     def record_revision(self) -> int:
-        """The revision of the shard's record as this owner knows it. A claim of another broker changes it."""
+        """The last revision of the shard record known to this owner. A claim by another broker changes the revision."""
         return self._shard.metadata.revision
 
     @property
@@ -186,7 +192,7 @@ class ManagedLog:
 
     @property
     def end_offset(self) -> int:
-        """One past the last confirmed message."""
+        """The offset after the last confirmed message."""
         return self._appender.end_offset
 
     @property
@@ -196,7 +202,7 @@ class ManagedLog:
 
     @property
     def is_idle(self) -> bool:
-        """Every append is confirmed, and no change, roll or trim is in progress."""
+        """Whether every append is confirmed and no metadata change, roll or trim is in progress."""
         return self._appender.is_idle and not self._shard.is_busy
 
     @property
@@ -204,15 +210,15 @@ class ManagedLog:
         return self._shard.released
 
     def stalled_because(self) -> str:
-        """Why appended batches cannot be stored, "" if nothing holds them up."""
+        """Returns the reason why appended batches cannot be stored, or "" if nothing blocks them."""
         return self._appender.stalled_because()
 
     def backlog_bytes(self, floor: int) -> int:
-        """About how many bytes the log holds from the offset on."""
+        """Returns the approximate number of bytes that the log holds at or above the offset `floor`."""
         return self._chain.bytes_above(floor, self._appender.open_bytes, self.end_offset)
 
     async def held_bytes(self, floor: int) -> int:
-        """As `backlog_bytes`, but never an estimate from other messages: ask this before messages are dropped.
+        """Like `backlog_bytes`, but never extrapolates from other messages. Use it before dropping messages.
 
         Raises ReadFailed.
         """
@@ -220,14 +226,14 @@ class ManagedLog:
         return self.backlog_bytes(floor)
 
     async def offset_within(self, floor: int, kept_bytes: int) -> int:
-        """The first offset, from the floor on, above which the log has at most so many bytes. Raises ReadFailed."""
+        """Returns the first offset at or above `floor` that is followed by at most `kept_bytes`. Raises ReadFailed."""
         await self._reads.learn_sizes(floor)
         near = offset_within(self.backlog_bytes, floor, self.end_offset, kept_bytes)
-        await self._reads.learn_sizes(near)  # It is in the right page. The segments there have different sizes.
+        await self._reads.learn_sizes(near)  # `near` is in the right page, but that page's segments differ in size.
         return offset_within(self.backlog_bytes, floor, self.end_offset, kept_bytes)
 
     def open_bytes_held(self) -> dict[str, int]:
-        """About what each bookie stores of the open segment."""
+        """Returns the approximate number of bytes of the open segment that each bookie stores."""
         writer = self._appender.writer
         if writer is None:
             return {}
@@ -237,14 +243,14 @@ class ManagedLog:
         return as_closed.bytes_held()
 
     def published_about_us(self, offset: int) -> int:
-        """About when the message was published, without reading it: mostly too early, by less than a segment's age.
+        """Estimates the publish time of a message without reading it. Returns 0 if the time is not known.
 
-        0 = not known.
+        The estimate is usually too early, by less than the age of a segment.
         """
         return self._reads.published_about_us(offset)
 
     def is_younger(self, offset: int, time_us: int) -> bool:
-        """Whether it is known without reading that the message was published at or after this time."""
+        """Returns whether the message is known, without reading it, to have been published at or after this time."""
         segments = self.record.segments
         return bool(segments) and offset >= segments[0].first_offset and self.published_about_us(offset) >= time_us
 
@@ -282,16 +288,16 @@ class ManagedLog:
         try:
             found_us = await self._reads.last_time_us()
         except OffsetTrimmed:
-            found_us = 0  # The last message was trimmed meanwhile, and that has stored its time in the record.
+            found_us = 0  # The last message was trimmed meanwhile, and the trim stored its time in the record.
         return max(found_us, self._shard.record.floor_time_us)
 
     # --- reading ---
 
     async def read(self, offset: int, *, max_bytes: int = 1 << 20, tail: bool = False) -> list[StoredEntry]:
-        """Entries from the one that holds the offset on, about `max_bytes`, at least one; [] at the end of the log.
+        """Returns about `max_bytes` of entries, starting with the entry that holds the offset.
 
-        For a reader that is not at the `tail`, the entries after these are read ahead.
-        Raises OffsetTrimmed, ReadFailed (try again), LogReleased.
+        Returns at least one entry, or [] at the end of the log. Unless `tail` is true, the entries that follow are read
+        ahead. Raises OffsetTrimmed, ReadFailed (retriable) or LogReleased.
         """
         self._shard.check_served()
         if offset >= self.end_offset:
@@ -306,9 +312,9 @@ class ManagedLog:
         return entries
 
     async def read_entry(self, offset: int) -> StoredEntry:
-        """The entry that holds the offset: cheaper than `read` for those who do not read on.
+        """Returns the entry that holds the offset. This is cheaper than `read` if no further entries are needed.
 
-        Raises like `read`, and IndexError at or beyond the end.
+        Raises the same errors as `read`, and IndexError if the offset is at or beyond the end.
         """
         self._shard.check_served()
         if offset >= self.end_offset:
@@ -318,19 +324,19 @@ class ManagedLog:
         return (self._cache.get(self.shard_id, offset, 1) or await self._reads.read(offset, max_bytes=1))[0]
 
     async def offset_at(self, time_us: int) -> int:
-        """The first offset published at or after the time; the end if there is none yet.
+        """Returns the first offset published at or after the time, or the end offset if there is none yet.
 
-        Raises ReadFailed (try again), LogReleased.
+        Raises ReadFailed (retriable) or LogReleased.
         """
         self._shard.check_served()
         try:
             found = await self._reads.offset_at(time_us)
         except OffsetTrimmed:
-            found = 0  # The last segment that began before this time is deleted meanwhile: all that is left is later.
+            found = 0  # The last segment that began before this time was deleted meanwhile, so the rest is later.
         return max(self.start_offset, found)
 
     async def publish_time_of(self, offset: int) -> int:
-        """Raises like `read_entry`."""
+        """Returns the publish time of the message at the offset. Raises the same errors as `read_entry`."""
         return (await self.read_entry(offset)).publish_time_us
 
     # --- cursors ---
@@ -342,10 +348,14 @@ class ManagedLog:
     async def create_cursor(
         self, name: str, subscription_id: int, type: SubscriptionType, floor: int, seeks: int = 0
     ) -> Cursor:
-        """Creates the cursor, or finds it; replaces one of an older subscription of this name. Durable on return.
+        """Creates the cursor or returns the existing one. The cursor is durable on return.
 
-        The floor is moved into the log. `seeks`: the subscription's seeks that it takes into account; a cursor that is
-        found keeps its own. Raises LogReleased.
+        A cursor that belongs to an older subscription with the same name is replaced. Raises LogReleased.
+
+        Args:
+            floor: The initial ack floor. It is clamped to the offset range of the log.
+            seeks: The number of subscription seeks that `floor` already reflects. An existing cursor keeps its own
+                number.
         """
         self._cursors.check_changeable()
         table = self._cursors.table
@@ -356,7 +366,7 @@ class ManagedLog:
         return table.cursor(name)
 
     async def delete_cursor(self, name: str) -> None:
-        """Durable on return; a cursor that is not there is no error. Raises LogReleased."""
+        """Deletes the cursor if it exists. The deletion is durable on return. Raises LogReleased."""
         self._cursors.check_changeable()
         if name in self._cursors.table.cursors:
             self._cursors.table.delete(name)
@@ -367,8 +377,9 @@ class ManagedLog:
     def ack(self, name: str, *, floor: int = 0, ranges: Sequence[Range] = ()) -> asyncio.Future[None]:
         """Acknowledges everything below `floor` and the offsets start <= o < end of each range.
 
-        Takes effect at once; durable when the future, shared by all that is stored together, completes.
-        Raises CursorNotFound, InvalidAck (nothing is acknowledged), LogReleased; the future too raises LogReleased.
+        The acknowledgement takes effect immediately, and is durable when the returned future completes. All changes
+        that are stored together share that future. Raises CursorNotFound, InvalidAck (nothing is acknowledged) or
+        LogReleased. The future can also raise LogReleased.
         """
         self._cursors.check_changeable()
         self._check_ack(floor, ranges)
@@ -377,7 +388,7 @@ class ManagedLog:
         return self._cursors.pending_write()
 
     async def store_large_state(self) -> None:
-        """Moves cursors and producers out of the shard's record if they are large: it is written at each change.
+        """Moves large cursor and producer state out of the shard record, which is rewritten on every change.
 
         Raises LogReleased.
         """
@@ -386,41 +397,50 @@ class ManagedLog:
 
     @property
     def stores_returned(self) -> bool:
-        """Whether counts and delays of messages that consumers give back are stored."""
+        """Whether the delivery counts and delays of messages awaiting redelivery are stored durably."""
         return self._shard.stores_returned()
 
     def time_us(self) -> int:
-        """The time by which delays end. Neither a clock that jumps nor a new owner with another one lengthens a delay.
+        """Returns the time that determines when delays expire.
 
-        It begins at this broker's clock, but not before the time at which a former owner delayed messages, and goes on
-        whatever the clock does.
+        The time starts at this broker's wall clock, but no earlier than the time at which a previous owner delayed
+        messages, and then advances monotonically. Neither a clock jump nor a new owner with a different clock can
+        therefore lengthen a delay.
         """
         began_us, began = self._delay_time
         return began_us + int((asyncio.get_running_loop().time() - began) * 1e6)
 
     def age_time_us(self) -> int:
-        """The time by which messages grow old. A clock that jumps forward makes none too old while the log is open."""
+        """Returns the time that determines the age of messages.
+
+        While the log is open, a forward jump of the clock does not make messages expire.
+        """
         return min(self._shard.now_us(), self.time_us())
 
     def redeliver(self, name: str, change: CursorRedelivery) -> asyncio.Future[None]:
-        """Remembers counts and delays of messages that consumers gave back. Takes effect and raises like `ack`."""
+        """Records the delivery counts and delays of messages to be redelivered. Takes effect and raises like `ack`."""
         self._cursors.check_changeable()
         if self._cursors.table.redeliver(name, change):
             return self._cursors.persist_changes()
         return self._cursors.pending_write()
 
     def set_outgoing(self, name: str, done: Sequence[Range], outgoing: OutgoingList) -> asyncio.Future[None]:
-        """A schedule has published the messages `done`, which are acknowledged, and publishes this list when it is
-        stored. Takes effect and raises like `ack`."""
+        """Acknowledges the messages `done`, which a schedule has published, and records the next list to publish.
+
+        The schedule publishes `outgoing` once the list is stored. Takes effect and raises like `ack`.
+        """
         self._cursors.check_changeable()
         self._cursors.table.set_outgoing(name, done, outgoing)
         return self._cursors.persist_changes()
 
     async def seek(self, name: str, floor: int, seeks: int = 0) -> None:
-        """Moves the cursor, back or forth; acknowledgements above it are forgotten. Durable on return.
+        """Moves the cursor backward or forward, and discards the acknowledgements above it. Durable on return.
 
-        The floor is moved into the log. `seeks`: number of the subscription's seek that this applies; 0 = this shard
-        only. Raises CursorNotFound, LogReleased.
+        Raises CursorNotFound or LogReleased.
+
+        Args:
+            floor: The new ack floor. It is clamped to the offset range of the log.
+            seeks: The number of the subscription-wide seek that is being applied, or 0 for a seek of this shard only.
         """
         self._cursors.check_changeable()
         self._cursors.table.seek(name, self._into_log(floor), seeks)
@@ -440,7 +460,7 @@ class ManagedLog:
             raise AckBeyondEnd(f"acknowledged beyond the end: acked=`{acked}` end_offset=`{end}`")
 
     async def _stored(self, future: asyncio.Future[None]) -> None:
-        """The future is shared: one waiter's cancellation is not the others'."""
+        """Awaits a shared future, so that cancelling one waiter does not cancel the others."""
         await asyncio.shield(future)
 
     def _cursors_stored(self) -> None:
@@ -451,7 +471,7 @@ class ManagedLog:
 
     @property
     def producer_snapshot(self) -> ProducerSnapshot:
-        """Asked at each snapshot for the chunks of the producers' table and the offset up to which they count."""
+        """The callback that gives each snapshot the chunks of the producer table and the offset that they cover."""
         return self._cursors.producer_snapshot
 
     @producer_snapshot.setter
@@ -465,11 +485,11 @@ class ManagedLog:
     # --- trimming ---
 
     async def trim(self) -> int:
-        """Deletes segments that no subscription needs. Ends the open segment if it is old, and ledgers that lack copies
-        if a new ledger would have all.
+        """Deletes the segments that no subscription needs, and returns how many were deleted.
 
-        Call it every few seconds. Returns the number of deleted segments. Raises ReadFailed while the metadata store
-        does not answer, LogReleased.
+        Also ends the open segment if it is too old, and ends under-replicated ledgers if a new ledger would be fully
+        replicated. Call this every few seconds. Raises LogReleased, or ReadFailed while the metadata store is
+        unresponsive.
         """
         self._shard.check_served()
         self._appender.tick()
@@ -477,9 +497,9 @@ class ManagedLog:
         return await self._trimmer.trim()
 
     async def delete_below(self, offset: int) -> None:
-        """Messages below the offset, up to the end, are deleted once no subscription needs them. Durable on return.
+        """Marks the messages below the offset for deletion once no subscription needs them. Durable on return.
 
-        Raises LogReleased.
+        The offset must not exceed the end offset. Raises LogReleased.
         """
         assert offset <= self.end_offset
 
@@ -490,7 +510,7 @@ class ManagedLog:
 
     @property
     def keeping(self) -> RetentionRules:
-        """What the topic's policy says about old messages. Nothing is deleted before it is set."""
+        """The retention rules from the topic's policy. Nothing is deleted until they are set."""
         return self._trimmer.rules
 
     @keeping.setter
@@ -498,7 +518,7 @@ class ManagedLog:
         self._trimmer.rules, self._trimmer.knows_rules = rules, True
 
     def look_again_us(self) -> int:
-        """When to open the log again, once it is closed."""
+        """Returns the time at which the log, once closed, should be reopened for a retention check."""
         floor = self._cursors.table.safe_floor()
         unacked_time_us = 0 if floor is None or floor >= self.end_offset else self.published_about_us(floor)
         closed = ClosedLog(self.record.segments, floor, self._appender.known_last_time_us, unacked_time_us)
@@ -506,27 +526,33 @@ class ManagedLog:
         return look_again_us(closed, self.keeping, unsubscribed_us, self._shard.now_us())
 
     def hold_trimming(self, is_held: bool) -> None:
-        """While it is held, as at first, nothing is deleted: a subscription may have no cursor here yet."""
+        """Suspends or resumes trimming.
+
+        Trimming is initially suspended, because a subscription may not have a cursor in this shard yet.
+        """
         self._trimmer.is_held = is_held
 
     def end_acknowledged(self) -> bool:
-        """Ends the open segment if all of it is acknowledged, so that a trim deletes it: a closed log frees no space.
+        """Ends the open segment if it is fully acknowledged, and returns whether it did so.
 
-        Returns whether it did.
+        This lets a trim delete the segment, which matters because a closed log frees no space.
         """
         return self._trimmer.end_acknowledged()
 
     def leave_bookies(self, bookies: Collection[str]) -> None:
-        """Ends the log's open ledgers that name these bookies: only closed ledgers are copied.
+        """Ends the log's open ledgers that use these bookies, because only closed ledgers can be re-replicated.
 
-        A writer replaces a member only for later entries, and only if there is a spare bookie for this ledger. Call it
-        again until no ledger names these bookies.
+        A writer replaces an ensemble member only for later entries, and only if a spare bookie is available for the
+        ledger. Call this repeatedly until no ledger uses these bookies.
         """
         self._end_ledgers(lambda ledger: not ledger.bookies().isdisjoint(bookies))
 
     def _end_incomplete(self) -> None:
-        """Without this, an idle ledger would keep too few copies if bookies were away when it was created, or have lost
-        their disk: only closed ledgers are copied."""
+        """Ends under-replicated open ledgers, because only closed ledgers can be re-replicated.
+
+        Otherwise an idle ledger would keep too few replicas if bookies were unavailable when it was created or have
+        lost their disks.
+        """
         client = self._shard.client
         begun_before_us = self._shard.now_us() - round(self._shard.settings.vacant_s * 1e6)
 
@@ -555,46 +581,55 @@ class ManagedLog:
         except ReadFailed:
             return  # the next call of trim() raises it
 
-    # --- the end: `closing` lists all ways ---
+    # --- ending the log (`closing` lists all the ways) ---
 
     async def close(self) -> None:
-        """On return all appends and acknowledgements are durable, all ledgers closed, and no broker owns the shard.
+        """Makes all appends and acknowledgements durable, closes all ledgers, and leaves the shard without an owner.
 
-        Waits as long as that takes; cancelled, it abandons the log. Raises LogReleased if the shard is lost before.
+        There is no timeout. If the call is cancelled, the log is abandoned. Raises LogReleased if the shard is lost
+        first.
         """
         await self._closing.close(keep_shard=False)
 
     async def close_idle(self) -> None:
-        """As `close`, but this broker keeps the shard, and has nothing to recover when it opens the log again."""
+        """Like `close`, but this broker keeps the shard and has nothing to recover when it reopens the log."""
         await self._closing.close(keep_shard=True)
 
     async def hand_off(self, new_owner: Owner, new_ledger: LedgerRecord | None) -> Inheritance:
-        """As `close`, but the new owner has the shard in the next epoch. It can serve it with what is returned.
+        """Like `close`, but transfers the shard to the new owner in the next epoch.
 
-        `new_ledger`: the new owner's, empty, in that epoch. It becomes the last segment if this log has one open.
-        Raises LogReleased; SessionEnded if the new owner's session is over: all is closed then, and this broker keeps
-        the shard.
+        Args:
+            new_ledger: An empty ledger for the new owner, in that epoch. It becomes the last segment if this log has an
+                open segment.
+
+        Returns:
+            The state with which the new owner can serve the shard.
+
+        Raises:
+            LogReleased: This broker has lost the shard.
+            SessionEnded: The new owner's session has expired. The log is closed, and this broker keeps the shard.
         """
         return await self._closing.hand_off(new_owner, new_ledger)
 
     async def finish_appends(self) -> None:
-        """The first step of a cut: appends are refused, and on return all earlier ones are durable.
+        """Rejects new appends and waits until all earlier appends are durable. This is the first step of a reshard.
 
-        The log goes on for readers and cursors. Next it is sealed, or abandoned. Raises LogReleased.
+        Reads and cursors continue to work. The caller must then seal or abandon the log. Raises LogReleased.
         """
         await self._closing.finish_appends()
 
     def sealing(self) -> AbstractAsyncContextManager[ShardTxn]:
-        """What the cut's transaction does to this shard, whose records nothing else changes until the context ends.
+        """Returns a context manager that yields this shard's part of the reshard transaction.
 
-        Call `sealed` within it if the transaction was applied. Raises LogReleased, OwnershipLost, OutcomeUnknown.
+        Nothing else changes the shard's records until the context exits. If the transaction was applied, call `sealed`
+        inside the context. Raises LogReleased, OwnershipLost or OutcomeUnknown.
         """
         return self._closing.sealing()
 
     async def sealed(self, part: ShardTxn, revision: int) -> None:
-        """The cut was applied with this part, at this revision (0 = not known): the log has its final end.
+        """Records that the reshard was applied with this part, which makes the end of the log final.
 
-        Raises LogReleased.
+        `revision` is the revision of the transaction, or 0 if it is not known. Raises LogReleased.
         """
         last = await self._closing.sealed(part, revision)
         if last is not None:
@@ -602,19 +637,19 @@ class ManagedLog:
 
     @property
     def is_empty(self) -> bool:
-        """All messages were deleted, or there were none, and no ledger for messages is open."""
+        """Whether the log holds no messages and has no open data ledger."""
         return not self._shard.record.segments and not self._shard.record.pages
 
     def retiring(self) -> AbstractAsyncContextManager[ShardTxn]:
-        """The deletion of this sealed and empty shard as a part of a transaction.
+        """Returns a context manager that yields the transaction part that deletes this sealed, empty shard.
 
-        Nothing else changes its records until the context ends. Unless the transaction was refused, abandon the log
-        within it. Raises LogReleased, OwnershipLost, OutcomeUnknown, MetadataUnavailable.
+        Nothing else changes the shard's records until the context exits. Unless the transaction was rejected, abandon
+        the log inside the context. Raises LogReleased, OwnershipLost, OutcomeUnknown or MetadataUnavailable.
         """
         return self._closing.retiring()
 
     async def last_time_us(self) -> int:
-        """The publish time of the last message, 0 if there was none. Raises ReadFailed."""
+        """Returns the publish time of the last message, or 0 if there has been none. Raises ReadFailed."""
         return await self._appender.learn_last_time()
 
     def abandon(self, reason: str = "abandoned") -> None:
@@ -622,9 +657,9 @@ class ManagedLog:
         self._shard.abandon(Released(None, reason))
 
     async def delete(self) -> None:
-        """Deletes the shard with everything in it, in bounded transactions.
+        """Deletes the shard and all of its contents, in transactions of bounded size.
 
-        Raises LogReleased, LogUndecided: claim the shard again and delete it from its records.
+        Raises LogReleased or LogUndecided. In that case, claim the shard again and delete it through its metadata.
         """
         self._shard.check_served()
         await self._shard.quiesce(Released(None, "the shard is being deleted"))
@@ -636,18 +671,23 @@ class ManagedLog:
             raise LogUndecided(f"shard was not wholly deleted: shard=`{self.shard_id}` {error}") from error
 
     async def renew_session(self, session: Owner) -> None:
-        """The broker registered again: its new session owns the shard, in the same epoch. Raises LogReleased."""
+        """Transfers the shard to this broker's new session, in the same epoch. Raises LogReleased."""
         await self._shard.renew_session(session)
 
     async def check_owned(self) -> None:
-        """Reads that no other broker claimed the shard before this call. Raises LogReleased, MetadataUnavailable."""
+        """Verifies in the metadata store that no other broker claimed the shard before this call.
+
+        Raises LogReleased or MetadataUnavailable.
+        """
         await self._shard.check_owned()
 
     async def ask_ownership(self) -> LedgerOwnership:
-        """Asks bookies whether this broker still owns the shard: LOST if one of its open ledgers was fenced.
+        """Asks the bookies whether this broker still owns the shard.
 
-        MINE: no other broker had taken the shard over when they were asked. UNKNOWN also without an open ledger: a new
-        owner had nothing to fence.
+        Returns:
+            LOST if one of the open ledgers was fenced, MINE if no other broker had taken over the shard when the
+            bookies were asked, and otherwise UNKNOWN. The result is also UNKNOWN if no ledger is open, because a new
+            owner would have had nothing to fence.
         """
         writers = [writer for writer in (self._appender.writer, self._cursors.writer) if writer is not None]
         found = await asyncio.gather(*map(_ask_ownership, writers))
@@ -661,7 +701,7 @@ class ManagedLog:
 
 
 async def _ask_ownership(writer: WriterTask) -> LedgerOwnership:
-    """UNKNOWN if bookies hang."""
+    """Asks the writer's bookies about ownership. Returns UNKNOWN if they do not respond in time."""
     try:
         async with asyncio.timeout(STANDING_S):
             return await writer.ask_ownership()
@@ -670,7 +710,7 @@ async def _ask_ownership(writer: WriterTask) -> LedgerOwnership:
 
 
 def _first_bytes(entries: list[StoredEntry], max_bytes: int) -> list[StoredEntry]:
-    """The first entries of about so many bytes, at least one."""
+    """Returns the leading entries that add up to about `max_bytes`, and at least one entry."""
     count = 0
     while count < len(entries) and max_bytes > 0:
         max_bytes -= entries[count].size

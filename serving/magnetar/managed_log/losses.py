@@ -1,9 +1,13 @@
-"""What replaces lost entries of a shard's ledgers, so that readers pass them. Pure.
+"""Builds substitutes for lost entries of a shard's ledgers, so that readers can skip the loss.
 
-A data ledger: one entry of the kind LOST has the offsets of all lost messages of a run, the others are control entries.
-Offsets have no gaps, so these follow from the entries around the run, or from the segment's bounds.
+In a data ledger, one entry of the kind LOST covers the offsets of all messages in a run of lost entries, and the other
+substitutes are control entries. Offsets have no gaps, so the lost offsets can be derived from the entries around the
+run or from the bounds of the segment.
 
-A cursor ledger: a delta without changes. It interrupts a snapshot that lost a part, so that this one does not count.
+In a cursor ledger, the substitute is a delta without changes. It interrupts a snapshot that has lost a part, so that
+the snapshot is ignored.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -15,13 +19,14 @@ from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, Segment
 from magnetar.wire.entry import encode_control, encode_lost, peek_entry
 
 UNKNOWN_OFFSET = -1
-"""The first offset of a ledger that is linked ahead."""
+"""Stands for the first offset of a ledger that was linked in advance."""
 
 
 def lost_offsets(segment: Segment | None, before: bytes | None, after: bytes | None) -> tuple[int, int]:
-    """The messages between these payloads: their first offset, and one past the last.
+    """Returns the half-open offset range of the messages between the payloads `before` and `after`.
 
-    segment   of the ledger; its first offset may be UNKNOWN_OFFSET
+    Args:
+        segment: The ledger's segment. Its first offset may be UNKNOWN_OFFSET.
     """
     end = start = 0
     if after is not None:
@@ -38,10 +43,12 @@ def lost_offsets(segment: Segment | None, before: bytes | None, after: bytes | N
 def substitutes(
     ledger: LedgerRecord, segment: Segment | None, count: int, before: bytes | None, after: bytes | None
 ) -> Sequence[bytes]:
-    """The payloads of `count` entries that replace the lost ones between these; one if messages are lost, and no entry
-    is known that had them."""
+    """Returns the payloads of `count` entries that replace the lost entries between `before` and `after`.
+
+    Returns one payload if messages were lost but no entry is known to have held them.
+    """
     if ledger.purpose is LedgerPurpose.CURSOR:
-        # Changes after the last known one may be lost without a trace: cursors may be missing.
+        # Changes after the last known change may be lost without a trace, so cursors may be missing.
         return [NO_CHANGES] * max(count, 1)
     start, end = lost_offsets(segment, before, after)
     if count == 0 and start == end:

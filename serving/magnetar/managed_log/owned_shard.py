@@ -1,7 +1,8 @@
-"""A shard in the hands of its owner: changes of its records one at a time, its ledgers, and the end of ownership.
+"""A shard that this broker owns: serializes its metadata changes, manages its ledgers, and ends the ownership.
 
-All parts of a log share one. A change is built from the current record when its turn comes, so that parts never
-overwrite each other's changes. Any part that learns that the shard is lost calls `release`; the first call counts.
+All components of a log share one OwnedShard. Each change is built from the current record just before it is committed,
+so components never overwrite each other's changes. Any component that finds that the shard is lost calls `release`.
+Only the first call has an effect.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ Link = Callable[[LedgerRecord, ShardRecord], ShardChange | None]
 
 @dataclass(frozen=True, slots=True)
 class LogParts:
-    """What all logs of a broker share. `stores_returned`: as in CursorTable."""
+    """The dependencies that all logs of a broker share. See CursorTable for `stores_returned`."""
 
     ledgers: LedgerClient
     ids: IdBlocks
@@ -54,7 +55,7 @@ class LogParts:
 
 
 class Retry:
-    """Grows from the first delay to the last."""
+    """Exponential backoff from `retry_first_s` up to `retry_last_s`."""
 
     def __init__(self, settings: LogSettings) -> None:
         self._next_s = settings.retry_first_s
@@ -66,7 +67,7 @@ class Retry:
 
 
 class OwnedShard:
-    """See the module."""
+    """Gives the components of a log shared access to the shard's metadata, ledger writers and tasks."""
 
     def __init__(self, metadata: ShardMetadata, parts: LogParts, on_released: Callable[[Released], None]) -> None:
         self.metadata = metadata
@@ -77,7 +78,7 @@ class OwnedShard:
         self.stores_returned = parts.stores_returned
         self.released: Released | None = None
         self.closed_cursor: LedgerRecord | None = None
-        """The record of the cursor ledger as takeover found or left it: CLOSED."""
+        """The CLOSED record of the cursor ledger, as the takeover found it or closed it."""
         self.on_changed: list[Callable[[ShardRecord], None]] = []
         self.on_ensemble: list[Callable[[LedgerRecord], None]] = []
         self.on_lost: list[Callable[[Released], None]] = []
@@ -103,37 +104,37 @@ class OwnedShard:
 
     @property
     def is_busy(self) -> bool:
-        """A change or a part's work is in progress."""
+        """Whether a metadata change or a component's task is in progress."""
         return bool(self._tasks)
 
     @property
     def is_silent(self) -> bool:
-        """The metadata store did not answer the last change."""
+        """Whether the metadata store failed to respond to the last change."""
         return self._silent
 
     @property
     def obstacle(self) -> str:
-        """Why no ledger can be created, "" if nothing prevents it."""
+        """The reason why no ledger can be created, or "" if nothing prevents it."""
         return "the metadata store does not answer" if self._silent else self._missing_bookies
 
     @property
     def linked_ledgers(self) -> Mapping[int, LedgerRecord]:
-        """Those that the record links, but for closed segments."""
+        """The ledgers that the record links, except for closed segments."""
         closed = self.closed_cursor
         return self.ledgers if closed is None else {closed.ledger_id: closed, **self.ledgers}
 
     def linked(self, ledger_id: int) -> tuple[LedgerRecord, ...]:
-        """The data or cursor ledger that the record links, as something to delete; nothing for 0."""
+        """Returns the linked data or cursor ledger as a tuple for `delete_ledgers`. The tuple is empty for id 0."""
         return (self.linked_ledgers[ledger_id],) if ledger_id else ()
 
     # --- changing the records ---
 
     async def change(self, build: Build, on_silence: Callable[[], None] | None = None) -> bool:
-        """Commits what `build` makes of the current record; None = there is nothing to do, returns False.
+        """Commits the change that `build` derives from the current record. Returns False if `build` returns None.
 
-        The change completes even if its caller is cancelled: the outcome of an interrupted one would be unknown.
-        `on_silence` is called when the store does not answer, also while this change waits for its turn. Raises
-        LogReleased when the shard is or gets lost.
+        The change completes even if the caller is cancelled, because the outcome of an interrupted change would be
+        unknown. `on_silence` is called when the metadata store does not respond, including while this change is still
+        queued. Raises LogReleased if the shard is lost before or during the call.
         """
         with self._watching_silence(on_silence):
             change = self._track(self._change(build))
@@ -145,9 +146,10 @@ class OwnedShard:
                 raise
 
     async def change_last(self, build: Build, released: Released) -> None:
-        """Commits the last change of this owner. Changes that wait behind it are refused.
+        """Commits this owner's last change. Changes that are queued behind it are rejected.
 
-        Raises like `change`, and SessionEnded if the new record names a session that has ended: nothing is changed.
+        Raises the same errors as `change`. Raises SessionEnded, and changes nothing, if the new record names an expired
+        session.
         """
 
         def last(record: ShardRecord) -> ShardChange | None:
@@ -188,7 +190,7 @@ class OwnedShard:
             listener(self.record)
 
     async def changed_by_reshard(self, part: ShardTxn, revision: int) -> None:
-        """As `ShardMetadata.adopt_part`. Raises LogReleased."""
+        """Adopts a reshard's change through `ShardMetadata.adopt_part`. Raises LogReleased."""
         try:
             await self.metadata.adopt_part(part, revision, on_unknown=self._store_is_silent)
         except OwnershipLost as lost:
@@ -196,7 +198,10 @@ class OwnedShard:
         self._has_changed()
 
     def with_copies(self, change: ShardChange) -> ShardChange:
-        """Adds copy tasks for entries that the closed ledgers miss, in the same transaction: a crash loses none."""
+        """Adds copy tasks for the under-replicated entries of the ledgers that the change closes.
+
+        The tasks are written in the same transaction, so a crash cannot lose them.
+        """
         closed = [ledger for ledger in change.put_ledgers if ledger.state is LedgerState.CLOSED]
         copies = [
             task for ledger in closed for task in copies_to_make(ledger, self._missed(ledger.ledger_id), self.now_us())
@@ -204,7 +209,7 @@ class OwnedShard:
         return replace(change, put_copies=tuple(copies))
 
     def _missed(self, ledger_id: int) -> Sequence[Unreplicated]:
-        """As its recovery found it, or as its writer reports it."""
+        """Returns the ledger's under-replicated entries, as found by its recovery or reported by its writer."""
         if ledger_id in self._recovered:
             return self._recovered[ledger_id]
         return [
@@ -243,7 +248,7 @@ class OwnedShard:
             self._silence_watchers.pop(watcher, None)
 
     async def renew_session(self, session: Owner) -> None:
-        """The broker registered again: its new session owns the shard, in the same epoch. Raises LogReleased."""
+        """Transfers the shard to this broker's new session, in the same epoch. Raises LogReleased."""
         await self.change(lambda record: ShardChange(replace(record, owner=session)))
 
     # --- ledgers ---
@@ -282,7 +287,7 @@ class OwnedShard:
         on_lost: Callable[[LedgerLost], None],
         on_roll_needed: Callable[[str], None] | None = None,
     ) -> WriterTask:
-        """The writer of a ledger that is linked; the end of ownership ends it."""
+        """Creates the writer for a linked ledger. The writer is abandoned when the ownership ends."""
         handle = self.client.writer(
             ledger,
             commit=self._commit_ensemble,
@@ -309,9 +314,10 @@ class OwnedShard:
         return CommitOutcome.COMMITTED
 
     async def begin_recovery(self, ledger_id: int, on_silence: Callable[[], None] | None = None) -> LedgerRecord | None:
-        """Puts a ledger of this shard IN_RECOVERY, so that its own owner can recover it; None if it is not open.
+        """Marks a ledger of this shard IN_RECOVERY, so that the current owner can recover it.
 
-        Its epoch is at most that of the next claim: a broker that claims the shard meanwhile recovers it, too.
+        Returns the ledger's record, or None if the ledger is not open. The ledger's epoch does not exceed the epoch of
+        the next claim, so a broker that claims the shard in the meantime also recovers the ledger.
         """
 
         def build(record: ShardRecord) -> ShardChange | None:
@@ -327,10 +333,10 @@ class OwnedShard:
     async def recover(
         self, ledger: LedgerRecord, attempts: int | None = None, substitute: Substitute | None = None
     ) -> RecoveredLedger:
-        """Recovers a ledger that is IN_RECOVERY. Without a limit of attempts it waits until it is decided.
+        """Recovers a ledger that is IN_RECOVERY. If `attempts` is None, retries until the ledger's end is determined.
 
-        `substitute`: an operator accepts that entries are lost, so `ledger/loss_task.py` recovers an undecided one.
-        Raises RecoveryUndecided after the last attempt.
+        Passing `substitute` means that an operator accepts the loss of entries, in which case `ledger/loss_task.py`
+        recovers a ledger whose end cannot be determined. Raises RecoveryUndecided after the last attempt.
         """
         retry = Retry(self.settings)
         made = 0
@@ -341,7 +347,7 @@ class OwnedShard:
                 return recovered
             except RecoveryUndecided as error:
                 if isinstance(error, RecoverySuperseded):
-                    with suppress(MetadataUnavailable):  # a silent store proves nothing
+                    with suppress(MetadataUnavailable):  # an unresponsive store proves nothing
                         await self.check_owned()
                 made += 1
                 if made == attempts:
@@ -359,12 +365,15 @@ class OwnedShard:
         return await self.client.accept_loss(ledger, substitute)
 
     async def check_owned(self) -> None:
-        """Reads the owner of the shard. Raises LogReleased if it is another one; MetadataUnavailable proves nothing."""
+        """Reads the shard's owner from the metadata store, and raises LogReleased if it is another broker.
+
+        MetadataUnavailable says nothing about who owns the shard.
+        """
         self.check_served()
         try:
             await self.metadata.verify()
         except OwnershipLost as lost:
-            if self._ended is not None:  # by this owner's last change
+            if self._ended is not None:  # This owner's last change gave up the shard.
                 raise LogReleased(self.shard_id, self._ended) from None
             self._claimed_by(lost.owner)
 
@@ -375,19 +384,19 @@ class OwnedShard:
             raise LogReleased(self.shard_id, self.released)
 
     def release(self, released: Released) -> None:
-        """The shard is lost: everything stops, once, and `on_released` is called."""
+        """Handles the loss of the shard: stops all activity and calls `on_released`. Later calls do nothing."""
         if self.released is None:
             self.abandon(released)
             self._on_released(released)
 
     def abandon(self, released: Released) -> None:
-        """Everything stops, once. The outcome of a change in progress is unknown then."""
+        """Stops all activity, leaving the outcome of any change in progress unknown. Later calls do nothing."""
         if self.released is None:
             self._end(released)
             self._cancel_tasks()
 
     async def quiesce(self, released: Released) -> None:
-        """Everything stops after the change in progress, so that the caller can go on using `metadata`."""
+        """Stops all activity but lets the change in progress finish, so that the caller can keep using `metadata`."""
         if self.released is None:
             self._end(released)
             await self.metadata.update(lambda: None)
@@ -407,12 +416,12 @@ class OwnedShard:
                 task.cancel()
 
     def fail(self, error: Exception) -> None:
-        """A part failed unexpectedly: the shard is released, so that it is taken over and recovered."""
+        """Releases the shard after an unexpected error in a component, so that it is taken over and recovered."""
         log.error("log failed", shard=self.shard_id, exc_info=error)
         self.release(Released(None, f"log failed: {error}"))
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
-        """Runs a part's work."""
+        """Runs a component's work in a tracked task."""
         return self._track(self._run(work))
 
     async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
@@ -432,4 +441,4 @@ class OwnedShard:
     def _done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
-            task.exception()  # retrieved here, too: a caller that was cancelled does not await it
+            task.exception()  # Also retrieved here, because a cancelled caller does not await the task.

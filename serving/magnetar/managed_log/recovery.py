@@ -1,16 +1,19 @@
-"""Taking over the log of a claimed shard: recovery of its open ledgers, and of its cursors.
+"""Takes over the log of a claimed shard by recovering its open ledgers and its cursors.
 
-1. The ledgers that are not closed (the open one, the one linked ahead, the cursor ledger) are recovered side by side.
-2. The end of the open one is the end of its last entry. The next one counts if its first entry begins exactly there: it
-   was then written after all entries before it were confirmed. Otherwise none of its entries was ever confirmed.
-   Records from a backup: the open one ends where the next one begins. Its owner may have recovered it since without its
-   last entries, and sent these again to the next one.
-3. One transaction closes them, counts their messages, unlinks and deletes what is empty and drops `next_cursor`, whose
-   roll has not happened. It creates nothing: that waits for the first append or acknowledgement.
+1. The ledgers that are not closed (the open data ledger, the next ledger that was linked in advance, and the cursor
+   ledger) are recovered concurrently.
+2. The open ledger ends where its last entry ends. The next ledger is kept if its first entry begins exactly there,
+   because it was then written after all earlier entries were confirmed. Otherwise none of its entries was ever
+   confirmed. If the metadata was restored from a backup, the open ledger ends where the next ledger begins: since the
+   backup, the owner may have recovered the open ledger without its last entries and resent those entries to the next
+   ledger.
+3. One transaction closes the ledgers, records their message counts, unlinks and deletes the empty ones, and drops
+   `next_cursor`, whose roll did not complete. No new ledger is created until the first append or acknowledgement.
 4. The cursors are rebuilt from the cursor ledger, which is fenced by then, or from the inline state.
 
-A shard that was handed off needs no recovery: its ledgers are closed but for the last one, which is empty and the new
-owner's. State that the former owner sent along (`Inheritance`) need not be read.
+A shard that was handed off needs no recovery. Its ledgers are closed, except for the last one, which is empty and
+belongs to the new owner. State that the previous owner sent with the hand-off (`Inheritance`) does not have to be read
+from bookies.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ from magnetar.wire.entry import EntryInfo, MalformedEntry, peek_entry
 
 REPLAY_READ_BYTES = 1 << 20
 REPLAY_READ_ENTRIES = 256
-"""Entries of a cursor ledger that are read first from its end; then twice as many, and so on."""
+"""The number of entries first read from the end of a cursor ledger. Each further read doubles the number."""
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -48,13 +51,13 @@ U = TypeVar("U")
 class TakenOver:
     end_offset: int
     last_time_us: int
-    """0 = not known."""
+    """The publish time of the last message, or 0 if it is not known."""
     replay: CursorReplay
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A log whose ledgers are all closed. `cursor_ledger`: its record, if it was open."""
+    """A log whose ledgers are all closed. `cursor_ledger` is the cursor ledger's record, if that ledger was open."""
 
     end_offset: int
     last_time_us: int
@@ -63,11 +66,13 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Inheritance:
-    """What the former owner of a shard sends to the new one at a hand-off.
+    """The state that the previous owner of a shard sends to the new owner in a hand-off.
 
-    last_time_us    publish time of the last message; 0 = there is none
-    cursors         entries that hold the state of all cursors and producers, as in a cursor ledger; empty = read it
-    cursor_ledger   the record of the cursor ledger, CLOSED; None if the shard has none
+    Attributes:
+        last_time_us: The publish time of the last message, or 0 if there is none.
+        cursors: Entries in the cursor ledger format that hold the state of all cursors and producers. If empty, the new
+            owner reads the stored state.
+        cursor_ledger: The CLOSED record of the cursor ledger, or None if the shard has no cursor ledger.
     """
 
     last_time_us: int
@@ -77,7 +82,7 @@ class Inheritance:
 
 @dataclass(frozen=True, slots=True)
 class _Data:
-    """A recovered data ledger that holds messages or control entries: headers of its first and last entry."""
+    """A recovered data ledger that holds messages or control entries, with the headers of its first and last entry."""
 
     record: LedgerRecord
     first: EntryInfo
@@ -85,14 +90,21 @@ class _Data:
 
 
 async def take_over(shard: OwnedShard) -> TakenOver:
-    """See the module. Raises LogUndecided, ReadFailed, LogDamaged, LogReleased."""
+    """Recovers the shard's open ledgers and rebuilds its cursors (steps 1 to 4 of the module docstring).
+
+    Raises LogUndecided, ReadFailed, LogDamaged or LogReleased.
+    """
     ended = await end_ledgers(shard)
     replay = await _replay(shard, ended.cursor_ledger)
     return TakenOver(ended.end_offset, ended.last_time_us, replay)
 
 
 async def end_ledgers(shard: OwnedShard, *, accept_loss: bool = False) -> Ended:
-    """Steps 1 to 3. `accept_loss`: an operator gives up the entries that no bookie returns. Raises as `take_over`."""
+    """Recovers and closes the shard's open ledgers (steps 1 to 3 of the module docstring).
+
+    `accept_loss` means that an operator accepts the loss of the entries that no bookie returns. Raises the same errors
+    as `take_over`.
+    """
     record = shard.record
     current_id = record.segments[-1].ledger_id if record.segments else 0
     if accept_loss:
@@ -120,9 +132,9 @@ async def end_ledgers(shard: OwnedShard, *, accept_loss: bool = False) -> Ended:
 
 
 async def inherit(shard: OwnedShard, inherited: Inheritance | None) -> TakenOver:
-    """As `take_over`, for a shard that was handed off. None: its former owner sent nothing.
+    """Like `take_over`, but for a shard that was handed off.
 
-    Raises ReadFailed, LogDamaged, LogReleased.
+    `inherited` is None if the previous owner sent no state. Raises ReadFailed, LogDamaged or LogReleased.
     """
     record = shard.record
     end_offset = record.start_offset
@@ -144,7 +156,7 @@ async def inherit(shard: OwnedShard, inherited: Inheritance | None) -> TakenOver
 
 
 class _Plan:
-    """The change of step 3, and the end of the log after it."""
+    """Builds the metadata change of step 3 and tracks the resulting end of the log."""
 
     def __init__(self, shard: OwnedShard) -> None:
         record = shard.record
@@ -154,7 +166,7 @@ class _Plan:
         self.last_time_us = 0
 
     def build(self, record: ShardRecord) -> ShardChange:
-        """The broker may have renewed its session meanwhile."""
+        """Returns the change with the current owner, because the broker may have renewed its session meanwhile."""
         return replace(self.change, record=replace(self.change.record, owner=record.owner))
 
     def end_current(self, ledger_id: int, found: _Data | None) -> None:
@@ -227,7 +239,7 @@ class _Plan:
 async def _side_by_side(
     first: Coroutine[Any, Any, T], second: Coroutine[Any, Any, T], third: Coroutine[Any, Any, U]
 ) -> tuple[T, T, U]:
-    """Lets all of them end before it raises a failure: nothing continues in the background."""
+    """Runs three coroutines concurrently. All finish before an error is raised, so none is left running."""
     tasks = asyncio.ensure_future(first), asyncio.ensure_future(second), asyncio.ensure_future(third)
     try:
         await asyncio.wait(tasks)
@@ -241,10 +253,11 @@ async def _side_by_side(
 
 
 async def _accept_losses(shard: OwnedShard, current_id: int) -> tuple[_Data | None, _Data | None]:
-    """Recovers the open ledger and the one linked ahead.
+    """Recovers the open ledger and the next ledger, accepting the loss of entries.
 
-    Entries go to the next ledger only after all of the one before are confirmed. So if one of them lost messages, the
-    other shows which offsets these had. Without that, what follows a lost end would look as if it was never confirmed.
+    Entries are written to the next ledger only after all entries of the previous ledger are confirmed. So if one ledger
+    has lost messages, the other shows which offsets those messages had. Without this information, the entries after a
+    lost tail would appear never to have been confirmed.
     """
     next_id = shard.record.next_ledger
     try:
@@ -261,7 +274,10 @@ async def _accept_losses(shard: OwnedShard, current_id: int) -> tuple[_Data | No
 
 
 async def _recover(shard: OwnedShard, ledger_id: int, lossy: Segment | None = None) -> RecoveredLedger | None:
-    """None if there is no such ledger, or it is closed. `lossy`: what is known of it, if its losses are accepted."""
+    """Recovers a ledger. Returns None if the ledger does not exist or is closed.
+
+    Passing `lossy`, which holds what is known about the ledger's segment, accepts the loss of entries.
+    """
     ledger = shard.ledgers.get(ledger_id)
     if ledger is None:
         return None
@@ -273,7 +289,7 @@ async def _recover(shard: OwnedShard, ledger_id: int, lossy: Segment | None = No
 
 
 async def _recover_data(shard: OwnedShard, ledger_id: int, lossy: Segment | None = None) -> _Data | None:
-    """As `_recover`; None also if it is empty."""
+    """Like `_recover`, but also returns None if the ledger is empty."""
     found = await _recover(shard, ledger_id, lossy)
     if found is None or found.last_payload is None:
         return None
@@ -286,9 +302,9 @@ async def _recover_data(shard: OwnedShard, ledger_id: int, lossy: Segment | None
 
 
 async def _cut_off(shard: OwnedShard, found: _Data, end_offset: int) -> _Data | None:
-    """The ledger as it ends at this offset, None if it is empty then; unchanged if no entry ends there.
+    """Returns the ledger truncated at this offset, or None if that leaves it empty.
 
-    Raises ReadFailed, LogDamaged.
+    Returns the ledger unchanged if no entry ends at the offset. Raises ReadFailed or LogDamaged.
     """
     if end_offset == found.first.first_offset:
         return None
@@ -347,7 +363,10 @@ async def _closed_cursor_ledger(shard: OwnedShard) -> LedgerRecord:
 
 
 async def _replay_ledger(shard: OwnedShard, ledger: LedgerRecord, replay: CursorReplay) -> None:
-    """From the last complete snapshot on, found by reading backwards: changes before it may be megabytes."""
+    """Replays the cursor ledger from its last complete snapshot.
+
+    The snapshot is found by reading backwards, because megabytes of changes may precede it.
+    """
     reader = shard.client.reader(ledger, lac=None)
     payloads: list[bytes | memoryview] = []
     first, start, step = ledger.last_entry + 1, 0, REPLAY_READ_ENTRIES
@@ -361,9 +380,9 @@ async def _replay_ledger(shard: OwnedShard, ledger: LedgerRecord, replay: Cursor
         step *= 2
     for payload in payloads[start - first :]:
         replay_entry(payload, replay)
-        await asyncio.sleep(0)  # All of them may take seconds, in which the broker would lose its session.
+        await asyncio.sleep(0)  # A replay can take seconds; without yielding, the broker would lose its session.
     if start and not replay.snapshot_id:
-        # A part of the snapshot was lost, and its substitute interrupts it: an older one counts.
+        # A part of the snapshot was lost and its substitute interrupts the snapshot, so an older snapshot applies.
         replay.table = CursorTable()
         for payload in await _payloads(reader, 0, ledger.last_entry):
             replay_entry(payload, replay)

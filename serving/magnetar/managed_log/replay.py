@@ -1,21 +1,24 @@
-"""When a log stores its table of producers again, so that the next owner of the shard replays little. Pure.
+"""Decides when a log takes a snapshot of its producer table, to limit how much the shard's next owner replays.
 
-The next owner reads everything behind the last snapshot. A snapshot is an entry of its own, with an fsync on each
-bookie, and the next messages wait behind it. So there is one for each `bytes_max`, but not sooner than `pause_s` after
-the one before: at full speed the next owner replays what the broker has stored in that time, for all shards together.
+The next owner reads everything after the last snapshot. A snapshot is a separate entry that costs an fsync on each
+bookie and delays the messages behind it. The log therefore takes one snapshot for every `bytes_max` bytes, but no
+sooner than `pause_s` after the previous snapshot. At full throughput, the total that the next owner replays for all
+shards is what the broker stored during that interval.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
 
 BATCH_BYTES = 2048
-"""Replaying a batch takes about as long as reading this much: an entry's batches are parsed one by one."""
+"""Replaying one batch takes about as long as reading this many bytes, because batches are parsed one by one."""
 
 SNAPSHOTS_SHARE = 16
-"""Snapshots between two ledgers of the log take at most this part of what is appended."""
+"""Snapshots within one data ledger take at most 1/SNAPSHOTS_SHARE of the bytes that are appended."""
 
 
 class ReplayLimit:
-    """For one log. Times are those of the event loop."""
+    """Tracks when the next snapshot of one log is due. Times are event loop times."""
 
     __slots__ = ("_batches", "_bytes_max", "_due_bytes", "_pause_s", "_stored_at_s")
 
@@ -30,7 +33,12 @@ class ReplayLimit:
         self._due_bytes = self._bytes_max
 
     def appended(self, batches: int, open_bytes: int, snapshot_bytes: int, now_s: float) -> bool:
-        """Whether a snapshot is due. `open_bytes`: of the open ledger; `snapshot_bytes`: of the last snapshot."""
+        """Counts the appended batches and returns whether a snapshot is due.
+
+        Args:
+            open_bytes: The size of the open ledger.
+            snapshot_bytes: The size of the last snapshot.
+        """
         self._batches += batches
         to_replay = open_bytes + self._batches * BATCH_BYTES
         if to_replay < self._due_bytes or now_s < self._stored_at_s + self._pause_s:
@@ -40,6 +48,6 @@ class ReplayLimit:
         return True
 
     def segment_ended(self, now_s: float) -> None:
-        """A snapshot is stored with the end of each ledger."""
+        """Resets the count, because a snapshot is stored whenever a ledger ends."""
         self._begin()
         self._stored_at_s = now_s

@@ -1,7 +1,7 @@
-"""Reading a log from its bookies: which segment, which entry, and reading ahead.
+"""Reads a log from its bookies: locates the segment and the entry for an offset, and reads ahead.
 
-Readers of the same offset share one read. Entries go to the catch-up part of the cache. Nothing beyond the end of the
-log, which is the last confirmed message, is ever returned.
+Concurrent readers of the same offset share one read. The entries are put into the catch-up region of the cache. Nothing
+beyond the end of the log, which is the last confirmed message, is ever returned.
 """
 
 from __future__ import annotations
@@ -23,20 +23,25 @@ from magnetar.metadata.store import MetadataUnavailable
 from magnetar.wire.entry import EntryInfo, MalformedEntry, peek_entry, split_entry
 
 SOURCES_MAX = 32
-"""Segments of one log that are kept ready for reading."""
+"""The maximum number of segments per log for which a reader is cached."""
 
 PAGES_PER_SEARCH_MAX = 64
 
 READS_AHEAD_MAX = 4
-"""Reads of `read_bytes` at once for one sequential reader: a bookie reads one while the broker parses another."""
+"""The maximum number of concurrent reads of `read_bytes` for one sequential reader.
+
+A bookie can then serve one read while the broker parses the result of another.
+"""
 FILLED = 0.9
-"""The part of `read_bytes` that entries should fill when their number is estimated."""
+"""The fraction of `read_bytes` to aim for when estimating how many entries to request."""
 
 
 class _Source:
-    """A segment's ledger, ready for reading.
+    """The reader and the index of one segment's ledger.
 
-    entries_per_read   how many fit into one, estimated from the last read; 0 = there was none
+    Attributes:
+        entries_per_read: How many entries fit into one read, estimated from the last read. It is 0 before the first
+            read.
     """
 
     __slots__ = ("entries_per_read", "index", "last_entry", "reader", "segment")
@@ -58,7 +63,7 @@ class _Source:
 
 
 class SegmentReads:
-    """See the module. `end_offset` returns the end of the log."""
+    """Reads the entries of one log from bookies. The `end_offset` callback returns the end of the log."""
 
     def __init__(self, shard: OwnedShard, chain: Chain, cache: ReadCache, end_offset: Callable[[], int]) -> None:
         self._shard = shard
@@ -72,7 +77,7 @@ class SegmentReads:
     # --- events of the log ---
 
     def opened(self, segment: Segment, ledger: LedgerRecord, last_entry: Callable[[], int]) -> None:
-        """Entries go to this ledger; those up to `last_entry()` are confirmed."""
+        """Registers the ledger that is now being written. Entries up to `last_entry()` are confirmed."""
         reader = self._shard.client.reader(ledger, lac=last_entry)
         self._sources[segment.ledger_id] = _Source(segment, reader, last_entry)
 
@@ -104,9 +109,9 @@ class SegmentReads:
     # --- reading ---
 
     async def read(self, offset: int, *, max_bytes: int | None = None) -> list[StoredEntry]:
-        """The entries from the one that holds the offset on: about `max_bytes`, else `read_bytes`, and at least one.
+        """Returns entries starting with the entry that holds the offset, which must be in the log.
 
-        The offset must be in the log. Raises OffsetTrimmed, ReadFailed.
+        Reads about `max_bytes` (by default `read_bytes`), and at least one entry. Raises OffsetTrimmed or ReadFailed.
         """
         reading = self._reading.get(offset)
         if reading is None:
@@ -119,7 +124,7 @@ class SegmentReads:
             raise
 
     def read_ahead(self, offset: int) -> None:
-        """Reads the offset into the cache for a reader that needs it next, unless enough reads are in progress."""
+        """Prefetches the entries at the offset into the cache, unless too many reads are already in progress."""
         busy = len(self._reading) >= self._shard.settings.read_ahead_max
         if (
             busy
@@ -165,7 +170,10 @@ class SegmentReads:
         return entries
 
     async def _side_by_side(self, source: _Source, first: int, reads: int, read_bytes: int) -> list[Entry]:
-        """The first entries from `first` on, by so many reads at once. Those that do not fit are for the next call."""
+        """Reads consecutive entries starting at `first`, using up to `reads` concurrent reads.
+
+        Entries that do not fit are left for the next call.
+        """
         last, step = source.end_entry - 1, source.entries_per_read
         if reads == 1 or not step:
             found = await self._entries(source, first, last, read_bytes)
@@ -187,7 +195,10 @@ class SegmentReads:
         return StoredEntry(info.first_offset, info.end_offset, info.publish_time_us, batches)
 
     async def _entries(self, source: _Source, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """Reads once more after a failure if repair has moved the ledger since."""
+        """Reads a range of entries. After a failure, rereads a closed ledger's record and retries once.
+
+        Repair may have moved the ledger to other bookies.
+        """
         self._check_not_trimmed(source)
         try:
             return await source.reader.read(first, last, max_bytes)
@@ -228,7 +239,7 @@ class SegmentReads:
         return await self._search(lambda: self._chain.segment_at(offset))
 
     async def learn_sizes(self, offset: int) -> None:
-        """From then on it is known how many bytes the log has above the offset. Raises ReadFailed."""
+        """Loads the pages needed to know how many bytes the log holds above the offset. Raises ReadFailed."""
         await self._search(lambda: self._chain.sized_at(offset))
 
     async def _search(self, look: Callable[[], Segment | PageNeeded | None]) -> Segment | None:
@@ -240,7 +251,7 @@ class SegmentReads:
         raise ReadFailed(f"segments are trimmed faster than they are searched: shard=`{self._shard.shard_id}`")
 
     async def load_page(self, page: int) -> None:
-        """Raises ReadFailed while the store is silent."""
+        """Loads a page of segments into the chain. Raises ReadFailed while the metadata store is unresponsive."""
         try:
             self._chain.add_page(page, await self._shard.metadata.page(page))
         except MetadataUnavailable as error:
@@ -285,7 +296,7 @@ class SegmentReads:
             raise ReadFailed(f"a closed ledger's record could not be read: ledger=`{ledger_id}` {error}") from error
 
     async def _find_offset(self, source: _Source, offset: int) -> int:
-        """The last entry that begins at or before the offset."""
+        """Returns the id of the last entry that begins at or before the offset."""
         bracket = source.index.with_offset(offset, source.end_entry)
         if bracket.found:
             return bracket.low
@@ -294,7 +305,10 @@ class SegmentReads:
         )
 
     async def _first_entry(self, source: _Source, low: int, high: int, holds: Callable[[EntryInfo], bool]) -> int:
-        """The first entry of low..high-1 for which the condition holds, as it does for all after it; `high` = none."""
+        """Returns the first entry in low..high-1 that meets the condition, or `high` if none does.
+
+        The condition must also hold for all later entries.
+        """
         while low < high:
             middle = (low + high) // 2
             info = await self._info(source, middle)
@@ -311,12 +325,12 @@ class SegmentReads:
         return info
 
     async def offset_at(self, time_us: int) -> int:
-        """The first offset whose message was published at or after the time; the end if there is none yet."""
+        """Returns the first offset published at or after the time, or the end offset if there is none yet."""
         segment = await self._search(lambda: self._chain.segment_before(time_us))
         if segment is None:
             return self._chain.start_offset
         source = await self._source(segment)
-        # What is published during the search comes after it.
+        # Messages that are published during the search are treated as coming after the search.
         end_entry, end_offset = source.end_entry, self._end_offset()
         bracket = source.index.since(time_us, end_entry)
         entry_id = await self._first_entry(
@@ -327,10 +341,10 @@ class SegmentReads:
         return end_offset if segment.messages == 0 else min(segment.end_offset, end_offset)
 
     def published_about_us(self, offset: int) -> int:
-        """About when the message was published, by what is in memory; 0 = not known.
+        """Estimates the publish time of a message from data in memory. Returns 0 if the time is not known.
 
-        It is the time of an earlier entry of the segment, at worst of the first one. For the oldest segments of a long
-        log it is a later time.
+        The estimate is the time of an earlier entry in the same segment, at worst its first entry. For the oldest
+        segments of a long log, the estimate is later than the real time.
         """
         segment = self._chain.listed_at(offset)
         if segment is None:
@@ -340,7 +354,7 @@ class SegmentReads:
         return max(seen_us, self._chain.first_time_us(segment))
 
     async def last_time_us(self) -> int:
-        """The publish time of the newest confirmed message; 0 if the log holds none."""
+        """Returns the publish time of the newest confirmed message, or 0 if the log is empty."""
         end = self._end_offset()
         if end <= self._chain.start_offset:
             return 0

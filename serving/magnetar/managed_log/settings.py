@@ -1,4 +1,4 @@
-"""The limits of a shard's log, as values."""
+"""The configurable limits of a shard's log."""
 
 from __future__ import annotations
 
@@ -7,25 +7,33 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class LogSettings:
-    """segment_bytes            a segment ends at this size; longer where a long log is retained
-    segment_s                a segment that is not empty ends at this age
-    vacant_s                 an open ledger with a vacant replica slot ends at this age, if a new one would have none
-    link_ahead               part of segment_bytes from which on the next ledger is created
-    segment_bytes_hard       while no next ledger can be linked a segment grows to this, then appends wait
-    retention_unsubscribed_s without any subscription, messages are kept for this long
-    trim_open_bytes          an open segment of this size that is wholly acknowledged is ended to free its space
-    max_in_flight_bytes      of entries sent and not confirmed
-    entry_bytes              of the batches grouped into one entry; a larger batch is an entry of its own
-    entries_before_grouping  small entries in flight, beyond which batches wait until they fill an entry
-    cursor_ledger_bytes      a cursor ledger is rolled at this size, or
-    cursor_ledger_snapshots  at this many times the bytes of its snapshot, so that large states are not copied often
-    replay_bytes             what the next owner reads at most, about, to rebuild the table of producers, and
-    replay_pause_s           what was stored in this time, if that is more
-    inline_bytes             cursors up to this size go into the shard record at a clean close
-    read_bytes               of one read from bookies
-    read_ahead_max           reads in progress beyond which nothing is read ahead
-    recovery_attempts        of one recovery when the log is opened; then LogUndecided is raised
-    retry_first_s            delay after a failed attempt; doubles up to retry_last_s
+    """The size and time limits of a log.
+
+    Attributes:
+        segment_bytes: The size at which a segment ends. Segments are larger if the log retains a lot of data.
+        segment_s: The age at which a non-empty segment ends.
+        vacant_s: The age at which an open ledger with a vacant replica slot ends, if a new ledger would have no vacant
+            slot.
+        link_ahead: The fraction of `segment_bytes` at which the next ledger is created.
+        segment_bytes_hard: The size to which a segment may grow while no next ledger can be linked. Appends then wait.
+        retention_unsubscribed_s: How long messages are retained if there is no subscription.
+        trim_open_bytes: The size from which a fully acknowledged open segment is ended to free its space.
+        max_in_flight_bytes: The maximum bytes of entries that are sent but not yet confirmed.
+        entry_bytes: The maximum bytes of batches grouped into one entry. A larger batch gets its own entry.
+        entries_before_grouping: The number of small entries in flight beyond which batches wait until they fill an
+            entry.
+        cursor_ledger_bytes: The minimum size at which a cursor ledger is rolled.
+        cursor_ledger_snapshots: A cursor ledger also grows to this multiple of its snapshot size before it is rolled,
+            so that large state is not copied often.
+        replay_bytes: The approximate maximum that the next owner reads to rebuild the producer table.
+        replay_pause_s: The next owner reads the data stored during this interval instead, if that exceeds
+            `replay_bytes`.
+        inline_bytes: The maximum size of cursor state that is stored in the shard record on a clean close.
+        read_bytes: The size of one read from bookies.
+        read_ahead_max: The number of reads in progress at which read-ahead stops.
+        recovery_attempts: The number of attempts to recover a ledger when the log is opened, before LogUndecided is
+            raised.
+        retry_first_s: The delay after the first failed attempt. The delay doubles up to `retry_last_s`.
     """
 
     segment_bytes: int = 64 << 20

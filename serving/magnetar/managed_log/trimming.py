@@ -1,15 +1,17 @@
-"""Trimming a shard's log: segments that no subscription needs are unlinked and deleted, oldest first.
+"""Trims a shard's log: unlinks and deletes the segments that no subscription needs, oldest first.
 
-1. `segments/retention.py` says up to where the log may be dropped: what all subscriptions have durably acknowledged,
-   and was kept as long as the topic's policy says.
-2. No segment is deleted that the last durable snapshot of the producers' table does not cover: the next owner rebuilds
-   the table from it and the messages after it. If only this prevents a deletion, a snapshot is written first. A sealed
-   shard has no such table.
-3. Ledgers are deleted in the transaction that unlinks them; bookies delete the entries of ledgers without a record.
-4. Cursors move while a trim reads, and the policy may change: both are checked again when the transaction is built, and
-   from then on no cursor may begin below `start_offset`. A floor below the log could never be acknowledged.
-5. The open segment is deleted, too, once everything in it is acknowledged: it is ended if its size is worth it, or if
-   bookies lack space. Then producers may wait with entries that no bookie accepts: the segment is ended before these.
+1. `segments/retention.py` computes the trim offset. Messages may be dropped once all subscriptions have durably
+   acknowledged them and they have been retained for as long as the topic's policy requires.
+2. A segment is deleted only if the last durable snapshot of the producer table covers it, because the next owner
+   rebuilds the table from that snapshot and the messages after it. If this is the only thing that prevents a deletion,
+   a snapshot is written first. A sealed shard has no producer table.
+3. Ledgers are deleted in the transaction that unlinks them. Bookies delete the entries of ledgers that have no record.
+4. Cursors can move and the policy can change while a trim reads metadata, so both are checked again when the
+   transaction is built. From then on, no cursor may be placed below `start_offset`, because messages below the start of
+   the log could never be acknowledged.
+5. The open segment is also deleted once it is fully acknowledged. It is ended for this purpose if it is large enough or
+   if bookies are short of space. In the second case, producers may be waiting on entries that no bookie accepts, and
+   the segment is ended before those entries.
 """
 
 from __future__ import annotations
@@ -32,12 +34,13 @@ from magnetar.metadata.store import MetadataUnavailable
 
 
 class Trimmer:
-    """See the module. One trim at a time; a call meanwhile does nothing.
+    """Deletes the old segments of one log. Only one trim runs at a time; a concurrent call does nothing.
 
-    start_offset   where the log begins, or will when the transaction under way is applied
-    is_held        nothing is deleted: cursors may be missing
-    rules          of the topic's policy
-    knows_rules    otherwise, nothing is deleted either
+    Attributes:
+        start_offset: The offset at which the log begins, or will begin once the transaction in progress is applied.
+        is_held: Whether trimming is suspended because cursors may be missing.
+        rules: The retention rules from the topic's policy.
+        knows_rules: Whether `rules` has been set. Nothing is deleted until then.
     """
 
     def __init__(
@@ -66,7 +69,7 @@ class Trimmer:
         return self._busy or self.is_held or not self.knows_rules
 
     def due(self) -> bool:
-        """A cheap look at whether cursors have moved so far that `trim` would find something."""
+        """Cheaply checks whether the cursors have advanced far enough for `trim` to delete something."""
         floor = self._cursors.table.safe_floor()
         oldest = self._chain.oldest()
         if self._may_not_begin or floor is None or self.rules.keeps_acknowledged:
@@ -74,7 +77,10 @@ class Trimmer:
         return isinstance(oldest, PageNeeded) or trimmable_below(oldest, floor) > 0
 
     async def trim(self) -> int:
-        """Returns how many segments it deleted. Raises ReadFailed while the store does not answer, LogReleased."""
+        """Trims the log and returns the number of deleted segments.
+
+        Raises LogReleased, or ReadFailed while the metadata store is unresponsive.
+        """
         if self._may_not_begin:
             return 0
         self._busy = True
@@ -92,7 +98,7 @@ class Trimmer:
             self.end_acknowledged()
 
     def end_acknowledged(self) -> bool:
-        """Ends the open segment if all of it is acknowledged, so that a trim deletes it. Returns whether it did."""
+        """Ends the open segment if it is fully acknowledged, so that a trim can delete it. Returns whether it did."""
         if self.rules.keeps_acknowledged:
             return False
         appender = self._appender
@@ -124,7 +130,7 @@ class Trimmer:
         return await self._drop(oldest, count, ledgers[:count], floor_time_us, rules)
 
     def _covered_offset(self) -> int:
-        """No message below it is needed for the table of producers."""
+        """Returns the offset below which no message is needed to rebuild the producer table."""
         is_sealed = self._shard.record.state is ShardState.SEALED
         return self._appender.end_offset if is_sealed else self._cursors.covered_offset
 
@@ -134,7 +140,7 @@ class Trimmer:
         return found
 
     async def _boundary(self, oldest: tuple[Segment, ...]) -> int:
-        """Below it messages may be dropped."""
+        """Returns the offset below which messages may be dropped."""
         floor = self._cursors.table.safe_floor()
         if floor is not None and not self.rules.keeps_acknowledged:
             return floor
@@ -146,7 +152,7 @@ class Trimmer:
         return droppable_below(found, floor, self.rules, unsubscribed_us, self._time_us())
 
     async def _next_time_us(self, oldest: tuple[Segment, ...]) -> int:
-        """Bounds from above when the last of these segments was written to; 0 = not known."""
+        """Returns an upper bound on the time of the last write to these segments, or 0 if it is not known."""
         if not oldest or oldest[-1].messages == 0:
             return 0
         following = await self._reads.segment_at(oldest[-1].end_offset)
@@ -155,7 +161,7 @@ class Trimmer:
         return self._chain.first_time_us(following) or self._appender.last_time_us
 
     def _spare_bytes(self, floor: int | None) -> int:
-        """About how many bytes no subscription needs."""
+        """Returns the approximate number of bytes that no subscription needs."""
         log = self._appender.open_bytes, self._appender.end_offset
         needed = 0 if floor is None else self._chain.bytes_above(floor, *log)
         return self._chain.bytes_above(self._chain.start_offset, *log) - needed
@@ -182,7 +188,10 @@ class Trimmer:
         floor_time_us: int,
         rules: RetentionRules,
     ) -> int:
-        """One transaction. Returns 0 if chain, cursors or rules have changed meanwhile: the next trim tries again."""
+        """Deletes the oldest `count` segments in one transaction, and returns their number.
+
+        Returns 0 if the chain, the cursors or the rules have changed in the meantime. The next trim then tries again.
+        """
         dropped: Trimmed | None = None
 
         def build(record: ShardRecord) -> ShardChange | None:
@@ -197,7 +206,7 @@ class Trimmer:
             after = dropped.record
             self.start_offset = after.start_offset
             if not after.segments and not after.pages:
-                # No segment is left that has the time of the last message, and no later one may be older.
+                # No remaining segment holds the last publish time, and later messages must not get an earlier time.
                 last_us = max(after.floor_time_us, floor_time_us, self._appender.last_time_us)
                 after = replace(after, floor_time_us=last_us)
             return ShardChange(

@@ -1,4 +1,4 @@
-"""The stored form of cursors: entries of a cursor ledger, and the inline state of a cleanly closed shard."""
+"""The storage format of cursors: cursor ledger entries, and the inline state of a cleanly closed shard."""
 
 from __future__ import annotations
 
@@ -32,15 +32,18 @@ _TYPE_TO_STORED = {
 _TYPE_FROM_STORED: dict[int, SubscriptionType] = {int(stored): kind for kind, stored in _TYPE_TO_STORED.items()}
 
 NO_CHANGES = cursor_pb2.CursorEntry(delta=cursor_pb2.CursorDelta()).SerializeToString()
-"""What replaces an entry that is lost (`losses.py`)."""
+"""The substitute for a lost entry (see `losses.py`)."""
 
 
 class DamagedCursorEntry(ValueError):
-    """These bytes are not an entry of a cursor ledger; the message has the reason."""
+    """The bytes are not a valid cursor ledger entry. The error message gives the reason."""
 
 
 def encode_changes(changes: Iterable[CursorChange]) -> list[bytes]:
-    """Deltas of at most PART_BYTES_MAX each, to be stored in this order. No changes, no deltas."""
+    """Encodes the changes as deltas of at most PART_BYTES_MAX each, which must be stored in order.
+
+    Returns an empty list if there are no changes.
+    """
     payloads: list[bytes] = []
     delta = cursor_pb2.CursorDelta()
     size = 0
@@ -70,7 +73,7 @@ def encode_part(part: SnapshotPart) -> bytes:
 
 
 def replay_entry(payload: bytes | memoryview, replay: CursorReplay) -> None:
-    """Feeds one entry of a cursor ledger to the replay, in the order of the ledger; raises DamagedCursorEntry."""
+    """Applies one cursor ledger entry to the replay. Call it in ledger order. Raises DamagedCursorEntry."""
     try:
         entry = cursor_pb2.CursorEntry.FromString(bytes(payload))
         match entry.WhichOneof("kind"):
@@ -89,10 +92,10 @@ def replay_entry(payload: bytes | memoryview, replay: CursorReplay) -> None:
 
 
 def find_snapshot(payloads: Sequence[bytes | memoryview]) -> int | None:
-    """Where the last complete snapshot among these entries of a cursor ledger begins: all before it is superseded.
+    """Returns the index at which the last complete snapshot begins. The snapshot supersedes all earlier entries.
 
-    Negative if its first parts precede these entries by so many; None if no snapshot ends here. Raises
-    DamagedCursorEntry.
+    The index is negative if the snapshot begins before these entries. Returns None if no snapshot ends within these
+    entries. Raises DamagedCursorEntry.
     """
     for index in range(len(payloads) - 1, -1, -1):
         try:
@@ -153,7 +156,7 @@ def _delta_coded(ranges: Sequence[Range]) -> Iterator[int]:
     before = 0
     for start, end in ranges:
         yield start - before
-        while end - start > RANGE_MESSAGES_MAX:  # Ranges that touch were joined.
+        while end - start > RANGE_MESSAGES_MAX:  # Adjacent ranges were merged and may exceed the limit.
             yield from (RANGE_MESSAGES_MAX, 0)
             start += RANGE_MESSAGES_MAX
         yield end - start
@@ -170,7 +173,7 @@ def _ranges(deltas: Sequence[int]) -> Iterator[Range]:
         yield start, before
 
 
-# --- messages that were given back ---
+# --- redeliveries ---
 
 
 def _store_returned(change: CursorRedelivery) -> cursor_pb2.CursorReturned:
@@ -185,7 +188,7 @@ def _store_returned(change: CursorRedelivery) -> cursor_pb2.CursorReturned:
 
 
 def _load_returned(stored: cursor_pb2.CursorAcked | cursor_pb2.CursorState) -> tuple[CursorRedelivery, ...]:
-    """Also those of the form that has a pair of offset and count for each message."""
+    """Loads the redeliveries, including any in the format that stores an (offset, count) pair for each message."""
     older = [
         CursorRedelivery(BitMap64([offset]), count=1 << bit)
         for offset, count in _pairs(stored.delivery_counts)
@@ -204,7 +207,7 @@ def _load_one_returned(stored: cursor_pb2.CursorReturned) -> CursorRedelivery:
     return CursorRedelivery(offsets, stored.count, stored.due_us, stored.lost, stored.slots, stored.time_us)
 
 
-# --- what a schedule is publishing ---
+# --- messages that a schedule is publishing ---
 
 
 def _store_outgoing(outgoing: OutgoingList) -> cursor_pb2.OutgoingMessages:

@@ -1,13 +1,16 @@
-"""Cursors: what each subscription has acknowledged in one shard. Pure.
+"""Cursors, which track the messages that each subscription has acknowledged in one shard.
 
 Rules:
 
-1. A cursor is an ack floor, below which everything is acknowledged, and a bitmap of acknowledged offsets above it. The
-   floor itself is never in the bitmap: it moves over what touches it. There is no limit on holes.
-2. Every change takes effect in memory at once and waits to be stored. `take` returns all waiting changes as one group;
-   `stored` reports the group as durable. Trimming looks at durable changes only.
-3. Applying the stored changes in order rebuilds the table. A snapshot is the whole table in numbered parts that
-   follow each other directly; it counts from its last part, an unfinished one is ignored.
+1. A cursor consists of an ack floor, below which everything is acknowledged, and a bitmap of the acknowledged offsets
+   above the floor. The floor itself is never in the bitmap, because it advances past adjacent acknowledged offsets. The
+   number of gaps is not limited.
+2. Every change takes effect in memory immediately and is queued for storage. `take` returns all queued changes as one
+   group, and `stored` reports that the group is durable. Trimming relies only on durable changes.
+3. Applying the stored changes in order rebuilds the table. A snapshot holds the whole table in consecutive numbered
+   parts. It takes effect with its last part, and an incomplete snapshot is ignored.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ PIECE_BYTES_OVERHEAD = 128
 OFFSET_BYTES_MAX = 9
 RANGES_PER_CHANGE = 16_384
 RANGE_MESSAGES_MAX = 1 << 32
-"""Messages acknowledged by one range: bounds what a few bytes can make the bitmap grow to."""
+"""The maximum number of messages in one acknowledged range. It limits how much a few bytes can grow the bitmap."""
 
 
 class CursorNotFound(KeyError):
@@ -42,11 +45,11 @@ class CursorNotFound(KeyError):
 
 
 class InvalidAck(ValueError):
-    """Offsets that are not in the log."""
+    """An acknowledgement names offsets that are not in the log."""
 
 
 class AckBeyondEnd(InvalidAck):
-    """Offsets that are not in the log yet. The consumer got these messages from a newer owner of the shard."""
+    """The acknowledged offsets are not in this log yet: the consumer got them from a newer owner of the shard."""
 
 
 # --- changes, as they are stored ---
@@ -54,7 +57,7 @@ class AckBeyondEnd(InvalidAck):
 
 @dataclass(frozen=True, slots=True)
 class CursorCreated:
-    """Replaces a cursor of another subscription id; of the same id, only its type."""
+    """Creates a cursor, replacing any with a different subscription id. For the same id, only the type changes."""
 
     subscription: str
     subscription_id: int
@@ -70,9 +73,13 @@ class CursorDeleted:
 
 @dataclass(frozen=True, slots=True)
 class CursorAcked:
-    """Ranges start <= offset < end ascend and do not touch. A floor of 0 is no floor. `returned` applies after them.
+    """The acknowledgements and redeliveries of one cursor.
 
-    `outgoing`: replaces the list of a schedule.
+    Attributes:
+        floor: The new ack floor, or 0 for no change.
+        ranges: The acknowledged ranges (start <= offset < end), ascending and not adjacent.
+        returned: The redeliveries, which are applied after the acknowledgements.
+        outgoing: If set, replaces the list of messages that a schedule is publishing.
     """
 
     subscription: str
@@ -84,8 +91,12 @@ class CursorAcked:
 
 @dataclass(frozen=True, slots=True)
 class CursorSeeked:
-    """`seeks`: number of the subscription's seek that was applied; 0 = a seek of this shard only. `positions`: of the
-    cursor from then on; 0 = one more than before."""
+    """A seek of one cursor.
+
+    Attributes:
+        seeks: The number of the subscription-wide seek that was applied, or 0 for a seek of this shard only.
+        positions: The new value of `Cursor.positions`, or 0 to increment the previous value.
+    """
 
     subscription: str
     floor: int
@@ -98,7 +109,10 @@ CursorChange = CursorCreated | CursorDeleted | CursorAcked | CursorSeeked
 
 @dataclass(frozen=True, slots=True)
 class CursorPiece:
-    """A cursor, or a part of one: pieces of one cursor are united. `acked` is a serialized bitmap, empty = nothing."""
+    """A cursor or a piece of one in a snapshot. The pieces of a cursor are merged when they are loaded.
+
+    `acked` is a serialized bitmap, or empty if the piece holds no acknowledged offsets.
+    """
 
     subscription: str
     subscription_id: int
@@ -119,7 +133,10 @@ class CursorPiece:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotPart:
-    """Part `part` of 0..parts-1. `producers` are opaque chunks that count up to `covered_offset`."""
+    """One part of a snapshot, numbered from 0 to `parts` - 1.
+
+    `producers` holds opaque chunks of the producer table, which is complete up to `covered_offset`.
+    """
 
     snapshot_id: int
     part: int
@@ -130,13 +147,15 @@ class SnapshotPart:
 
 
 class Cursor:
-    """One subscription's position. Only its table changes it.
+    """The position of one subscription in a shard. Only its CursorTable changes it.
 
-    seeks      number of the last seek of the whole subscription that it has applied
-    positions  how often it was sought, also in this shard only. It never falls: it distinguishes a message that failed
-               before a seek from one that failed after it
-    returned   counts and delays of messages that consumers gave back. Its dispatcher ends delays in time
-    outgoing   what a schedule is publishing
+    Attributes:
+        seeks: The number of the last subscription-wide seek that was applied to this cursor.
+        positions: The number of seeks applied to this cursor, including seeks of this shard only. It never decreases,
+            so it distinguishes a message that failed before a seek from a message that failed after the seek.
+        returned: The delivery counts and delays of messages to be redelivered. The dispatcher ends the delays when they
+            expire.
+        outgoing: The messages that a schedule is publishing.
     """
 
     __slots__ = ("_acked", "floor", "name", "outgoing", "positions", "returned", "seeks", "subscription_id", "type")
@@ -159,7 +178,7 @@ class Cursor:
 
     @property
     def acked(self) -> BitMap64:
-        """Acknowledged offsets above the floor. Do not change it."""
+        """The acknowledged offsets above the floor. Callers must not modify the bitmap."""
         return self._acked
 
     @property
@@ -171,21 +190,22 @@ class Cursor:
         return offset < self.floor or offset in self._acked
 
     def backlog(self, end: int) -> int:
-        """How many messages below `end` are not acknowledged."""
+        """Returns the number of unacknowledged messages below `end`."""
         if end <= self.floor:
             return 0
         return end - self.floor - self._acked.range_cardinality(self.floor, end)
 
     def next_unacked(self, offset: int) -> int:
-        """The first offset at or above this one that is not acknowledged."""
+        """Returns the first unacknowledged offset at or above `offset`."""
         if offset < self.floor:
             return self.floor
         return self._end_of_run(offset) if offset in self._acked else offset
 
     def unacked_selection(self, first_offset: int, count: int, selection: bytes = ALL) -> bytes | None:
-        """Which messages of a stored batch are not acknowledged; None if there is no such message.
+        """Returns the selection of a stored batch's unacknowledged messages, or None if all are acknowledged.
 
-        Its `count` messages begin at `first_offset`: all of the batch, or those of the stored `selection`.
+        The `count` messages starting at `first_offset` are either the whole batch or the messages in the stored
+        `selection`.
         """
         end = first_offset + count
         acked = self._acked.range_cardinality(max(first_offset, self.floor), end) if end > self.floor else 0
@@ -205,7 +225,7 @@ class Cursor:
         return pack(mask) if not selection else _narrow(selection, mask)
 
     def _end_of_run(self, offset: int) -> int:
-        """The first offset above that is not in the bitmap, in a logarithmic number of looks."""
+        """Returns the first offset above `offset` that is not in the bitmap, in a logarithmic number of lookups."""
         acked = self._acked
         step = 1
         while acked.contains_range(offset, offset + step):
@@ -236,7 +256,7 @@ class Cursor:
         self._acked.remove_range(0, floor)
 
     def _unacked(self, change: CursorRedelivery) -> CursorRedelivery:
-        """The part of the change that concerns unacknowledged messages."""
+        """Returns the part of the change that concerns unacknowledged messages."""
         acked = change.offsets & self._acked
         if not acked and (not change.offsets or change.offsets.min() >= self.floor):
             return change
@@ -259,11 +279,14 @@ class Cursor:
     def _apply_outgoing(self, outgoing: OutgoingList) -> None:
         self.outgoing = outgoing
         if outgoing.offsets:
-            self._pass_time(outgoing.first_number)  # Numbers do not lie behind the clock.
+            self._pass_time(outgoing.first_number)  # Message numbers are never behind the clock.
 
     def _pass_time(self, time_us: int) -> None:
-        """Delays that were over when a change was stored, end: else each change of a schedule's messages would look for
-        them in many. With slots they are few, and the dispatcher has to know of them."""
+        """Ends the delays that had already expired when a change was stored.
+
+        Otherwise each change to a schedule's messages would have to search through many delays. Delays with slots are
+        left alone: there are few of them, and the dispatcher needs to see them expire.
+        """
         if not self.returned.slots:
             self.returned.end_due(time_us)
 
@@ -276,7 +299,7 @@ class Cursor:
         self.outgoing = self.outgoing.done()
 
     def pieces(self, *, with_returned: bool = True) -> Iterator[CursorPiece]:
-        """The cursor as pieces, each of which fits into a part."""
+        """Yields the cursor in pieces, each of which fits into one snapshot part."""
         whole = CursorPiece(
             self.name, self.subscription_id, self.type, self.floor, seeks=self.seeks, positions=self.positions
         )
@@ -295,7 +318,7 @@ class Cursor:
 
 
 def _serialized(bitmap: BitMap64) -> Iterator[bytes]:
-    """The bitmap in pieces of at most half a part."""
+    """Serializes the bitmap in pieces of at most half of PART_BYTES_MAX."""
     if not bitmap:
         return
     data = bitmap.serialize()
@@ -311,7 +334,7 @@ def _serialized(bitmap: BitMap64) -> Iterator[bytes]:
 
 
 def _narrow(selection: bytes, mask: bytearray) -> bytes:
-    """The selected messages whose byte in the mask is 1; the mask has one byte for each selected message."""
+    """Returns the selection reduced to the messages whose mask byte is 1. Each selected message has one mask byte."""
     kept = bytearray(len(selection))
     position = 0
     for at, byte in enumerate(selection):
@@ -323,7 +346,10 @@ def _narrow(selection: bytes, mask: bytearray) -> bytes:
 
 
 class _WaitingAck:
-    """Acknowledgements and returns of one cursor. Their order does not matter: what is acknowledged is not returned."""
+    """The acknowledgements and redeliveries of one cursor that are waiting to be stored.
+
+    Their order does not matter, because an acknowledged message is never redelivered.
+    """
 
     __slots__ = ("floor", "outgoing", "ranges", "returned", "slots", "time_us")
 
@@ -342,7 +368,7 @@ class _WaitingAck:
         self.time_us = max(self.time_us, change.time_us)
 
     def changes(self, subscription: str) -> Iterator[CursorAcked]:
-        """In bounded pieces: the parts of an acknowledgement can be stored one after the other."""
+        """Yields changes of bounded size. The pieces of an acknowledgement can be stored one after another."""
         ranges = joined(r for r in self.ranges if r[1] > self.floor)
         for position in range(max(bool(self.floor), -(-len(ranges) // RANGES_PER_CHANGE))):
             own = ranges[position * RANGES_PER_CHANGE : (position + 1) * RANGES_PER_CHANGE]
@@ -352,12 +378,13 @@ class _WaitingAck:
                 delay = (pack_slots(part, self.slots), self.time_us) if due_us else ()
                 yield CursorAcked(subscription, returned=(CursorRedelivery(part, count, due_us, lost, *delay),))
         if self.outgoing is not None:
-            # The last one: without the acknowledgements of the list before it, its messages would be published again.
+            # This comes last. If it were stored without the previous list's acknowledgements, the messages of that list
+            # would be published again.
             yield CursorAcked(subscription, outgoing=self.outgoing)
 
 
 def joined(ranges: Iterable[Range]) -> list[Range]:
-    """The same offsets as ascending ranges that do not touch."""
+    """Merges the ranges into ascending ranges that neither overlap nor are adjacent."""
     result: list[Range] = []
     for start, end in sorted(ranges):
         if result and start <= result[-1][1]:
@@ -369,14 +396,14 @@ def joined(ranges: Iterable[Range]) -> list[Range]:
 
 @dataclass(frozen=True, slots=True)
 class ChangeGroup:
-    """Everything that waited: what to store, and each touched cursor's floor then (None = the cursor is gone)."""
+    """The queued changes to store, with the floor of each affected cursor at that time (None if it was deleted)."""
 
     changes: tuple[CursorChange, ...]
     floors: Mapping[str, int | None]
 
 
 class CursorTable:
-    """All cursors of a shard. See the module's rules."""
+    """Holds all cursors of a shard and queues their changes for storage, following the module's rules."""
 
     def __init__(self) -> None:
         self.cursors: dict[str, Cursor] = {}
@@ -385,14 +412,14 @@ class CursorTable:
         self._touched: set[str] = set()
         self._stored_floors: dict[str, int] = {}
         self.stores_returned: Callable[[], bool] = lambda: True
-        """Whether all brokers know counts and delays. Before that, they are kept in memory only."""
+        """Returns whether all brokers support stored delivery counts and delays. Until then they stay in memory."""
 
     @property
     def waiting(self) -> bool:
         return bool(self._waiting)
 
     def cursor(self, subscription: str) -> Cursor:
-        """Raises CursorNotFound."""
+        """Returns the subscription's cursor. Raises CursorNotFound."""
         found = self.cursors.get(subscription)
         if found is None:
             raise CursorNotFound(subscription)
@@ -403,7 +430,7 @@ class CursorTable:
     def create(
         self, subscription: str, subscription_id: int, type: SubscriptionType, floor: int, seeks: int = 0
     ) -> bool:
-        """Returns whether there is something to store: False if this cursor exists."""
+        """Creates the cursor and returns whether a change must be stored, which is False if it already exists."""
         found = self.cursors.get(subscription)
         if found is not None and (found.subscription_id, found.type) == (subscription_id, type):
             return False
@@ -419,7 +446,7 @@ class CursorTable:
         self._queue(CursorSeeked(subscription, floor, seeks, positions))
 
     def ack(self, subscription: str, floor: int, ranges: Sequence[Range]) -> bool:
-        """Returns whether anything became acknowledged by it."""
+        """Applies the acknowledgement and returns whether any message was newly acknowledged."""
         cursor = self.cursor(subscription)
         if not cursor._ack(floor, ranges):
             return False
@@ -429,9 +456,9 @@ class CursorTable:
         return True
 
     def redeliver(self, subscription: str, change: CursorRedelivery) -> bool:
-        """Consumers gave these messages back; acknowledged ones are ignored. Returns whether it must be stored.
+        """Marks messages for redelivery, ignoring acknowledged ones. Returns whether the change must be stored.
 
-        Until then, at least, they are delayed.
+        The messages are delayed at least until the change is stored.
         """
         cursor = self.cursor(subscription)
         change, to_store = cursor._unacked(change), self.stores_returned()
@@ -443,7 +470,7 @@ class CursorTable:
         return to_store
 
     def set_outgoing(self, subscription: str, done: Sequence[Range], outgoing: OutgoingList) -> None:
-        """The messages `done` are published, and acknowledged with it. Publish the new list when this is stored."""
+        """Acknowledges the published messages `done` and sets the next list. Publish it only after this is stored."""
         cursor = self.cursor(subscription)
         cursor._ack(0, done)
         cursor.outgoing = outgoing
@@ -469,7 +496,7 @@ class CursorTable:
         return ChangeGroup(tuple(changes), floors)
 
     def stored(self, group: ChangeGroup) -> None:
-        """The group is durable. Groups become durable in the order in which they were taken."""
+        """Records that the group is durable. Groups become durable in the order in which they were taken."""
         for name, floor in group.floors.items():
             if floor is None:
                 self._stored_floors.pop(name, None)
@@ -484,7 +511,10 @@ class CursorTable:
                 cursor.returned.stored()
 
     def safe_floor(self) -> int | None:
-        """No cursor needs anything below it, even if the changes not yet stored are lost. None = no cursors."""
+        """Returns the offset below which no cursor needs messages, even if unstored changes are lost.
+
+        Returns None if there are no cursors.
+        """
         floors = [*self._stored_floors.values(), *(cursor.floor for cursor in self.cursors.values())]
         return min(floors) if floors else None
 
@@ -505,7 +535,7 @@ class CursorTable:
     # --- rebuilding ---
 
     def apply(self, change: CursorChange) -> None:
-        """Applies a stored change; one of a missing cursor has no effect."""
+        """Applies a stored change. A change to a cursor that does not exist has no effect."""
         match change:
             case CursorCreated():
                 self._apply_created(change)
@@ -545,12 +575,12 @@ class CursorTable:
         return {name: cursor.floor for name, cursor in self.cursors.items()}
 
     def stored_are(self, floors: dict[str, int]) -> None:
-        """A snapshot is durable; when it was taken these were the floors of all cursors."""
+        """Records that a snapshot is durable. `floors` holds the floors of all cursors when the snapshot was taken."""
         self._stored_floors = floors
         self._returned_are_stored(floors)
 
     def snapshot(self, snapshot_id: int, producers: Sequence[bytes], covered_offset: int) -> list[SnapshotPart]:
-        """The whole table and the producers' chunks, in parts of at most PART_BYTES_MAX (or one larger chunk)."""
+        """Returns the table and the producer chunks in parts of at most PART_BYTES_MAX (or one larger chunk)."""
         contents: list[tuple[list[CursorPiece], list[bytes]]] = [([], [])]
         capacity = PART_BYTES_MAX
         returned = self.stores_returned()
@@ -576,8 +606,11 @@ class CursorTable:
 class CursorReplay:
     """Rebuilds the table from the entries of a cursor ledger, or from an inline snapshot.
 
-    producers, covered_offset, snapshot_id   of the last complete snapshot
-    has_gaps   changes after it were lost, and cursors may be missing
+    Attributes:
+        producers: The producer chunks of the last complete snapshot.
+        covered_offset: The offset up to which those chunks are complete.
+        snapshot_id: The id of the last complete snapshot.
+        has_gaps: Whether changes after that snapshot were lost, so that cursors may be missing.
     """
 
     def __init__(self) -> None:
@@ -589,7 +622,7 @@ class CursorReplay:
         self._parts: list[SnapshotPart] = []
 
     def changed(self, changes: Sequence[CursorChange]) -> None:
-        """Without any change it is the substitute of a lost entry (`losses.py`)."""
+        """Applies a delta. A delta without changes is the substitute for a lost entry (see `losses.py`)."""
         self._parts = []
         self.has_gaps = self.has_gaps or not changes
         for change in changes:

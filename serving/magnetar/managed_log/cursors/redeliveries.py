@@ -1,13 +1,15 @@
-"""What a cursor knows of messages that consumers gave back: how often each was delivered, and its delay. Pure.
+"""A cursor's redelivery state: the delivery count and the delay of each message that was nacked or released.
 
 Rules:
 
-1. Counts are bit-sliced: plane p holds bit p of every count, so that a whole batch is counted by a few operations on
-   bitmaps. A message keeps its count from its first return until it is acknowledged.
-2. A message that was given back is *delayed* until its time has come, and the change is stored. So its next consumer
-   never sees a count that a new owner of the shard would not know.
-3. Due times are rounded up (`due_at`). So messages that failed together come back together, and a cursor has few of
-   them.
+1. Counts are bit-sliced: plane p holds bit p of every count, so a few bitmap operations update the counts of a whole
+   batch. A message has a count from when it is first nacked or released until it is acknowledged.
+2. A nacked or released message is *delayed* until it is due and the change is stored. The next consumer therefore never
+   sees a count that a new owner of the shard would not know.
+3. Due times are rounded up (`due_at`). Messages that failed together are therefore redelivered together, and a cursor
+   has few distinct due times.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,37 +23,43 @@ from pyroaring import BitMap64
 
 PLANES_MAX = 16
 DELIVERIES_MAX = (1 << PLANES_MAX) - 1
-"""Counts stay at this value."""
+"""Delivery counts saturate at this value."""
 
 DELAY_MAX_US = 24 * 3600 * 1_000_000
-"""A delayed message keeps its segment and all later ones on disk."""
+"""The longest delay. It is limited because a delayed message keeps its segment and all later segments on disk."""
 
 DELAYED_MAX = 1_000_000
-"""Delayed messages of a cursor at which its subscription gets nothing new. They take about 10 bytes of memory each, and
-over 100 if the queue keeps the order of keys."""
+"""The number of delayed messages in a cursor at which its subscription receives no new messages.
+
+Each delayed message takes about 10 bytes of memory, or over 100 bytes in a key-ordered queue.
+"""
 
 DELAYED_FEW = 10_000
-"""The same limit while the broker has too many delayed messages: subscriptions with few of them go on."""
+"""Replaces DELAYED_MAX while the broker has too many delayed messages. Subscriptions with few of them continue."""
 
 DUE_STEP_US = 100_000
 SUSPECT_COUNT = 2
-"""Deliveries from which on a message that was lost with its last consumer is suspected to have killed it."""
+"""The delivery count from which a message whose last consumer was lost is treated as a possible poison message."""
 
 PART_MESSAGES_MAX = 32_768
-"""Messages of one stored change: its size is bounded, however they are scattered."""
+"""The maximum number of messages in one stored change. It bounds the size however scattered the offsets are."""
 
 Range = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
 class CursorRedelivery:
-    """These messages were given back. It is stored, and applied again by the next owner; do not change the bitmap.
+    """A change that marks messages for redelivery.
 
-    count    to be added to the deliveries of each: 0, or a power of two
-    due_us   not delivered before; 0 = the change of a delay is not meant
-    lost     with a count: their consumer was lost. Without: they were lost last
-    slots    of each message, ascending by offset, two bytes each: for delays in a key-ordered queue
-    time_us  with a delay: the owner's time when it began
+    The change is stored, and the next owner applies it again. Callers must not modify the bitmap.
+
+    Attributes:
+        count: The amount to add to each message's delivery count. It is 0 or a power of two.
+        due_us: The earliest time of redelivery, or 0 if the change does not set a delay.
+        lost: With a count, whether the consumer that held the messages was lost. Without a count, whether their most
+            recent delivery ended that way.
+        slots: The slot of each message in offset order, two bytes each. It is used for delays in a key-ordered queue.
+        time_us: With a delay, the owner's time when the delay began.
     """
 
     offsets: BitMap64
@@ -71,7 +79,7 @@ class CursorRedelivery:
 
 
 def due_at(now_us: int, delay_us: int) -> int:
-    """The rounded time at which a delay ends: later by at most a sixteenth of it, or by DUE_STEP_US."""
+    """Returns the end of a delay, rounded up by at most a sixteenth of the delay or by DUE_STEP_US."""
     step = DUE_STEP_US
     while 32 * step <= delay_us:
         step *= 2
@@ -79,17 +87,18 @@ def due_at(now_us: int, delay_us: int) -> int:
 
 
 class Redeliveries:
-    """See the module's rules.
+    """Tracks the delivery counts and redelivery delays of one cursor, following the module's rules.
 
-    delayed     all messages that may not be delivered yet
-    delays      the same by due time; 0 = as soon as the change is stored
-    lost        messages that were lost with their last consumer
-    slots       of delayed messages of a key-ordered queue
-    time_us     when the newest delay began
-    broker_is_full  the broker has too many delayed messages: DELAYED_FEW is the limit
-    _times      a heap of the keys of `delays`, and of some that are gone: a schedule has thousands
-    _unstored   changes of these messages wait to be stored
-    _storing    changes of these messages are being stored
+    Attributes:
+        delayed: All messages that may not be delivered yet.
+        delays: The same messages by due time. The time 0 means as soon as the change is stored.
+        lost: The messages whose last consumer was lost while holding them.
+        slots: The slots of the delayed messages in a key-ordered queue.
+        time_us: The time at which the newest delay began.
+        broker_is_full: Whether the broker has too many delayed messages, which makes DELAYED_FEW the limit.
+        _times: A heap of the keys of `delays`, including some stale keys. A schedule has thousands of keys.
+        _unstored: The messages whose changes are waiting to be stored.
+        _storing: The messages whose changes are being stored.
     """
 
     __slots__ = (
@@ -123,7 +132,7 @@ class Redeliveries:
     # --- changes ---
 
     def apply(self, change: CursorRedelivery) -> None:
-        """A stored change."""
+        """Applies a stored change."""
         if change.count:
             self._add(change.offsets, change.count.bit_length() - 1)
         if change.lost:
@@ -134,7 +143,7 @@ class Redeliveries:
             self._delay(change)
 
     def redeliver(self, change: CursorRedelivery, *, to_store: bool) -> None:
-        """A new change. With `to_store` its messages are delayed until `stored`, at least."""
+        """Applies a new change. With `to_store`, its messages are delayed at least until `stored` is called."""
         self.apply(change)
         if not change.due_us:
             self._delay(change)
@@ -142,18 +151,18 @@ class Redeliveries:
             self._unstored |= change.offsets
 
     def taken(self) -> None:
-        """All changes so far are being stored."""
+        """Records that all changes so far are being stored."""
         if self._unstored:
             self._storing |= self._unstored
             self._unstored = BitMap64()
 
     def stored(self) -> None:
-        """What was taken is durable."""
+        """Records that the changes that were being stored are durable."""
         if self._storing:
             self._storing = BitMap64()
 
     def forget(self, ranges: Iterable[Range]) -> None:
-        """These are acknowledged."""
+        """Discards the state of these acknowledged messages."""
         undelayed = BitMap64()
         for start, end in ranges:
             for plane in self._planes:
@@ -169,9 +178,9 @@ class Redeliveries:
     def take_due(
         self, now_us: int, messages_max: int, among: BitMap64 | None = None
     ) -> tuple[BitMap64, dict[int, int]]:
-        """Ends the delay of messages whose time has come, the oldest times first; returns them and their slots.
+        """Ends the delays of due messages, earliest first, and returns the messages and their slots.
 
-        `among`: of these only.
+        If `among` is given, only those messages are considered.
         """
         self._limit_delays(now_us)
         due, held = BitMap64(), self._unstored | self._storing
@@ -186,9 +195,9 @@ class Redeliveries:
         return due, slots
 
     def end_due(self, now_us: int) -> list[tuple[int, BitMap64]]:
-        """Ends every delay whose time has come; returns those times, ascending, with their messages.
+        """Ends every expired delay, and returns the due times in ascending order with their messages.
 
-        For a schedule: its messages have no slots, and may be delayed for longer than DELAY_MAX_US.
+        This is for schedules, whose messages have no slots and may be delayed for longer than DELAY_MAX_US.
         """
         ended, held = [], []
         while (due_us := self.first_us) is not None and due_us <= now_us:
@@ -208,14 +217,14 @@ class Redeliveries:
         return ended
 
     def _limit_delays(self, now_us: int) -> None:
-        """No delay is longer than DELAY_MAX_US, also if the clock of a former owner was years ahead."""
+        """Caps delays at DELAY_MAX_US, even if the clock of a previous owner was years ahead."""
         latest_us = due_at(now_us, DELAY_MAX_US)
         for due_us in [time_us for time_us in self.delays if time_us > latest_us]:
             together = self._until(latest_us)
             together |= self.delays.pop(due_us)
 
     def end_all_delays(self) -> None:
-        """Messages whose change is not stored are delayed until it is."""
+        """Ends all delays, except that messages whose change is not yet stored stay delayed until it is."""
         delayed, self.delayed, self.delays, self._times, self.slots = self.delayed, BitMap64(), {}, [], {}
         if waiting := delayed & (self._unstored | self._storing):
             self._delay(CursorRedelivery(waiting))
@@ -224,7 +233,7 @@ class Redeliveries:
 
     @property
     def last_offset(self) -> int:
-        """The last offset of the messages that it knows; -1 = none."""
+        """The highest offset that has a count or a delay, or -1 if there is none."""
         return max((known.max() for known in (*self._planes, self.delayed) if known), default=-1)
 
     @property
@@ -233,32 +242,35 @@ class Redeliveries:
 
     @property
     def first_us(self) -> int | None:
-        """The first key of `delays`; None: there is none."""
+        """The smallest key of `delays`, or None if there is none."""
         while self._times and self._times[0] not in self.delays:
             heappop(self._times)
         return self._times[0] if self._times else None
 
     @property
     def next_due_us(self) -> int:
-        """The first due time; 0 = there is none."""
+        """The earliest due time, or 0 if there is none."""
         return min((due_us for due_us in self.delays if due_us), default=0)
 
     def count(self, offset: int) -> int:
-        """How often this message was delivered before."""
+        """Returns how many times this message was delivered before."""
         return sum(1 << p for p, plane in enumerate(self._planes) if offset in plane)
 
     def delayed_beyond(self, now_us: int) -> BitMap64:
-        """The messages whose time has not come. Delays end only while a consumer is there."""
+        """Returns the messages that are not yet due.
+
+        This can differ from `delayed`, because delays are ended only while a consumer is connected.
+        """
         return BitMap64.union(BitMap64(), *(offsets for due_us, offsets in self.delays.items() if due_us > now_us))
 
     def due_us(self, offset: int) -> int:
-        """When the delay of this message ends; 0 = it has none."""
+        """Returns the time at which this message's delay ends, or 0 if it has no delay."""
         if offset not in self.delayed:
             return 0
         return next((due_us for due_us, offsets in self.delays.items() if offset in offsets), 0)
 
     def counts(self, first_offset: int, bits: int) -> tuple[int, ...]:
-        """Index, count, index, count... of the messages among these that were delivered before."""
+        """Returns flattened (index, count) pairs for the messages in `bits` that were delivered before."""
         found: dict[int, int] = {}
         for p, plane in enumerate(self._planes):
             for index in _indices(plane, first_offset, bits.bit_length()):
@@ -267,7 +279,7 @@ class Redeliveries:
         return tuple(number for index in sorted(found) for number in (index, found[index]))
 
     def delayed_bits(self, first_offset: int, count: int) -> int:
-        """Bits of the delayed ones among these messages."""
+        """Returns a bit mask of the delayed messages among the `count` messages starting at `first_offset`."""
         if self.delayed.range_cardinality(first_offset, first_offset + count) == count:
             return (1 << count) - 1
         return sum(1 << index for index in _indices(self.delayed, first_offset, count))
@@ -276,7 +288,7 @@ class Redeliveries:
         return offset in self.lost and self.count(offset) >= SUSPECT_COUNT
 
     def suspects(self, first_offset: int, bits: int) -> list[int]:
-        """Indices of the suspects among these messages, ascending."""
+        """Returns the indices of the possible poison messages among the messages in `bits`, in ascending order."""
         return [
             index
             for index in _indices(self.lost, first_offset, bits.bit_length())
@@ -284,7 +296,7 @@ class Redeliveries:
         ]
 
     def changes(self) -> Iterator[CursorRedelivery]:
-        """All of it as changes of bounded size, to be applied in this order."""
+        """Yields the whole state as changes of bounded size, which must be applied in order."""
         for p, plane in enumerate(self._planes):
             yield from (CursorRedelivery(part, count=1 << p) for part in parts_of(plane))
         yield from (CursorRedelivery(part, lost=True) for part in parts_of(self.lost))
@@ -332,14 +344,14 @@ class Redeliveries:
             self.slots.update(change.slots_by_offset())
 
     def _until(self, due_us: int) -> BitMap64:
-        """The messages that are delayed until then; add some."""
+        """Returns the bitmap of the messages due at this time, creating it if needed. The caller must add to it."""
         if due_us not in self.delays:
             self.delays[due_us] = BitMap64()
             heappush(self._times, due_us)
         return self.delays[due_us]
 
     def _end_delays(self, offsets: BitMap64) -> None:
-        """Ends the delays of these messages. Mostly, their time has come: so the first delays have them."""
+        """Ends the delays of these messages. They are usually due, so the search starts at the earliest due time."""
         self.delayed -= offsets
         left, others = len(offsets), []
         while left and (due_us := self.first_us) is not None:
@@ -362,7 +374,7 @@ class Redeliveries:
 
 
 def _indices(offsets: BitMap64, first_offset: int, count: int) -> Iterator[int]:
-    """The indices of these offsets among `count` messages from the first on, ascending."""
+    """Yields the ascending indices of these offsets within the `count` messages starting at `first_offset`."""
     end = first_offset + count
     if offsets.range_cardinality(first_offset, end):
         for offset in offsets.iter_equal_or_larger(first_offset):
@@ -372,12 +384,12 @@ def _indices(offsets: BitMap64, first_offset: int, count: int) -> Iterator[int]:
 
 
 def parts_of(offsets: BitMap64) -> Iterator[BitMap64]:
-    """In parts of at most PART_MESSAGES_MAX."""
+    """Splits the offsets into parts of at most PART_MESSAGES_MAX."""
     for start in range(0, len(offsets), PART_MESSAGES_MAX):
         yield offsets[start : start + PART_MESSAGES_MAX]
 
 
 def pack_slots(offsets: BitMap64, slots: Mapping[int, int]) -> bytes:
-    """As in CursorRedelivery; empty unless the slots of all these messages are known."""
+    """Encodes the slots for `CursorRedelivery.slots`. The result is empty unless every message's slot is known."""
     known = [slots[offset] for offset in offsets if offset in slots] if slots else []
     return pack(f"<{len(known)}H", *known) if len(known) == len(offsets) else b""

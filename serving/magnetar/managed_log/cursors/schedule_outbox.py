@@ -1,9 +1,11 @@
-"""The list of messages that a schedule is publishing, as its cursor stores it. Pure.
+"""The list of messages that a schedule is publishing, as stored in the schedule's cursor.
 
-1. A list is stored before any of its messages is published. The next one follows when all of them are stored in their
-   topic and acknowledged here. So a new owner finds the list, and publishes the rest of it again.
-2. Each message has a number, under which its topic stores it once. Numbers ascend, and none is used again: not even
-   after a loss of cursors, since they never lie behind the clock.
+1. A list is stored before any of its messages is published. The next list follows once all of those messages are stored
+   in their topic and acknowledged in this cursor. A new owner therefore finds the list and republishes the remainder.
+2. Each message has a number, which the target topic uses to deduplicate it. Numbers increase and are never reused, even
+   after cursors are lost, because they are never behind the clock.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,9 +18,11 @@ LIST_MESSAGES_MAX = 1_000
 
 @dataclass(frozen=True, slots=True)
 class OutgoingList:
-    """`offsets[i]` has the number first_number + i. Empty when everything is published.
+    """A numbered list of messages to publish. `offsets[i]` has the number `first_number + i`.
 
-    to_itself   they go to the end of the schedule, so that its log can be trimmed
+    Attributes:
+        offsets: The offsets of the messages. It is empty when everything is published.
+        to_itself: Whether the messages are republished to the end of the schedule, so that its log can be trimmed.
     """
 
     first_number: int
@@ -30,15 +34,15 @@ class OutgoingList:
         return self.first_number + len(self.offsets)
 
     def followed_by(self, offsets: Sequence[int], now_us: int, *, to_itself: bool = False) -> OutgoingList:
-        """The next list."""
+        """Returns the list that follows this list."""
         return OutgoingList(max(self.next_number, now_us), tuple(offsets), to_itself)
 
     def behind(self, number: int) -> OutgoingList:
-        """The rest of the list, if everything before this number is published, and its own message is not meant."""
+        """Returns the rest of the list after `number`, when earlier messages are published and that one is skipped."""
         return OutgoingList(number + 1, self.offsets[number + 1 - self.first_number :], self.to_itself)
 
     def done(self) -> OutgoingList:
-        """Everything in it is published."""
+        """Returns the empty list that remains once all messages in this list are published."""
         return OutgoingList(self.next_number)
 
 

@@ -1,7 +1,10 @@
-"""The read cache of a broker: entries of all its shards' logs, bounded by bytes. Pure.
+"""The broker's read cache, which holds log entries of all its shards up to a limit in bytes.
 
-Entries that were just appended (the tail) and entries that were read from bookies (catch-up) have separate budgets, so
-that reading history does not evict what all tailing subscriptions read next. Each evicts its oldest entries.
+Newly appended entries (the tail) and entries read from bookies (catch-up) have separate budgets, so that reading old
+data does not evict the entries that tailing subscriptions are about to read. Each region evicts its oldest entries
+first.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -14,13 +17,13 @@ from magnetar.wire.entry import EntryBatch
 
 CATCH_UP_PART = 0.25
 ENTRY_BYTES_OVERHEAD = 512
-"""What an entry costs beyond its batches, about."""
+"""The approximate memory cost of an entry in addition to its batches."""
 
 _TRIM_HEAD_AT = 256
 
 
 class StoredEntry:
-    """A durable entry of a log, as readers get it. `size` counts bytes of batches and selections."""
+    """A durable log entry, as returned to readers. `size` is the total bytes of its batches and selections."""
 
     __slots__ = ("batches", "end_offset", "first_offset", "publish_time_us", "size")
 
@@ -41,7 +44,10 @@ _GONE = StoredEntry(0, 0, 0, ())
 
 
 class _Run:
-    """Some entries of one shard by offset. Mostly the first ones are evicted, so the lists are cut lazily."""
+    """The cached entries of one shard, sorted by offset.
+
+    Eviction usually removes the first entries, so the lists are truncated lazily.
+    """
 
     __slots__ = ("entries", "first_offsets", "head")
 
@@ -51,7 +57,7 @@ class _Run:
         self.head = 0
 
     def insert(self, entry: StoredEntry) -> bool:
-        """Returns False if it is there."""
+        """Inserts the entry. Returns False if it is already cached."""
         if len(self.first_offsets) == self.head or entry.first_offset > self.first_offsets[-1]:
             self.first_offsets.append(entry.first_offset)
             self.entries.append(entry)
@@ -64,7 +70,7 @@ class _Run:
         return True
 
     def covering(self, offset: int) -> int:
-        """The position of the entry that holds the offset, -1 = none."""
+        """Returns the position of the entry that holds the offset, or -1 if there is none."""
         at = bisect_right(self.first_offsets, offset, lo=self.head) - 1
         return at if at >= self.head and self.entries[at].end_offset > offset else -1
 
@@ -75,7 +81,7 @@ class _Run:
         if at > self.head:
             del self.first_offsets[at], self.entries[at]
             return
-        self.entries[at] = _GONE  # frees its bytes before the lists are cut
+        self.entries[at] = _GONE  # frees the entry's bytes before the lists are truncated
         self.head += 1
         if self.head >= _TRIM_HEAD_AT or self.head == len(self.entries):
             del self.first_offsets[: self.head], self.entries[: self.head]
@@ -83,7 +89,7 @@ class _Run:
 
 
 class _Region:
-    """Entries with one budget. The oldest go first; `_order` also says which shard's run holds them."""
+    """Entries that share one budget and are evicted oldest first. `_order` also identifies each entry's shard."""
 
     def __init__(self, capacity_bytes: int) -> None:
         self.capacity_bytes = capacity_bytes
@@ -122,7 +128,7 @@ class _Region:
 
 
 class ReadCache:
-    """See the module's rules. Shared by the logs of a broker."""
+    """The entry cache that all logs of a broker share, with a tail region and a catch-up region."""
 
     def __init__(self, capacity_bytes: int, catch_up_part: float = CATCH_UP_PART) -> None:
         catch_up_bytes = int(capacity_bytes * catch_up_part)
@@ -137,7 +143,7 @@ class ReadCache:
 
     @property
     def ahead_bytes(self) -> int:
-        """How much to read ahead for each shard whose history is read: more would be evicted before it is used."""
+        """The read-ahead size for each shard with catch-up reads. Any more would be evicted before it is used."""
         return self._catch_up.capacity_bytes // 2 // max(1, len(self._catch_up.runs))
 
     def put_appended(self, shard_id: int, entry: StoredEntry) -> None:
@@ -147,7 +153,10 @@ class ReadCache:
         self._catch_up.put(shard_id, entry)
 
     def get(self, shard_id: int, offset: int, max_bytes: int) -> list[StoredEntry]:
-        """Entries from the one that holds the offset on, without gap, until `max_bytes` are exceeded; [] = not here."""
+        """Returns consecutive entries, starting with the entry that holds the offset, until `max_bytes` is reached.
+
+        Returns [] on a cache miss.
+        """
         found: list[StoredEntry] = []
         while max_bytes > 0:
             more = self._following(self._tail, shard_id, offset, max_bytes)

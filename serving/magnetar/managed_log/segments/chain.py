@@ -1,13 +1,16 @@
-"""The chain of a shard's segments: which one holds an offset or a time, when to roll, what can be trimmed. Pure.
+"""The chain of a shard's segments: finds a segment by offset or time, and decides when to roll and what to trim.
 
 Rules:
 
-1. The segments of a shard follow each other without gap or overlap. Every closed one holds messages; only the last may
-   be open, and it may be empty.
-2. The record lists the newest segments. When SEGMENTS_PER_PAGE closed ones precede the last two, they become a page,
-   which changes only by trimming. So while there are pages, the record lists a closed segment, which has the log's end.
-3. The log begins at the record's `start_offset`, the first offset of its oldest segment. Without a segment, this is
-   also its end.
+1. The segments of a shard are contiguous and do not overlap. Every closed segment holds messages. Only the last segment
+   may be open, and it may be empty.
+2. The shard record lists the newest segments. When SEGMENTS_PER_PAGE closed segments precede the last two, they are
+   moved into a page, which only trimming changes. So as long as there are pages, the record lists a closed segment,
+   from which the end of the log is known.
+3. The log begins at the record's `start_offset`, which is the first offset of the oldest segment. If there is no
+   segment, this is also the end of the log.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from magnetar.metadata.model.records import Segment, ShardRecord
 
 SEGMENTS_PER_PAGE = 256
 TRIM_SEGMENTS_MAX = 16
-"""Segments unlinked by one transaction."""
+"""The maximum number of segments that one transaction unlinks."""
 
 PAGES_CACHED_MAX = 8
 SEGMENT_BYTES_CEILING = 2 << 30
@@ -35,15 +38,16 @@ Pages = tuple[tuple[int, tuple[Segment, ...]], ...]
 
 @dataclass(frozen=True, slots=True)
 class PageNeeded:
-    """The answer is in a page that was not read yet: read it, call `add_page`, ask again."""
+    """Indicates that a lookup needs a page that is not loaded. Read the page, call `add_page` and repeat the lookup."""
 
     page: int
 
 
 class Chain:
-    """The segments that the record lists, and what was read of its pages.
+    """The segments that the shard record lists, together with the pages that have been loaded.
 
-    open_first_time_us   publish time of the first entry of the last segment while this is open, 0 = it has none
+    Attributes:
+        open_first_time_us: The publish time of the open segment's first entry, or 0 if it has no entry.
     """
 
     def __init__(self, record: ShardRecord) -> None:
@@ -54,13 +58,13 @@ class Chain:
         self.open_first_time_us = 0
 
     def update(self, record: ShardRecord) -> None:
-        """The record has changed; pages that it no longer names are forgotten."""
+        """Adopts a changed record and forgets the pages that it no longer refers to."""
         self._record = record
         for page in [p for p in self._page_heads if not record.first_page <= p < record.first_page + record.pages]:
             self.drop_page(page)
 
     def add_page(self, page: int, segments: tuple[Segment, ...]) -> None:
-        """The page as it was read, maybe before its oldest segments were trimmed."""
+        """Caches a page, which may have been read before its oldest segments were trimmed."""
         segments = tuple(segment for segment in segments if segment.first_offset >= self.start_offset)
         if not segments:
             return
@@ -72,7 +76,7 @@ class Chain:
             self._pages.popitem(last=False)
 
     def drop_page(self, page: int) -> None:
-        """The page was changed by trimming."""
+        """Forgets a page that trimming has changed."""
         self._page_heads.pop(page, None)
         self._page_bytes.pop(page, None)
         self._pages.pop(page, None)
@@ -82,35 +86,43 @@ class Chain:
         return self._record.start_offset
 
     def segment_at(self, offset: int) -> Segment | PageNeeded | None:
-        """The segment that holds the offset, if it is not beyond the end; None below the start."""
+        """Returns the segment that holds the offset, which must not be beyond the end. Returns None below the start."""
         return self._last_where(lambda segment: segment.first_offset <= offset)
 
     def listed_at(self, offset: int) -> Segment | None:
-        """As `segment_at`, but for an offset in a page the oldest segment that the record lists. None without one."""
+        """Like `segment_at`, but returns the oldest segment in the record if the offset is in a page.
+
+        Returns None if the record lists no segment.
+        """
         segments = self._record.segments
         at = bisect_right(segments, offset, key=lambda segment: segment.first_offset)
         return segments[max(0, at - 1)] if segments else None
 
     def segment_before(self, time_us: int) -> Segment | PageNeeded | None:
-        """The last segment that begins before the time: what was published since begins in it, or just behind it."""
+        """Returns the last segment that begins before the time.
+
+        The first message published at or after that time is in this segment or directly follows it.
+        """
         return self._last_where(lambda segment: 0 < self.first_time_us(segment) < time_us)
 
     def oldest(self) -> tuple[Segment, ...] | PageNeeded:
-        """The oldest segments: those of the first page, or of the record."""
+        """Returns the oldest segments: the segments of the first page or, if there are no pages, of the record."""
         record = self._record
         if record.pages == 0:
             return record.segments
         return self._pages.get(record.first_page) or PageNeeded(record.first_page)
 
     def sized_at(self, offset: int) -> Segment | PageNeeded | None:
-        """As `segment_at`. Once it returns a segment, `bytes_above` this offset knows the size of each segment."""
+        """Like `segment_at`, but once it returns a segment, `bytes_above` knows all segment sizes above this offset."""
         pages = range(self._record.first_page, self._record.first_page + self._record.pages)
         unread = next((page for page in pages if page not in self._page_bytes), None)
         return self.segment_at(offset) if unread is None else PageNeeded(unread)
 
     def bytes_above(self, offset: int, open_bytes: int, end_offset: int) -> int:
-        """About how many bytes begin at or above the offset; pages that were not read are estimated from the newest
-        segments."""
+        """Returns the approximate number of bytes at or above the offset.
+
+        The sizes of pages that are not loaded are extrapolated from the newest segments.
+        """
         segments = self._record.segments
         above = _bytes_above(segments, offset)
         if segments and segments[-1].messages == 0:
@@ -139,13 +151,13 @@ class Chain:
         return above + unread * sum(segment.bytes for segment in segments) // messages
 
     def first_time_us(self, segment: Segment) -> int:
-        """Publish time of its first entry, 0 = it has none."""
+        """Returns the publish time of the segment's first entry, or 0 if it has no entry."""
         if segment.messages == 0 and self._record.segments and segment is self._record.segments[-1]:
             return self.open_first_time_us
         return segment.first_time_us
 
     def _last_where(self, holds: Callable[[Segment], bool]) -> Segment | PageNeeded | None:
-        """The last segment for which the condition holds, where it holds for all before it too."""
+        """Returns the last segment that meets the condition, which must also hold for all earlier segments."""
         record = self._record
         if record.segments and holds(record.segments[0]):
             return _last_of(record.segments, holds)
@@ -183,7 +195,7 @@ def _share(size: int, offset: int, first: int, end: int) -> int:
 
 
 def link_segment(record: ShardRecord, segment: Segment) -> tuple[ShardRecord, Pages]:
-    """The segment becomes the last one. Returns the pages to write with the record."""
+    """Appends the segment to the chain. Returns the new record and the pages to write with it."""
     segments = (*record.segments, segment)
     if len(segments) < SEGMENTS_PER_PAGE + 2:
         return replace(record, segments=segments), ()
@@ -194,7 +206,7 @@ def link_segment(record: ShardRecord, segment: Segment) -> tuple[ShardRecord, Pa
 
 @dataclass(frozen=True, slots=True)
 class SegmentEnd:
-    """Where the last segment ends, once its ledger gets no more entries."""
+    """The end of the last segment, once its ledger takes no more entries."""
 
     ledger_id: int
     end_offset: int
@@ -202,7 +214,7 @@ class SegmentEnd:
     first_time_us: int
 
     def close(self, record: ShardRecord) -> ShardRecord:
-        """The record with the segment closed; without messages it is unlinked."""
+        """Returns the record with the segment closed, or unlinked if the segment has no messages."""
         last = record.segments[-1]
         assert last.ledger_id == self.ledger_id, "only the last segment is open"
         messages = self.end_offset - last.first_offset
@@ -212,14 +224,14 @@ class SegmentEnd:
         return replace(record, segments=(*record.segments[:-1], closed))
 
     def move_on(self, record: ShardRecord) -> tuple[ShardRecord, Pages]:
-        """The same with the next ledger, if there is one, as the last segment."""
+        """Like `close`, but also makes the next ledger, if there is one, the last segment."""
         closed = self.close(record)
         if closed.next_ledger == 0:
             return closed, ()
         return link_segment(replace(closed, next_ledger=0), Segment(closed.next_ledger, self.end_offset))
 
     def has_messages(self, record: ShardRecord) -> bool:
-        """Whether the segment, still open in this record, stays linked."""
+        """Returns whether the segment, which is still open in this record, has messages and so stays linked."""
         return self.end_offset > record.segments[-1].first_offset
 
 
@@ -234,7 +246,7 @@ class Trimmed:
 
 
 def drop_oldest(record: ShardRecord, oldest: tuple[Segment, ...], count: int) -> Trimmed:
-    """Unlinks the first `count` (at least one) of the `oldest` segments, as Chain.oldest() returned them."""
+    """Unlinks the first `count` (at least one) of the `oldest` segments, as returned by `Chain.oldest()`."""
     gone, left = oldest[:count], oldest[count:]
     start = gone[-1].end_offset
     if record.pages == 0:
@@ -246,7 +258,7 @@ def drop_oldest(record: ShardRecord, oldest: tuple[Segment, ...], count: int) ->
 
 
 def trimmable_below(oldest: Sequence[Segment], boundary: int) -> int:
-    """How many of the oldest segments lie wholly below the offset and are closed."""
+    """Returns how many of the oldest segments are closed and lie entirely below `boundary`."""
     count = 0
     while (
         count < min(len(oldest), TRIM_SEGMENTS_MAX)
@@ -258,9 +270,9 @@ def trimmable_below(oldest: Sequence[Segment], boundary: int) -> int:
 
 
 def boundary_before(oldest: Sequence[Segment], keep_from_us: int, next_time_us: int) -> int:
-    """The first offset of the first segment that may hold a message published at or after `keep_from_us`.
+    """Returns the first offset of the first segment that may hold a message published at or after `keep_from_us`.
 
-    `next_time_us` bounds from above when the last of `oldest` was written to; 0 = not known.
+    `next_time_us` is an upper bound on the time of the last write to `oldest`, or 0 if it is not known.
     """
     boundary = oldest[0].first_offset if oldest else 0
     for position, segment in enumerate(oldest):
@@ -278,11 +290,11 @@ def boundary_before(oldest: Sequence[Segment], keep_from_us: int, next_time_us: 
 class RollStep(Enum):
     STAY = "stay"
     LINK_AHEAD = "link ahead"
-    """Create the next ledger; go on appending to this one."""
+    """Create the next ledger, and continue appending to the current ledger."""
     SWITCH = "switch"
-    """Leave this ledger for the next one, which is linked."""
+    """Switch to the next ledger, which is already linked."""
     CLOSE = "close"
-    """Leave this ledger without a next one."""
+    """Close the current ledger without opening another."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,11 +305,12 @@ class RollRules:
 
 
 class OpenSegment(NamedTuple):
-    """The ledger that is appended to.
+    """The state of the ledger that is being appended to.
 
-    exhausted    it has so many fragments that it has to end
-    asked        trimming or a drain requests its end
-    waiting      messages are queued, or in flight
+    Attributes:
+        exhausted: Whether the ledger has so many fragments that it has to end.
+        asked: Whether trimming or a drain has requested that the ledger end.
+        waiting: Whether messages are queued or in flight.
     """
 
     size_bytes: int
@@ -309,7 +322,7 @@ class OpenSegment(NamedTuple):
 
 
 def roll_step(rules: RollRules, segment: OpenSegment, now_us: int) -> RollStep:
-    """What to do next with the open segment. An empty one ends only on request, never for its age."""
+    """Returns the next step for the open segment. An empty segment ends only on request, never because of its age."""
     full = segment.size_bytes >= rules.segment_bytes or segment.exhausted
     old = now_us - segment.opened_us >= rules.segment_us
     if full or segment.asked or (old and segment.size_bytes > 0):
@@ -322,5 +335,5 @@ def roll_step(rules: RollRules, segment: OpenSegment, now_us: int) -> RollStep:
 
 
 def segment_bytes_for(retained_bytes: int, floor_bytes: int) -> int:
-    """The size at which segments of a log of this size end: about RETAINED_PARTS of them, within limits."""
+    """Returns the segment size that divides a log of this size into about RETAINED_PARTS segments, within limits."""
     return max(floor_bytes, min(retained_bytes // RETAINED_PARTS, SEGMENT_BYTES_CEILING))

@@ -1,4 +1,7 @@
-"""Where the entries of a segment begin, as far as they were seen: narrows the search for an offset or time. Pure."""
+"""A sparse index of the entries seen in a segment, which narrows the search for an offset or a time.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ RECENT_MAX = 64
 
 @dataclass(frozen=True, slots=True)
 class Bracket:
-    """The entry that is looked for has an id in low..high-1; `found` says that it is `low`."""
+    """The range low..high-1 that contains the wanted entry id. If `found` is true, the id is `low`."""
 
     low: int
     high: int
@@ -23,10 +26,10 @@ class Bracket:
 
 
 class EntryIndex:
-    """A bounded number of points (entry id, its first offset, its publish time), all three ascending.
+    """A bounded list of index points (entry id, first offset, publish time), ascending in all three values.
 
-    When they become too many every second one is dropped and later ones must be further apart. Where sequential
-    reads will continue is kept exactly, for the latest few.
+    When there are too many points, every second point is dropped and later points are spaced further apart. The index
+    also remembers exactly where the most recent sequential reads will continue.
     """
 
     def __init__(self, first_offset: int) -> None:
@@ -50,14 +53,14 @@ class EntryIndex:
             self._thin()
 
     def expect_read(self, entry_id: int, offset: int) -> None:
-        """A reader has all entries before this one and will ask for the offset at which it begins."""
+        """Records that a sequential reader will next ask for `offset`, at which the entry `entry_id` begins."""
         self._recent[offset] = entry_id
         self._recent.move_to_end(offset)
         if len(self._recent) > RECENT_MAX:
             self._recent.popitem(last=False)
 
     def with_offset(self, offset: int, end_entry: int) -> Bracket:
-        """The last entry that begins at or before the offset, among entries 0..end_entry-1."""
+        """Brackets the last entry that begins at or before the offset, among the entries 0..end_entry-1."""
         known = self._recent.get(offset)
         if known is not None and known < end_entry:
             return Bracket(known, known + 1)
@@ -68,13 +71,13 @@ class EntryIndex:
         return Bracket(low, self._ids[at] if at < len(self._ids) else end_entry)
 
     def since(self, time_us: int, end_entry: int) -> Bracket:
-        """The first entry that was published at or after the time; `high - 1` = end_entry is "none"."""
+        """Brackets the first entry published at or after the time. The id `end_entry` stands for no such entry."""
         at = bisect_left(self._times, time_us)
         low = self._ids[at - 1] if at else 0
         return Bracket(low, (self._ids[at] if at < len(self._ids) else end_entry) + 1)
 
     def time_before(self, offset: int) -> int:
-        """Publish time of the last known entry that begins at or before the offset; 0 = none is known."""
+        """Returns the publish time of the last indexed entry that begins at or before the offset, or 0 if unknown."""
         return self._times[max(0, bisect_right(self._offsets, offset) - 1)]
 
     def _thin(self) -> None:

@@ -1,12 +1,15 @@
-"""Up to where a shard's log may be dropped, and when that is worth another look. Pure.
+"""Retention: computes a shard's trim offset and the time of the next check.
 
-1. What a subscription has not acknowledged is kept.
-2. Below that, `retention_us` and `retention_bytes` keep more. If both are set, a message is dropped when it is too old,
-   and also when so many bytes follow it.
-3. Without any subscription no message is acknowledged. Each is kept for `unsubscribed_us`, or for the TTL if that is
-   shorter, and then as long as retention says. `retention_bytes` limits these, too.
-4. What was deleted by request is dropped whatever retention says.
-5. Only whole segments are dropped, so up to a segment more than that is kept.
+1. Messages that a subscription has not acknowledged are retained.
+2. `retention_us` and `retention_bytes` retain additional messages below that point. If both are set, a message is
+   dropped when it is too old or when `retention_bytes` of data follow it.
+3. If there is no subscription, no message is acknowledged. Each message is retained for `unsubscribed_us`, or for the
+   TTL if that is shorter, and beyond that for as long as the retention rules require. `retention_bytes` also limits
+   these messages.
+4. Messages that were deleted by request are dropped regardless of the retention rules.
+5. Only whole segments are dropped, so up to one extra segment is retained.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,17 +22,21 @@ from magnetar.managed_log.segments.chain import boundary_before
 from magnetar.metadata.model.records import Segment
 
 LOOK_AGAIN_US = 24 * 3600 * 1_000_000
-"""An idle log with messages is opened at least so often: the rules may have changed, or subscriptions were missed."""
+"""The longest interval between checks of an idle log with messages.
+
+The rules may have changed in the meantime, or subscriptions may have been missed.
+"""
 
 LOOK_AGAIN_LEAST_US = 600 * 1_000_000
-"""For the TTL, the least time between two looks: it is known only about when a message was published."""
+"""The shortest interval between two TTL checks, which is needed because publish times are only estimates."""
 
 
 @dataclass(frozen=True, slots=True)
 class RetentionRules:
-    """What the user has set for a topic; 0 = no such rule. See `RetentionPolicy`.
+    """The retention settings of a topic. A value of 0 disables a rule. See `RetentionPolicy`.
 
-    exact_retention   without a subscription, too, messages are kept no longer than `retention_us`
+    Attributes:
+        exact_retention: Whether `retention_us` limits the age of messages even if there is no subscription.
     """
 
     retention_us: int = 0
@@ -45,7 +52,7 @@ class RetentionRules:
         return bool(self.retention_us or self.retention_bytes)
 
     def kept_us(self, unsubscribed_us: int, *, subscribed: bool) -> int | None:
-        """For how long messages that no subscription needs are kept; None: as long as `retention_bytes` have room."""
+        """Returns how long messages that no subscription needs are retained, or None if only the size is limited."""
         if self.retention_bytes and not self.retention_us:
             return None
         if subscribed or (self.exact_retention and self.retention_us):
@@ -60,9 +67,10 @@ DEFAULT_RULES = RetentionRules()
 class OldestSegments:
     """The oldest segments of a log.
 
-    next_time_us   bounds from above when the last of them was written to; 0 = not known
-    spare_bytes    of the whole log, that no subscription needs
-    kept_from      what is below was deleted by request
+    Attributes:
+        next_time_us: An upper bound on the time of the last write to these segments, or 0 if it is not known.
+        spare_bytes: The bytes in the whole log that no subscription needs.
+        kept_from: The offset below which messages were deleted by request.
     """
 
     segments: Sequence[Segment]
@@ -74,7 +82,10 @@ class OldestSegments:
 def droppable_below(
     oldest: OldestSegments, floor: int | None, rules: RetentionRules, unsubscribed_us: int, now_us: int
 ) -> int:
-    """Messages below this offset may be dropped. `floor`: no subscription needs anything below; None: there is none."""
+    """Returns the offset below which messages may be dropped.
+
+    `floor` is the offset below which no subscription needs messages, or None if there is no subscription.
+    """
     if floor is not None and not rules.keeps_acknowledged:
         return floor
     boundary = _below_size(oldest, rules.retention_bytes) if rules.retention_bytes else 0
@@ -96,21 +107,24 @@ def _below_size(oldest: OldestSegments, kept_bytes: int) -> int:
 
 
 def is_full(held_bytes: int, rules: RetentionRules, *, was_full: bool) -> bool:
-    """Whether producers have to wait, because a subscription has left so much. They go on when a tenth is free."""
+    """Returns whether the backlog exceeds its quota, so that producers must wait. They resume when 10% is free."""
     return held_bytes > (rules.quota_bytes * 9 // 10 if was_full else rules.quota_bytes)
 
 
 def offset_within(bytes_above: Callable[[int], int], floor: int, end: int, kept_bytes: int) -> int:
-    """The first offset, from the floor to the end, above which the log has at most so many bytes."""
+    """Returns the first offset between `floor` and `end` above which the log holds at most `kept_bytes`."""
     return floor + bisect_left(range(floor, end), True, key=lambda offset: bytes_above(offset) <= kept_bytes)
 
 
 @dataclass(frozen=True, slots=True)
 class ClosedLog:
-    """What is known of a log that was closed. `floor`: as in `droppable_below`.
+    """The facts about a closed log that determine its next retention check.
 
-    last_time_us      publish time of its last message; 0 = not known
-    unacked_time_us   about that of the first one that a subscription has not acknowledged; 0 = there is none
+    Attributes:
+        floor: The same as in `droppable_below`.
+        last_time_us: The publish time of the last message, or 0 if it is not known.
+        unacked_time_us: The approximate publish time of the first message that a subscription has not acknowledged, or
+            0 if there is none.
     """
 
     segments: Sequence[Segment]
@@ -120,7 +134,7 @@ class ClosedLog:
 
 
 def look_again_us(closed: ClosedLog, rules: RetentionRules, unsubscribed_us: int, now_us: int) -> int:
-    """When to open the log, because messages may have to be dropped or acknowledged by then."""
+    """Returns the time at which to reopen the log, because messages may then need to be dropped or acknowledged."""
     due_us = [now_us + LOOK_AGAIN_US]
     if closed.segments:
         oldest, *later = closed.segments
