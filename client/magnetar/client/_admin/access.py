@@ -1,4 +1,4 @@
-"""Who may do what, as `client.admin.access`: grants, tokens, and whether brokers enforce them."""
+"""Access control, available as `client.admin.access`: grants, tokens, and the enforcement mode."""
 
 from __future__ import annotations
 
@@ -37,13 +37,14 @@ _MODES: Mapping[str, access_pb2.AccessMode] = {
 
 @dataclass(frozen=True, slots=True)
 class AccessGrant:
-    """What a principal may do with some topics.
+    """The permissions that a principal has on a set of topics.
 
-    principal       "token:NAME", "user:SUBJECT" or "anonymous"
-    topics          "tenant/namespace/topic"; each part may end in `*`
-    actions         produce; consume; admin, which includes both and changes topics; for the cluster, view, and
-                    operate, which includes it
-    subscriptions   for which ones `consume` counts; may end in `*`
+    Attributes:
+        principal: "token:NAME", "user:SUBJECT" or "anonymous".
+        topics: A "tenant/namespace/topic" pattern. Each part may end in `*`.
+        actions: The allowed actions. For topics these are produce, consume and admin; admin includes the other two and
+            allows changing topics. For the cluster they are view and operate; operate includes view.
+        subscriptions: The subscriptions to which `consume` applies. The pattern may end in `*`.
     """
 
     principal: str
@@ -56,7 +57,7 @@ class AccessGrant:
 
 @dataclass(frozen=True, slots=True)
 class AccessDecision:
-    """Whether grants allow something, and one that does."""
+    """The result of an access check: whether the action is allowed, and a grant that allows it."""
 
     allowed: bool
     grant: AccessGrant | None
@@ -64,7 +65,12 @@ class AccessDecision:
 
 @dataclass(frozen=True, slots=True)
 class AccessStatus:
-    """The mode: "off", "observe" or "enforce". obstacles: why "enforce" is not possible yet, each with its remedy."""
+    """The cluster's access control status.
+
+    Attributes:
+        mode: "off", "observe" or "enforce".
+        obstacles: The blockers that prevent "enforce" mode, each with its remedy.
+    """
 
     mode: str
     obstacles: tuple[str, ...]
@@ -72,11 +78,12 @@ class AccessStatus:
 
 @dataclass(frozen=True, slots=True)
 class AccessIdentity:
-    """Who a client is for the cluster.
+    """A client's identity, as the cluster sees it.
 
-    principal   "token:NAME", "user:SUBJECT", "operator:NAME", or "anonymous" without a token
-    mode        that of the cluster: unless it is "enforce", every client may do everything
-    expires     when its token ends; None: it has none that does
+    Attributes:
+        principal: "token:NAME", "user:SUBJECT", "operator:NAME", or "anonymous" for a client without a token.
+        mode: The cluster's access mode. Unless it is "enforce", every client may do everything.
+        expires: When the client's token expires. None if the client has no expiring token.
     """
 
     principal: str
@@ -87,7 +94,7 @@ class AccessIdentity:
 
 @dataclass(frozen=True, slots=True)
 class AccessToken:
-    """A token that the cluster accepts. Its principal is "token:NAME", and several may have one name."""
+    """A token that the cluster accepts. Its principal is "token:NAME". Several tokens may share a name."""
 
     id: str
     name: str
@@ -98,20 +105,26 @@ class AccessToken:
 
 @dataclass(frozen=True, slots=True)
 class NewToken(AccessToken):
-    """A token with its secret, which the cluster does not keep: it cannot be shown again."""
+    """A new token with its secret. The cluster does not store the secret, so it cannot be shown again."""
 
     secret: str = field(repr=False)
 
 
 class AccessTokens(AdminCalls):
-    """Tokens for programs and people, as `client.admin.access.tokens`. These calls need the right to operate."""
+    """Manages tokens, as `client.admin.access.tokens`. These calls require the `operate` permission."""
 
     _service = ACCESS_SERVICE
 
     async def create(self, name: str, *, expires: timedelta | datetime, dry_run: bool = False) -> NewToken:
-        """Create a token for `token:NAME`. The result has its `secret`, which `connect(token=)` takes.
+        """Creates a token for the principal `token:NAME`.
 
-        expires   after this period, or at this time
+        Args:
+            name: The token name.
+            expires: The token's lifetime, or its expiry time.
+            dry_run: If true, nothing is changed.
+
+        Returns:
+            The token, including the `secret` to pass to `connect(token=)`.
         """
         end = datetime.now(UTC) + expires if isinstance(expires, timedelta) else expires
         request = access_pb2.CreateTokenRequest(
@@ -121,19 +134,23 @@ class AccessTokens(AdminCalls):
         return NewToken(*_token_fields(response.token), response.secret)
 
     async def list(self) -> list[AccessToken]:
-        """All tokens, without their secrets."""
+        """Returns all tokens, without their secrets."""
         response = await self._ask("ListTokens", access_pb2.ListTokensRequest(), access_pb2.ListTokensResponse)
         return [AccessToken(*_token_fields(token)) for token in response.tokens]
 
     async def revoke(self, id: str, *, dry_run: bool = False) -> AccessToken:
-        """End a token: within a second no broker accepts it, and its streams end. Raises OrderRefused."""
+        """Revokes a token. Within a second, all brokers reject the token and close the streams that use it.
+
+        Raises:
+            OrderRefused: The cluster rejected the request.
+        """
         request = access_pb2.RevokeTokenRequest(token_id=id, dry_run=dry_run)
         response = await self._call("RevokeToken", request, access_pb2.RevokeTokenResponse)
         return AccessToken(*_token_fields(response.token))
 
 
 class AccessControl(AdminCalls):
-    """Grants, and whether brokers enforce them. Who may `admin` some topics may grant rights on them."""
+    """Manages grants and their enforcement. A principal with `admin` on topics may grant permissions on them."""
 
     _service = ACCESS_SERVICE
 
@@ -150,7 +167,10 @@ class AccessControl(AdminCalls):
         subscriptions: str = "*",
         dry_run: bool = False,
     ) -> list[AccessGrant]:
-        """Allow a principal some actions on topics. Returns all that it has then. See AccessGrant."""
+        """Grants a principal actions on topics, and returns all of the principal's grants.
+
+        See `AccessGrant` for the meaning of the arguments.
+        """
         return await self._change(principal, topics, actions, subscriptions, dry_run=dry_run)
 
     async def revoke(
@@ -162,10 +182,17 @@ class AccessControl(AdminCalls):
         subscriptions: str | None = None,
         dry_run: bool = False,
     ) -> list[AccessGrant]:
-        """Take grants back, of those that name exactly these topics and subscriptions. Returns what is left.
+        """Revokes actions from the principal's grants that name exactly these topics and subscriptions.
 
-        topics, subscriptions   None: any
-        actions                 empty: all
+        Args:
+            principal: The principal.
+            topics: The topic pattern of the grants. None matches any pattern.
+            actions: The actions to revoke. If empty, all actions are revoked.
+            subscriptions: The subscription pattern of the grants. None matches any pattern.
+            dry_run: If true, nothing is changed.
+
+        Returns:
+            The remaining grants.
         """
         return await self._change(principal, topics or "", actions, subscriptions or "", revoke=True, dry_run=dry_run)
 
@@ -190,7 +217,13 @@ class AccessControl(AdminCalls):
     async def list(
         self, principal: str | None = None, topic: str | None = None, by: str | None = None
     ) -> list[AccessGrant]:
-        """Grants on topics that the caller administers: those of a principal, for a topic, or given `by` another."""
+        """Returns the grants on topics that the caller administers.
+
+        Args:
+            principal: If set, selects the grants of this principal.
+            topic: If set, selects the grants for this topic.
+            by: If set, selects the grants that this principal issued.
+        """
         request = access_pb2.ListGrantsRequest(
             principal=principal or "",
             topic="" if topic is None else full_topic(topic),
@@ -208,7 +241,10 @@ class AccessControl(AdminCalls):
     async def check(
         self, principal: str, action: AccessAction, topic: str | None = None, *, subscription: str | None = None
     ) -> AccessDecision:
-        """Whether grants allow a principal to do this, in every mode. Without a topic: with any topic."""
+        """Checks whether the grants allow a principal to perform an action, regardless of the access mode.
+
+        Without a topic, checks whether the action is allowed on any topic.
+        """
         request = access_pb2.CheckAccessRequest(
             principal=principal,
             action=_action(action),
@@ -219,8 +255,11 @@ class AccessControl(AdminCalls):
         return AccessDecision(response.allowed, _grant(response.grant) if response.HasField("grant") else None)
 
     async def whoami(self) -> AccessIdentity:
-        """Who this client is, and what it was granted. Needs no right. Raises NotAuthenticated for a token that is not
-        valid, if the cluster enforces access."""
+        """Returns this client's identity and grants. No permission is required.
+
+        Raises:
+            NotAuthenticated: The token is invalid and the cluster enforces access control.
+        """
         response = await self._ask("WhoAmI", access_pb2.WhoAmIRequest(), access_pb2.WhoAmIResponse)
         return AccessIdentity(
             response.principal,
@@ -230,9 +269,15 @@ class AccessControl(AdminCalls):
         )
 
     async def mode(self, mode: AccessModeName | None = None, *, dry_run: bool = False) -> AccessStatus:
-        """Whether brokers refuse what no grant allows ("enforce"), only log it ("observe"), or do neither ("off").
+        """Reads or changes the access mode, and returns the resulting status.
 
-        With an argument it is changed first. Raises OrderRefused if servers are not ready for it.
+        Args:
+            mode: The new mode, or None to keep the current mode. With "enforce", brokers reject requests that no grant
+                allows. With "observe" they only log those requests, and with "off" they do neither.
+            dry_run: If true, nothing is changed.
+
+        Raises:
+            OrderRefused: The servers are not ready for the new mode.
         """
         if mode is not None and mode not in _MODES:
             raise InvalidArgument(f"a mode is one of {', '.join(_MODES)}: mode=`{mode}`")
@@ -250,7 +295,7 @@ def _action(name: str) -> access_pb2.Action:
 
 
 def _name_of(names: Mapping[str, int], number: int) -> str:
-    """A newer broker may know more than this client."""
+    """Returns the name of an enum value, or its number if the value comes from a newer broker and is unknown."""
     return next((name for name, value in names.items() if value == number), str(number))
 
 

@@ -1,4 +1,4 @@
-"""Why messages of a subscription are not delivered, as `client.admin.subscriptions.explain` returns it."""
+"""The reasons why a subscription receives no messages, as returned by `client.admin.subscriptions.explain`."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from magnetar.v1 import admin_pb2
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """One cause, for all shards together.
+    """One reason why messages are not delivered, aggregated over all shards.
 
-    code           for programs: `no-consumer`, `delayed`, `all-acknowledged` and others
-    text           the same for people
-    remedy         what you can do, with the command; empty if it passes by itself
-    shard, consumer  None: it concerns several, or none in particular
-    messages       that it concerns
-    until          when it ends by itself; None: not known
-    subscription   None: messages cannot be published
+    Attributes:
+        code: A machine-readable code, such as `no-consumer`, `delayed` or `all-acknowledged`.
+        text: A human-readable description.
+        shard: The affected shard. None if there are several, or no particular shard.
+        consumer: The affected consumer. None if there are several, or no particular consumer.
+        messages: The number of affected messages.
+        until: When the condition resolves itself. None if unknown.
+        remedy: What you can do, including the command. Empty if the condition resolves itself.
+        subscription: The affected subscription. None if the cause prevents messages from being published.
     """
 
     code: str

@@ -1,4 +1,4 @@
-"""Comparing the copies of a ledger: ledgers and rebalancing share it."""
+"""Compares the replicas of a ledger. Used by both the ledger API and the rebalance API."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from magnetar.v1 import rebalance_pb2
 
 @dataclass(frozen=True, slots=True)
 class LedgerVerification:
-    """The result of comparing the copies of a ledger.
+    """The result of comparing the replicas of a ledger.
 
-    copies     copies of entries whose checksums agree
-    bytes      approximate size of all copies
-    problems   what is missing, damaged or different, in words
+    Attributes:
+        copies: The number of entry replicas whose checksums match.
+        bytes: The approximate size of all replicas.
+        problems: Descriptions of missing, damaged or differing data.
     """
 
     ledger: int
@@ -27,7 +28,7 @@ class LedgerVerification:
 
 
 class LedgerVerifier(AdminCalls):
-    """The verification that ledgers and rebalancing share."""
+    """Base class that provides ledger verification to the ledger API and the rebalance API."""
 
     async def _verify_ledger(self, ledger: int) -> LedgerVerification:
         if not 0 < ledger < 1 << 64:

@@ -1,4 +1,4 @@
-"""Where a message is, as `client.admin.subscriptions.locate` returns it."""
+"""The location and state of a message, as returned by `client.admin.subscriptions.locate`."""
 
 from __future__ import annotations
 
@@ -16,13 +16,14 @@ PlaceState: TypeAlias = Literal["acknowledged", "waiting", "pending", "delayed"]
 
 @dataclass(frozen=True, slots=True)
 class MessagePlace:
-    """A message in one subscription.
+    """The state of a message in one subscription.
 
-    state     acknowledged: it is finished there, or was published before the subscription began; the others as for
-              PeekedMessage
-    consumer  that has it; None: none has, or it has no name
-    due       when it comes again; None: it is not delayed
-    before    unacknowledged messages before it in its shard
+    Attributes:
+        state: "acknowledged" if the subscription has finished with the message, or if the message was published before
+            the subscription's start. See `PeekedMessage` for the other states.
+        consumer: The consumer that holds the message. None if there is none, or if the consumer has no name.
+        due: When the message will be redelivered. None if it is not delayed.
+        before: The number of unacknowledged messages before this message in its shard.
     """
 
     subscription: str
@@ -34,7 +35,7 @@ class MessagePlace:
 
 @dataclass(frozen=True, slots=True)
 class MessageLocation:
-    """A message of a topic. `stored` is False if it was deleted, after every subscription had acknowledged it."""
+    """A message's topic and states. `stored` is False if it was deleted after all subscriptions acknowledged it."""
 
     id: MessageId
     topic: str

@@ -1,4 +1,4 @@
-"""Messages that a subscription has not acknowledged, as `client.admin.subscriptions.peek` returns them."""
+"""The unacknowledged messages of a subscription, as returned by `client.admin.subscriptions.peek`."""
 
 from __future__ import annotations
 
@@ -25,11 +25,13 @@ _NAMES: dict[admin_pb2.DeliveryState, MessageState] = {
 
 @dataclass(frozen=True, slots=True)
 class PeekedMessage:
-    """A message and where it is. It cannot be acknowledged here: `skip` does that.
+    """A message and its delivery state. A peeked message cannot be acknowledged; use `skip` instead.
 
-    state     waiting: no consumer has it; pending: a consumer has it; delayed: it was given back until `due`
-    consumer  that has it; None: none has, or it has no name
-    due       None: it is not delayed
+    Attributes:
+        state: "waiting" if no consumer holds the message, "pending" if a consumer holds it, or "delayed" if it was
+            nacked and is held back until `due`.
+        consumer: The consumer that holds the message. None if there is none, or if the consumer has no name.
+        due: When the message will be redelivered. None if it is not delayed.
     """
 
     message: Message
@@ -39,7 +41,7 @@ class PeekedMessage:
 
 
 def state_code(state: str | None) -> admin_pb2.DeliveryState:
-    """Raises InvalidArgument."""
+    """Converts a state name to its wire value. Raises InvalidArgument for an unknown name."""
     if state is None:
         return admin_pb2.DELIVERY_STATE_UNSPECIFIED
     for code, name in _NAMES.items():

@@ -1,6 +1,7 @@
-"""Policies: when brokers split and merge shards by themselves, and what topics keep for how long.
+"""Policies, which control automatic shard splits and merges, and retention.
 
-A new value is a field of PolicyDescription, which says how it is sent, and its type in PolicyValues.
+To add a setting, add a field to PolicyDescription, whose metadata defines the wire encoding, and add its type to
+PolicyValues.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ TIME_S_MAX = 36_500 * 24 * 3600
 
 
 class PolicyValues(TypedDict, total=False):
-    """Values of a policy to change, as PolicyDescription explains them. None changes nothing."""
+    """The policy settings to change. PolicyDescription explains each setting. A value of None changes nothing."""
 
     auto: str | None
     min_shards: int | None
@@ -48,7 +49,7 @@ class PolicyValues(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class _Sent:
-    """How a value is sent: in which field of which part of a request. `encode` raises InvalidArgument."""
+    """The wire encoding of a setting: its request part, field name and converters. `encode` raises InvalidArgument."""
 
     part: str
     wire_name: str
@@ -91,20 +92,24 @@ def _time(part: str, wire_name: str) -> dict[str, _Sent]:
 
 @dataclass(frozen=True, slots=True)
 class PolicyDescription:
-    """What applies to a topic, or to topics without a policy of their own.
+    """The effective policy of a topic, or the policy that topics inherit if they have none of their own.
 
-    auto          whether brokers split and merge shards by themselves: `on`, `off`, or `by-use`, which is on for topics
-                  that appeared with their first use
-    min_shards, max_shards   they keep the number of open shards between these
-    split_above   bytes per second, published to a shard, above which it is split
-    sources       where each value comes from, by its name: `topic`, `namespace`, `cluster` or `default`
-    retention     acknowledged messages are kept for so long after they were published; 0: no longer than needed
-    retention_bytes   of a shard, at most so many bytes of acknowledged messages are kept; 0: no limit. Without
-                  `retention`, so many are kept however old they are
-    ttl           older messages count as acknowledged, in every subscription; 0: never
-    quota_bytes   of a shard, that a subscription may leave unacknowledged; 0: no limit. Then `quota_action` says what
-                  happens: `wait` lets producers wait, `drop-oldest` lets subscriptions lose their oldest messages
-    expire_subscriptions   a subscription without a consumer for so long is deleted; 0: never
+    Attributes:
+        auto: Whether brokers split and merge shards automatically: `on`, `off` or `by-use`. `by-use` enables this only
+            for topics that were created automatically on first use.
+        min_shards: The minimum number of open shards that automatic resharding maintains.
+        max_shards: The maximum number of open shards that automatic resharding maintains.
+        split_above: The publish rate, in bytes per second, above which a shard is split.
+        sources: The origin of each setting, by name: `topic`, `namespace`, `cluster` or `default`.
+        retention: How long acknowledged messages are retained, measured from their publish time. With 0 they are
+            retained no longer than needed.
+        retention_bytes: The maximum bytes of acknowledged messages retained per shard; 0 means no limit. Without
+            `retention`, this many bytes are retained regardless of age.
+        ttl: The age at which messages count as acknowledged in every subscription; 0 means never.
+        quota_bytes: The maximum bytes per shard that a subscription may leave unacknowledged; 0 means no limit.
+        quota_action: What happens at the quota: `wait` blocks producers, and `drop-oldest` drops the subscription's
+            oldest messages.
+        expire_subscriptions: How long a subscription may have no consumer before it is deleted; 0 means forever.
     """
 
     auto: str = field(metadata=_choice("scaling", "auto", AUTO_SCALING))
@@ -124,12 +129,17 @@ _SENT: Mapping[str, _Sent] = {one.name: one.metadata["sent"] for one in fields(P
 
 
 class PolicyCalls(AdminCalls):
-    """A part of `client.admin` whose subject has a policy."""
+    """Base class of the admin APIs for objects that have a policy: topics, namespaces and the cluster."""
 
     async def _configure(
         self, values: PolicyValues, unset: Iterable[str], dry_run: bool, *, topic: str = "", namespace: str = ""
     ) -> PolicyDescription:
-        """Raises InvalidArgument; OrderRefused also if the broker does not know what was requested."""
+        """Applies the changes and returns the resulting policy.
+
+        Raises:
+            InvalidArgument: A setting's name or value is invalid.
+            OrderRefused: The broker rejected the change, or is too old to support a requested setting.
+        """
         names = [unset] if isinstance(unset, str) else unset
         request = admin_pb2.ConfigurePolicyRequest(topic=topic, namespace=namespace, unset=names, dry_run=dry_run)
         for name, value in values.items():

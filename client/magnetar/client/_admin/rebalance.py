@@ -1,4 +1,4 @@
-"""Calls that rebalance bookies and brokers, and that verify what was copied."""
+"""The admin API that rebalances bookies and brokers, and verifies the copied data."""
 
 from __future__ import annotations
 
@@ -34,18 +34,21 @@ MARK_BYTES = 16
 
 
 class Rebalance(LedgerVerifier):
-    """Moves closed segments between bookies, or shards between brokers, until each has its even share.
+    """Moves closed segments between bookies, or shards between brokers, until they are evenly distributed.
 
-    The cluster carries operations out, without the client. All calls raise OrderRefused if a change is not possible
-    now.
+    The cluster runs operations independently of the client. Every method raises OrderRefused if the change is not
+    possible now.
     """
 
     async def plan(
         self, *, goal: RebalanceGoal = "bytes", max_bytes: int | None = None, topic: str | None = None
     ) -> RebalancePlan:
-        """Plan moves for the cluster's present state: at most `max_bytes`, and only of `topic`, if these are given.
+        """Returns a plan of moves, based on the cluster's current state.
 
-        The goals bytes and segments balance bookies. `max_bytes` does not apply to the goal brokers.
+        Args:
+            goal: "bytes" and "segments" balance bookies. "brokers" balances brokers.
+            max_bytes: If set, the maximum number of bytes to move. Does not apply to the goal "brokers".
+            topic: If set, the plan covers only this topic.
         """
         request = rebalance_pb2.PlanRebalanceRequest(
             goal=goal_message(goal), max_bytes=max_bytes, topic="" if topic is None else full_topic(topic)
@@ -55,11 +58,19 @@ class Rebalance(LedgerVerifier):
     async def apply(
         self, plan: RebalancePlan, *, throttle: int | None = None, dry_run: bool = False
     ) -> RebalanceOperation:
-        """Start an operation that carries out a plan. Returns it; the cluster continues without the client.
+        """Starts an operation that executes a plan. The operation continues without the client.
 
-        throttle   bytes per second; by default that of the plan, or THROTTLE_DEFAULT. Does not apply to shards
+        Args:
+            plan: The plan.
+            throttle: The rate limit in bytes per second. The default is the plan's throttle, or THROTTLE_DEFAULT. Does
+                not apply to shard moves.
+            dry_run: If true, nothing is changed.
 
-        Raises OrderRefused if the cluster has changed too much since the plan was created.
+        Returns:
+            The new operation.
+
+        Raises:
+            OrderRefused: The cluster has changed too much since the plan was created.
         """
         request = rebalance_pb2.ApplyRebalanceRequest(
             revision=plan.revision,
@@ -78,38 +89,38 @@ class Rebalance(LedgerVerifier):
         return replace(described_operation(response.operation), notes=tuple(response.notes))
 
     async def list(self) -> list[RebalanceOperation]:
-        """All operations that the cluster remembers, oldest first."""
+        """Returns all operations that the cluster remembers, oldest first."""
         response = await self._ask(
             "ListRebalances", rebalance_pb2.ListRebalancesRequest(), rebalance_pb2.ListRebalancesResponse
         )
         return [operation_of(one) for one in response.operations]
 
     async def status(self, operation: str | None = None) -> RebalanceOperation:
-        """An operation with its progress. Without an id: the newest that has not ended, else the newest."""
+        """Returns an operation and its progress. The default is the newest unfinished operation, or else the newest."""
         request = rebalance_pb2.DescribeRebalanceRequest(operation_id=operation or "")
         response = await self._ask("DescribeRebalance", request, rebalance_pb2.DescribeRebalanceResponse)
         return described_operation(response.operation)
 
     async def throttle(self, operation: str, throttle: int, *, dry_run: bool = False) -> RebalanceOperation:
-        """Change the bytes per second of all copies of the operation together."""
+        """Changes the operation's total copy rate limit, in bytes per second."""
         return await self._change(operation, bytes_per_s=_throttle(throttle), dry_run=dry_run)
 
     async def pause(self, operation: str, *, dry_run: bool = False) -> RebalanceOperation:
-        """Start no more copies. Those that have started are completed."""
+        """Pauses the operation. No new copies start, and copies in progress are completed."""
         return await self._change(operation, metadata_pb2.OPERATION_STATE_PAUSED, dry_run=dry_run)
 
     async def resume(self, operation: str, *, dry_run: bool = False) -> RebalanceOperation:
-        """Continue after a pause."""
+        """Resumes a paused operation."""
         return await self._change(operation, metadata_pb2.OPERATION_STATE_RUNNING, dry_run=dry_run)
 
     async def cancel(self, operation: str, *, dry_run: bool = False) -> RebalanceOperation:
-        """End the operation, and delete unfinished copies. Completed moves stay: see `rollback`."""
+        """Cancels the operation and deletes unfinished copies. Completed moves remain; see `rollback`."""
         return await self._change(operation, metadata_pb2.OPERATION_STATE_CANCELLED, dry_run=dry_run)
 
     async def rollback(
         self, operation: str, *, throttle: int | None = None, dry_run: bool = False
     ) -> RebalanceOperation:
-        """Start an operation that reverts the moves of an ended one; by default with its throttle."""
+        """Starts an operation that reverts the moves of a finished operation, by default with the same throttle."""
         request = rebalance_pb2.RollBackRebalanceRequest(
             operation_id=operation,
             bytes_per_s=_throttle(throttle),
@@ -122,9 +133,14 @@ class Rebalance(LedgerVerifier):
     async def verify(
         self, operation: str | None = None, *, on_ledger: Callable[[LedgerVerification], None] | None = None
     ) -> RebalanceVerification:
-        """Compare all copies of every ledger that the operation moved. `on_ledger` is called with each result.
+        """Compares all replicas of every ledger that the operation moved.
 
-        Raises InvalidArgument for an operation that moved shards: it copied nothing.
+        Args:
+            operation: The operation id. The default is the same as for `status`.
+            on_ledger: A callback that receives the result for each ledger.
+
+        Raises:
+            InvalidArgument: The operation moved shards, so it copied no data.
         """
         described = await self.status(operation)
         name = described.operation

@@ -1,4 +1,4 @@
-"""What people see of rebalancing: plans, also saved as JSON, operations and moves. Made from a broker's answers."""
+"""Rebalance plans, operations and moves, converted from broker responses. Plans can also be saved as JSON."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from magnetar.client.message import from_microseconds
 from magnetar.v1 import metadata_pb2, rebalance_pb2
 
 THROTTLE_DEFAULT = 50_000_000
-"""Bytes per second, of all copies of an operation together."""
+"""The default limit on an operation's total copy rate, in bytes per second."""
 
 _GOALS: dict[str, metadata_pb2.Goal] = {
     "bytes": metadata_pb2.GOAL_BYTES,
@@ -23,11 +23,13 @@ _GOALS: dict[str, metadata_pb2.Goal] = {
 
 @dataclass(frozen=True, slots=True)
 class RebalanceMove:
-    """A ledger's copy moves from bookie `source` to `target`; or a shard moves between brokers, and `ledger` is 0.
+    """A move from `source` to `target`: a ledger replica between bookies, or a shard between brokers.
 
-    state   PENDING, DONE or SKIPPED
-    reason  why it was skipped
-    load    the shard's part of the cluster's load, when the move was planned
+    Attributes:
+        ledger: The ledger id, or 0 for a shard move.
+        state: PENDING, DONE or SKIPPED.
+        reason: Why the move was skipped.
+        load: The shard's fraction of the cluster's load when the move was planned.
     """
 
     ledger: int
@@ -40,7 +42,7 @@ class RebalanceMove:
     load: float = 0.0
 
     def as_json(self) -> dict[str, Any]:
-        """The move in the JSON of a plan."""
+        """Returns the move as it appears in a plan's JSON."""
         if self.shard:
             return {"shard": self.shard, "from": self.source, "to": self.target, "load": self.load}
         return {"ledger": self.ledger, "from": self.source, "to": self.target, "bytes": self.bytes}
@@ -48,7 +50,7 @@ class RebalanceMove:
 
 @dataclass(frozen=True, slots=True)
 class BookieShare:
-    """What a bookie stores before and after a plan, and its even share: in bytes or copies, depending on the goal."""
+    """A bookie's usage before and after a plan, and its even share, in bytes or replicas depending on the goal."""
 
     bookie: str
     before: int
@@ -58,7 +60,7 @@ class BookieShare:
 
 @dataclass(frozen=True, slots=True)
 class BrokerBalance:
-    """What a broker owns before and after a plan. Loads are parts of the cluster's load, or 0.0 if it has none."""
+    """A broker's shards and load before and after a plan. A load is a fraction of the cluster's total (0.0 if idle)."""
 
     broker: str
     shards_before: int
@@ -69,12 +71,16 @@ class BrokerBalance:
 
 @dataclass(frozen=True, slots=True)
 class RebalancePlan:
-    """Moves that balance a cluster, at a revision of its metadata. It has no moves if there is nothing to do.
+    """The moves that balance a cluster at one metadata revision. There are no moves if there is nothing to do.
 
-    skew_before, skew_after   the largest distance of a bookie or broker from its even share, relative to it: 0 = even
-    bookies, brokers          one of them, depending on the goal
-    notes                     what the plan does not move, and why
-    throttle                  bytes per second of a saved plan; the default of `apply`
+    Attributes:
+        skew_before: The largest deviation of a bookie or broker from its even share, relative to that share. 0 means
+            perfectly even.
+        skew_after: The same measure after the plan is executed.
+        bookies: The effect on each bookie, if the goal balances bookies.
+        brokers: The effect on each broker, if the goal balances brokers.
+        notes: What the plan does not move, and why.
+        throttle: The rate limit of a saved plan in bytes per second, which `apply` uses by default.
     """
 
     revision: int
@@ -93,11 +99,11 @@ class RebalancePlan:
         return self.goal == "brokers"
 
     def seconds_at(self, throttle: int) -> float:
-        """How long the plan takes at this number of bytes per second."""
+        """Returns how many seconds the plan takes at this rate in bytes per second."""
         return self.bytes / throttle
 
     def as_json(self, throttle: int = THROTTLE_DEFAULT) -> dict[str, Any]:
-        """The documented JSON. Save it, and read it with `from_json`."""
+        """Returns the plan in the documented JSON format, which can be saved and read back with `from_json`."""
         if self.of_brokers:
             shares = {"brokers": [asdict(one) for one in self.brokers]}
         else:
@@ -117,7 +123,7 @@ class RebalancePlan:
 
     @classmethod
     def from_json(cls, text: str) -> RebalancePlan:
-        """Read a saved plan. Raises InvalidArgument."""
+        """Parses a saved plan. Raises InvalidArgument if the text is not a valid plan."""
         try:
             saved = json.loads(text)
             goal, revision = str(saved["goal"]), _saved_number(saved, "revision")
@@ -131,7 +137,7 @@ class RebalancePlan:
 
 
 def _what_is_wrong(error: Exception) -> str:
-    """An error in a saved plan, in words."""
+    """Describes an error that occurred while parsing a saved plan."""
     if isinstance(error, KeyError):
         return f"it has no {error}"
     return "its JSON has another structure" if isinstance(error, TypeError) else str(error)
@@ -161,15 +167,16 @@ class BrokerTraffic:
 
 @dataclass(frozen=True, slots=True)
 class RebalanceOperation:
-    """A plan that the cluster is carrying out. Crashes of clients and servers do not end it.
+    """The execution of a plan by the cluster. An operation survives client and server crashes.
 
-    state      RUNNING, PAUSED, CANCELLING (unfinished copies are being deleted), CANCELLED or DONE
-    throttle   bytes per second of all its copies together; 0 if it moves shards
-    rate       bytes or shards per second in the last seconds; of an ended operation the average
-    eta_s      seconds until its end at this rate; None: unknown
-    problems   why it makes no progress, in words; empty while it does
-    skipped    the first moves that were not possible, with their reasons
-    notes      moves of the plan that were left out at the start
+    Attributes:
+        state: RUNNING, PAUSED, CANCELLING (unfinished copies are being deleted), CANCELLED or DONE.
+        throttle: The limit on the total copy rate, in bytes per second. 0 if the operation moves shards.
+        rate: Bytes or shards per second over the last few seconds. For a finished operation, the overall average.
+        eta_s: The seconds remaining at this rate. None if unknown.
+        problems: Why the operation is making no progress. Empty while it is making progress.
+        skipped: The first moves that were not possible, with their reasons.
+        notes: The moves of the plan that were left out when the operation started.
     """
 
     operation: str
@@ -204,7 +211,7 @@ class RebalanceOperation:
 
 @dataclass(frozen=True, slots=True)
 class RebalanceVerification:
-    """The result of comparing all ledgers that an operation moved. `trimmed`: ledgers that were deleted meanwhile."""
+    """The result of verifying all ledgers that an operation moved. `trimmed` counts ledgers deleted since then."""
 
     operation: str
     ledgers: int
@@ -215,7 +222,7 @@ class RebalanceVerification:
     problems: tuple[str, ...]
 
 
-# --- from and to messages ---
+# --- protobuf conversions ---
 
 
 def goal_message(goal: str) -> metadata_pb2.Goal:
@@ -323,7 +330,7 @@ def _saved_move(move: Any, *, of_brokers: bool) -> RebalanceMove:
 
 
 def _saved_name(saved: Any, name: str) -> str:
-    """Raises ValueError for text that cannot be encoded: half of a surrogate pair."""
+    """Returns a name from a saved plan. Raises ValueError if it cannot be encoded because of a lone surrogate."""
     return str(saved[name]).encode().decode()
 
 

@@ -1,10 +1,12 @@
-"""Publishes dead letters again.
+"""Republishes dead letters.
 
-1. They are read in order, as a stream, from the subscription that keeps them.
-2. Each goes to the topic where it failed, and only the subscription that failed gets it; with `to`, to another topic.
-3. A producer with a name numbers them by their offsets. So a dead letter is stored once in each target, also if this is
-   interrupted and begun again.
-4. They are acknowledged when they are stored. The first one that fails ends it, and nothing behind it is acknowledged.
+1. The dead letters are read in order from the stream subscription that retains them.
+2. Each is published to the topic where it failed, and only the subscription that failed receives it. With `to`, it is
+   published to that topic instead.
+3. A named producer uses the dead letters' offsets as sequence numbers. Each dead letter is therefore stored once in
+   each target, even if the redrive is interrupted and restarted.
+4. A dead letter is acknowledged once it is stored in the target. The first failure stops the redrive, and no later dead
+   letter is acknowledged.
 """
 
 from __future__ import annotations
@@ -36,10 +38,10 @@ from magnetar.wire.names import REDRIVE
 
 MESSAGES_AT_ONCE = 1000
 WAIT_S = 0.5
-"""How long no dead letter has to come before the subscription is asked whether any is left."""
+"""How long to wait for a dead letter before asking the subscription whether any remain."""
 
 STANDBY_S_MAX = 30.0
-"""How long another consumer may keep the dead letters."""
+"""How long to wait while another consumer holds the dead letters."""
 
 
 class RedriveClient(Protocol):
@@ -53,7 +55,7 @@ class RedriveClient(Protocol):
 
 
 class _Target(NamedTuple):
-    """subscription   None: all of the topic get the message"""
+    """The destination of a dead letter. If `subscription` is None, all subscriptions of the topic receive it."""
 
     topic: str
     subscription: str | None
@@ -65,7 +67,7 @@ class Redriving:
     def __init__(
         self, client: RedriveClient, dead_topic: str, to: str | None, count: int | None, *, dry_run: bool
     ) -> None:
-        """Raises InvalidArgument."""
+        """Raises InvalidArgument if the count or a topic is invalid."""
         if count is not None and (not isinstance(count, int) or count < 1):
             raise InvalidArgument(f"count must be a number of messages, at least 1: count=`{count}`")
         self._client = client
@@ -79,7 +81,7 @@ class Redriving:
             raise InvalidArgument(f"dead letters cannot go to their own topic: topic=`{self._topic}`")
 
     async def run(self) -> Redriven:
-        """Handle what is there now. Raises MagnetarError."""
+        """Republishes the dead letters that are stored now. Raises MagnetarError on the first failure."""
         ends = await self._unfinished({})
         came_at = time.monotonic()
         consumer = self._client.stream_consumer(self._topic, subscription=REDRIVE, create=False)
@@ -101,13 +103,16 @@ class Redriving:
                         self._check_standby(came_at)
         finally:
             for producer in self._producers.values():
-                with suppress(MagnetarError):  # The outcome of each message is known.
+                with suppress(MagnetarError):  # The outcome of every message is already known.
                     await producer.close()
         targets = tuple(RedriveTarget(*target, messages) for target, messages in self._sent.items())
         return Redriven(self._topic, self._sent.total(), targets)
 
     async def _unfinished(self, before: dict[int, int]) -> dict[int, int]:
-        """The end of each shard that has dead letters below it; `before`: of these shards only, with these ends."""
+        """Returns the end offset of each shard that still has dead letters.
+
+        If `before` is not empty, only its shards and its end offsets are considered.
+        """
         described = await self._described()
         ends = {cursor.shard: cursor.end_offset for cursor in described.shards if cursor.backlog_messages}
         if not before:
@@ -116,7 +121,10 @@ class Redriving:
         return {shard: end for shard, end in before.items() if shard in ends and floors[shard] < end}
 
     async def _described(self) -> SubscriptionDescription:
-        """The subscription in all its shards. One whose owner does not answer would seem to have no dead letters."""
+        """Describes the subscription, retrying until every shard is counted.
+
+        A shard whose owner does not respond would otherwise appear to have no dead letters.
+        """
         deadline = time.monotonic() + self._client._timeout_s
         while True:
             try:
@@ -142,10 +150,10 @@ class Redriving:
                 f"subscription=`{REDRIVE}`"
             )
 
-    # --- some messages ---
+    # --- one batch of messages ---
 
     async def _handle(self, consumer: StreamConsumer, messages: Sequence[Message]) -> None:
-        """Publish and acknowledge them. Raises the first failure."""
+        """Publishes and acknowledges the messages. Raises the first failure."""
         sent: list[tuple[Message, _Target, Receipt | None]] = []
         failure: MagnetarError | None = None
         for message in messages:
@@ -184,7 +192,7 @@ class Redriving:
         return _Target(topic, subscription)
 
     async def _producer(self, target: _Target, shard: int) -> Producer:
-        """The producer for the dead letters of this shard and target. Raises TopicNotFound, SubscriptionNotFound."""
+        """Returns the producer for this source shard and target. Raises TopicNotFound or SubscriptionNotFound."""
         producer = self._producers.get((target, shard))
         if producer is None:
             try:
@@ -201,7 +209,7 @@ class Redriving:
 
 
 def _send(producer: Producer, message: Message) -> Receipt:
-    """As it was before it failed."""
+    """Sends the message in its original form, without the dead letter properties."""
     return producer.send_nowait(
         message.payload,
         key=message.key,

@@ -1,6 +1,6 @@
-"""What `client.admin` returns, and its conversion from the brokers' answers.
+"""The result types of `client.admin`, and their conversion from broker responses.
 
-The fields are those of the documented JSON, which `dataclasses.asdict` returns.
+The fields match the documented JSON format, which `dataclasses.asdict` produces.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ SUBSCRIPTION_TYPES = {
 }
 
 KAFKA_GROUP = "kafka"
-"""The type of a consumer group of Kafka clients, which is shown beside subscriptions."""
+"""The subscription type reported for Kafka consumer groups, which are listed together with subscriptions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,9 +37,12 @@ class SegmentDescription:
 
 @dataclass(frozen=True, slots=True)
 class ShardDescription:
-    """A shard: inclusive slots, OPEN, SEALED or DELETING, and where its offsets begin and end.
+    """A shard and its range of offsets.
 
-    stalled_because   why published messages cannot be stored; None if they can
+    Attributes:
+        slots: The first and last slot, inclusive.
+        state: OPEN, SEALED or DELETING.
+        stalled_because: Why published messages cannot be stored. None if they can.
     """
 
     shard: int
@@ -55,11 +58,12 @@ class ShardDescription:
 
 @dataclass(frozen=True, slots=True)
 class CutPart:
-    """A shard that was split or merged, or that replaced it.
+    """A parent or child shard in a split or merge.
 
-    shard   its id; None for one that a dry run did not create
-    slots   inclusive
-    share   its part of the traffic, 0 to 1; None if that is not known
+    Attributes:
+        shard: The shard id. None for a shard that was not created because this was a dry run.
+        slots: The first and last slot, inclusive.
+        share: The shard's fraction of the traffic, from 0 to 1. None if unknown.
     """
 
     shard: int | None
@@ -69,12 +73,13 @@ class CutPart:
 
 @dataclass(frozen=True, slots=True)
 class CutDescription:
-    """What splitting or merging shards did, or would do with `dry_run`.
+    """The result of a split or merge or, with `dry_run`, its expected result.
 
-    parents    take no more messages; consumers finish them first
-    children   have replaced them
-    paused_s   seconds for which the parents accepted nothing before the children did
-    notices    what is worth knowing, in words
+    Attributes:
+        parents: The old shards. They accept no more messages, and consumers finish them first.
+        children: The shards that replace the parents.
+        paused_s: Seconds between when the parents stopped accepting messages and when the children started.
+        notices: Additional information for the operator.
     """
 
     topic: str
@@ -86,10 +91,11 @@ class CutDescription:
 
 @dataclass(frozen=True, slots=True)
 class PastCut:
-    """A split or merge of shards that was made. The shards may have left the topic since.
+    """A past split or merge. Its shards may have been removed from the topic since then.
 
-    kind     split or merge
-    reason   why it was made, in words
+    Attributes:
+        kind: "split" or "merge".
+        reason: Why the shards were split or merged.
     """
 
     time: datetime
@@ -101,10 +107,11 @@ class PastCut:
 
 @dataclass(frozen=True, slots=True)
 class TopicDescription:
-    """A topic's layout, and its subscriptions by name.
+    """A topic's layout and the names of its subscriptions.
 
-    cuts         the last splits and merges, the oldest first
-    partitions   the shard of each partition, by its number; empty if the topic has no partitions
+    Attributes:
+        cuts: The most recent splits and merges, oldest first.
+        partitions: The shard id of each partition, indexed by partition number. Empty if the topic has no partitions.
     """
 
     topic: str
@@ -127,10 +134,11 @@ class TopicDeletion:
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionSummary:
-    """A subscription in a list.
+    """One entry in a list of subscriptions.
 
-    type               stream, queue, or None before its first consumer; kafka: a consumer group of Kafka clients
-    uncounted_shards   whose messages `backlog_messages` lacks
+    Attributes:
+        type: "stream", "queue", "kafka" for a Kafka consumer group, or None before the first consumer attaches.
+        uncounted_shards: The number of shards whose messages are missing from `backlog_messages`.
     """
 
     subscription: str
@@ -142,7 +150,7 @@ class SubscriptionSummary:
 
 @dataclass(frozen=True, slots=True)
 class RedriveTarget:
-    """Where dead letters went. subscription: the only one that gets them; None: all of the topic do."""
+    """A destination of republished dead letters. Only `subscription` receives them, or all subscriptions if None."""
 
     topic: str
     subscription: str | None
@@ -151,7 +159,7 @@ class RedriveTarget:
 
 @dataclass(frozen=True, slots=True)
 class Redriven:
-    """Dead letters of a topic that were published again."""
+    """The result of republishing a topic's dead letters."""
 
     topic: str
     messages: int
@@ -160,7 +168,7 @@ class Redriven:
 
 @dataclass(frozen=True, slots=True)
 class CursorDescription:
-    """A subscription in one shard. floor: everything below it is acknowledged."""
+    """A subscription's cursor in one shard. `floor` is the ack floor: all lower offsets are acknowledged."""
 
     shard: int
     floor: int
@@ -173,7 +181,7 @@ class CursorDescription:
 
 @dataclass(frozen=True, slots=True)
 class ConsumerDescription:
-    """A consumer at one shard. credit_messages, credit_bytes: what the broker may still deliver to it."""
+    """A consumer on one shard. The `credit_` fields say how much more the broker may deliver to the consumer."""
 
     consumer: str
     shard: int
@@ -186,10 +194,11 @@ class ConsumerDescription:
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionDescription:
-    """A subscription in full.
+    """The full description of a subscription.
 
-    waiting_for        why nothing is delivered now; empty if everything is delivered
-    uncounted_shards   whose messages the backlog lacks
+    Attributes:
+        waiting_for: Why nothing is being delivered now. Empty if everything is delivered.
+        uncounted_shards: The number of shards whose messages are missing from the backlog.
     """
 
     subscription: str
@@ -239,13 +248,14 @@ class LedgerDescription:
 
 @dataclass(frozen=True, slots=True)
 class HealthFinding:
-    """A problem, or a notice: something that could be better.
+    """A health problem, or a notice about something that could be improved.
 
-    text       with what to do about it
-    about      bookie, broker, shard, ledger, subscription, schedule or cluster
-    name       of that one; None: of several, or only the text has it
-    topic      of a shard or subscription; None: unknown
-    commands   that the text recommends, each as a list of arguments
+    Attributes:
+        text: A description that includes the recommended action.
+        about: The kind of object affected: bookie, broker, shard, ledger, subscription, schedule or cluster.
+        name: The object's name. None if several objects are affected, or if the name appears only in the text.
+        topic: The topic of an affected shard or subscription. None if unknown.
+        commands: The commands that the text recommends, each as a list of arguments.
     """
 
     severity: Literal["problem", "notice"]
@@ -258,11 +268,13 @@ class HealthFinding:
 
 @dataclass(frozen=True, slots=True)
 class ClusterHealth:
-    """healthy: no ledger lacks a copy and every shard can be served.
+    """The health of the cluster.
 
-    problems   what is wrong, in words
-    notices    what could be better, in words
-    findings   both, for programs; empty if the broker runs an older version
+    Attributes:
+        healthy: Whether every ledger is fully replicated and every shard can be served.
+        problems: Descriptions of what is wrong.
+        notices: Descriptions of what could be improved.
+        findings: The problems and notices in machine-readable form. Empty if the broker runs an older version.
     """
 
     healthy: bool
@@ -277,7 +289,12 @@ class ClusterHealth:
 
 @dataclass(frozen=True, slots=True)
 class BrokerDescription:
-    """A broker with a session: SERVING, DRAINING or LEAVING. `shards`: those that it owns, by the cluster's records."""
+    """A broker that has a session.
+
+    Attributes:
+        shards: The number of shards that the broker owns, according to the cluster's metadata.
+        state: SERVING, DRAINING or LEAVING.
+    """
 
     id: str
     address: str
@@ -289,7 +306,7 @@ class BrokerDescription:
 
 @dataclass(frozen=True, slots=True)
 class BrokerDrain:
-    """How many shards a drain moves, and how many of them to which broker."""
+    """The number of shards that a drain moves, in total and per target broker."""
 
     broker: str
     shards: int
@@ -298,14 +315,16 @@ class BrokerDrain:
 
 @dataclass(frozen=True, slots=True)
 class LedgerLoss:
-    """What a ledger has lost, because no bookie has it.
+    """The data that a ledger has lost because no bookie has it.
 
-    entries         up to the last one that a bookie returns. A ledger that is not closed ends there
-    lost_entries    those among them that no bookie returns
-    lost_messages   the messages in these, and those after the last entry. With `end_known` False these are not counted:
-                    no broker knows their number
-    needed          the ledger cannot be used before the loss is accepted, or before a bookie returns
-    waits_for       bookies that may have the entries and do not answer, and why
+    Attributes:
+        entries: The number of entries up to the last entry that any bookie returns. A ledger that is not closed ends
+            there.
+        lost_entries: How many of those entries no bookie returns.
+        lost_messages: The number of messages in the lost entries and after the last entry.
+        end_known: If false, the messages after the last entry are not counted, because no broker knows their number.
+        needed: Whether the ledger is unusable until the loss is accepted or a bookie comes back.
+        waits_for: The bookies that may have the entries but are not responding, each with the reason.
     """
 
     ledger: int
@@ -320,14 +339,19 @@ class LedgerLoss:
 
 @dataclass(frozen=True, slots=True)
 class BookieDescription:
-    """A bookie: WRITABLE, READ_ONLY, DRAINING, or LOST if it has no session; then its address and disk are unknown.
+    """A bookie and its storage usage.
 
-    ledgers    ledgers with a copy on it
-    bytes      of its entries, about
-    draining   it is being emptied
-    copies     copies still to be made: of its entries elsewhere, or of missing entries here
-    unknown_gaps   it lost entries, and has not found out yet which
-    disk_full_in_s   until its disk accepts no more messages, at the rate of the last hours; None: this is not foreseen
+    Attributes:
+        state: WRITABLE, READ_ONLY, DRAINING, or LOST if the bookie has no session. The address and disk usage of a lost
+            bookie are unknown.
+        ledgers: The number of ledgers with a replica on the bookie.
+        bytes: The approximate size of the bookie's entries.
+        draining: Whether the bookie is being emptied.
+        copies: The number of pending copies, either of its entries to other bookies or of missing entries to this
+            bookie.
+        unknown_gaps: Whether the bookie has lost entries and has not yet determined which.
+        disk_full_in_s: Seconds until the disk accepts no more messages, at the rate of the last few hours. None if the
+            disk is not expected to fill up.
     """
 
     id: str
@@ -348,10 +372,12 @@ class BookieDescription:
 
 @dataclass(frozen=True, slots=True)
 class BookieOrder:
-    """The result of a drain or its end. `changed` is False if the bookie was in that state before.
+    """The result of draining or undraining a bookie.
 
-    ledgers   ledgers with a copy on the bookie
-    warning   a disadvantage of the drain, in words; else empty
+    Attributes:
+        changed: False if the bookie was already in the requested state.
+        ledgers: The number of ledgers with a replica on the bookie.
+        warning: A drawback of the drain, or an empty string.
     """
 
     id: str
@@ -362,7 +388,7 @@ class BookieOrder:
 
 @dataclass(frozen=True, slots=True)
 class LostBookie:
-    """A bookie without a session. given_up: its entries are being re-replicated to others."""
+    """A bookie without a session. If `given_up` is true, its entries are being re-replicated to other bookies."""
 
     id: str
     since: datetime
@@ -371,17 +397,18 @@ class LostBookie:
 
 @dataclass(frozen=True, slots=True)
 class RepairStatus:
-    """The settings and the state of repair.
+    """The settings and progress of repair.
 
-    delay             seconds until a single lost bookie is replaced
-    throttle          bytes per second that each bookie copies
-    copies            copies still to be made, by reason: unreplicated, lost, draining, rebalance, scrub
-    stalled           those of them that make no progress
-    problems          reasons for that, in words; not all of them
-    stalled_bookies   by bookie: why a copy of its entries makes no progress
-    unknown_copies    copies of ledgers that bookies keep although restored metadata does not know them
-    unknown_bytes     of their messages
-    stalled_copies    as `stalled`, by reason
+    Attributes:
+        delay: Seconds to wait before a single lost bookie is replaced.
+        throttle: The copy rate limit of each bookie, in bytes per second.
+        copies: The number of pending copies, by reason: unreplicated, lost, draining, rebalance or scrub.
+        stalled: The number of pending copies that are making no progress.
+        problems: Some of the reasons why copies are stalled.
+        stalled_bookies: For each affected bookie, why a copy of its entries is making no progress.
+        unknown_copies: The number of ledger replicas that bookies keep but that are missing from restored metadata.
+        unknown_bytes: The size of the messages in those replicas.
+        stalled_copies: The `stalled` count, broken down by reason.
     """
 
     enabled: bool
@@ -399,12 +426,13 @@ class RepairStatus:
 
 @dataclass(frozen=True, slots=True)
 class ClusterLevel:
-    """Which features of newer versions the cluster uses.
+    """The cluster's feature level, which determines the features of newer versions that it uses.
 
-    level      brokers of versions that do not know it must not run; it is never lowered
-    possible   the highest level that all brokers know
-    features   what the level has enabled: `elastic`, shards split and merge; `delivery`, messages can be delayed
-    outdated   ids of brokers that keep `possible` below the newest level
+    Attributes:
+        level: The current level. It is never lowered, and brokers that do not support it must not run.
+        possible: The highest level that all brokers support.
+        features: The enabled features: `elastic` (shards split and merge) and `delivery` (messages can be delayed).
+        outdated: The ids of the brokers that keep `possible` below the newest level.
     """
 
     level: int

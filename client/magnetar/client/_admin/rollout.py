@@ -1,4 +1,7 @@
-"""Whether bookies may restart one by one, as for an upgrade, and whether some of them may go for good. Pure."""
+"""Checks whether bookies can be restarted one by one, as in an upgrade, and whether some can be removed.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -9,20 +12,21 @@ from magnetar.client._admin.results import BookieDescription, RepairStatus
 
 LOST = "LOST"
 NAMED_MAX = 5
-"""Bookies of one kind that are named; the others are counted."""
+"""The maximum number of blockers that are listed. The rest are only counted."""
 WANTED_COPIES = ("lost", "unreplicated", "scrub")
 
 
 def number_in(bookie: str) -> int | None:
-    """The number at the end of an id, as in `magnetar-bookie-3`; None without one."""
+    """Returns the number at the end of an id such as `magnetar-bookie-3`, or None if there is none."""
     found = re.search(r"\d+$", bookie)
     return int(found[0]) if found else None
 
 
 def obstacles(bookies: Sequence[BookieDescription], repair: RepairStatus, keep: int | None) -> tuple[str, ...]:
-    """Each reason against it, with the remedy; empty if there is none.
+    """Returns each blocker of the rollout with its remedy. The result is empty if there are no blockers.
 
-    keep   only bookies with lower numbers stay; None: all do
+    Args:
+        keep: Only bookies with lower numbers remain after the rollout. None means that all remain.
     """
     leaving = [one for one in bookies if keep is not None and (number_in(one.id) or 0) >= keep]
     staying = [one for one in bookies if one not in leaving]

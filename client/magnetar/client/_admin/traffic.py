@@ -9,7 +9,7 @@ from magnetar.v1 import admin_pb2
 
 @dataclass(frozen=True, slots=True)
 class TopicTraffic:
-    """Averages of the last minutes: what is published to a topic, and what consumers and readers get."""
+    """A topic's publish rate and its delivery rate to consumers and readers, averaged over the last few minutes."""
 
     topic: str
     messages_per_s: float
@@ -19,7 +19,7 @@ class TopicTraffic:
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionBehind:
-    """A subscription that has not acknowledged everything: how much, and for how long. bytes: what it keeps stored."""
+    """The size and age of a subscription's backlog. `bytes` is the amount of storage that the backlog retains."""
 
     topic: str
     subscription: str
@@ -31,11 +31,12 @@ class SubscriptionBehind:
 
 @dataclass(frozen=True, slots=True)
 class ClusterTraffic:
-    """The whole cluster, and what is largest in it.
+    """The cluster's total traffic, its busiest topics and its largest backlogs.
 
-    topics     the busiest first
-    behind     the subscriptions that keep most bytes first
-    silent     brokers that did not answer: their shards are missing here
+    Attributes:
+        topics: The topics, busiest first.
+        behind: The subscriptions with a backlog, in descending order of retained bytes.
+        silent: The brokers that did not respond. Their shards are not included.
     """
 
     messages_per_s: float

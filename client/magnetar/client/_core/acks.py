@@ -1,11 +1,14 @@
-"""What a consumer has acknowledged in one shard and what it holds there. Pure.
+"""Tracks the messages that a consumer has acknowledged, and the messages that it holds, in one shard.
 
-Acknowledgements are queued and sent in groups: all that are queued when the stream can send become one group, with one
-answer and one completion. Groups without an answer are sent again after a reconnect; acknowledging twice is harmless.
+Acknowledgements are queued and sent in groups. Everything that is queued when the stream can send becomes one group,
+with one response and one completion. Groups without a response are resent after a reconnect; acknowledging twice is
+harmless.
 
-A `Hold` records, for each batch of a queue subscription, which messages were delivered here and neither acknowledged
-nor given back. After a reconnect the client names them to the broker, which does not deliver them again, and drops
-those that come all the same.
+For each batch of a queue subscription, a `Hold` records the messages that were delivered to this consumer and have been
+neither acknowledged nor nacked or released. After a reconnect the client reports these messages to the broker, which
+does not redeliver them. The client drops any that arrive anyway.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,26 +22,30 @@ from magnetar.client._core.completion import Completion
 from magnetar.client.errors import MagnetarError
 
 GROUPS_IN_FLIGHT_MAX = 16
-"""Unanswered groups of one shard. With more, acknowledgements wait for the next answer and form a larger group."""
+"""The maximum number of groups in flight per shard. At the limit, new acknowledgements wait for the next response and
+form a larger group.
+"""
 
 RANGES_PER_GROUP_MAX = 10_000
-"""About 200 KiB of a frame."""
+"""This many ranges take about 200 KiB in a frame."""
 
 KEPT_BACK = -1
-"""In the place of a count: the user has given the message back, and the client keeps it for a time."""
+"""A marker used in place of a delivery count: the application nacked the message, and the client holds it for a while.
+"""
 
 OffsetRange = tuple[int, int]
-"""start <= offset < end."""
+"""A half-open range: start <= offset < end."""
 
 
 class AckGroup(Completion):
-    """Acknowledgements of one shard that are answered together.
+    """Acknowledgements for one shard that are confirmed by a single response.
 
-    announced   the stream was woken to send it
-    floor       everything below it is acknowledged; 0: nothing
-    offsets     of single messages, in the order of the calls
-    ranges      of single messages, ascending, disjoint
-    rest        the group with what did not fit into this one; listeners of both are there
+    Attributes:
+        announced: Whether the stream has been woken to send this group.
+        floor: All lower offsets are acknowledged. 0 acknowledges nothing.
+        offsets: Individually acknowledged offsets, in call order.
+        ranges: Individually acknowledged offset ranges, ascending and disjoint.
+        rest: The group that holds the acknowledgements that did not fit into this group. It has the listeners of both.
     """
 
     __slots__ = ("_earlier", "announced", "floor", "offsets", "ranges", "rest")
@@ -70,7 +77,9 @@ class ShardAcks:
     def __init__(self) -> None:
         self._highest = 0
         self.are_late = False
-        """Since the last seek, a group ended below one before it: its messages were acknowledged already."""
+        """Whether, since the last seek, a group had a lower floor than an earlier group, so that its messages were
+        already acknowledged.
+        """
         self.open = AckGroup()
         self._again: deque[AckGroup] = deque()
         self._in_flight: dict[int, AckGroup] = {}
@@ -80,16 +89,16 @@ class ShardAcks:
 
     @property
     def unsent(self) -> bool:
-        """A group has to be sent, or sent again."""
+        """Whether a group needs to be sent or resent."""
         return bool(self._again or self.open)
 
     @property
     def queued(self) -> bool:
-        """A group can be sent now."""
+        """Whether a group can be sent now."""
         return self.unsent and len(self._in_flight) < GROUPS_IN_FLIGHT_MAX
 
     def take(self, request_id: int) -> AckGroup:
-        """The next group; it is in flight under this id from now on. Call it only if something is `queued`."""
+        """Returns the next group and marks it as in flight under this id. Call this only if `queued` is true."""
         group = self._again.popleft() if self._again else self._close_group()
         self._in_flight[request_id] = group
         return group
@@ -103,7 +112,7 @@ class ShardAcks:
             self.open = AckGroup()
             group.ranges, group.offsets = ranges, []
             return group
-        # Listeners stay with the rest, which is answered last.
+        # The listeners stay with the remainder, which is confirmed last.
         leaving = AckGroup()
         leaving.floor, leaving.ranges, leaving.rest = group.floor, ranges[:RANGES_PER_GROUP_MAX], group
         group.floor, group.ranges, group.offsets = 0, ranges[RANGES_PER_GROUP_MAX:], []
@@ -114,34 +123,37 @@ class ShardAcks:
         return self._in_flight.get(request_id)
 
     def answered(self, request_id: int) -> AckGroup | None:
-        """The group of this answer, which the caller ends; None if it is not in flight."""
+        """Removes and returns the group for this response, or None if it is not in flight. The caller completes it."""
         return self._in_flight.pop(request_id, None)
 
     def lost(self) -> None:
-        """The connection is lost: groups without an answer are sent again, first."""
+        """Handles a lost connection: the groups in flight are queued to be resent before any others."""
         self._again.extendleft(reversed(self._in_flight.values()))
         self._in_flight.clear()
 
     def start_over(self) -> None:
-        """What follows may be below what was acknowledged: the shard was opened, or the subscription sought."""
+        """Resets the highest floor after the shard was opened or a seek, since later acknowledgements may be lower."""
         self._highest, self.are_late = 0, False
 
     def unanswered(self) -> list[OffsetRange]:
-        """Single messages that are acknowledged here, but perhaps not at the broker."""
+        """Returns the individually acknowledged ranges that the broker has not confirmed yet."""
         groups = [*self._again, *self._in_flight.values(), self.open]
         return merged(r for group in groups for r in (*group.ranges, *ranges_of(group.offsets)))
 
     def groups(self) -> list[AckGroup]:
-        """Every group without an answer, oldest first."""
+        """Returns all unconfirmed groups, oldest first."""
         return [*self._in_flight.values(), *self._again, *([self.open] if self.open else [])]
 
     def close(self) -> None:
-        """What is queued gets no more members: a caller may get an error for being late. It is sent all the same."""
+        """Closes the open group to new acknowledgements. The group is still sent.
+
+        Its callers may get an error for being late, which must not affect later callers.
+        """
         while self.open:
             self._again.append(self._close_group())
 
     def take_all(self) -> list[AckGroup]:
-        """Every group without an answer, which the caller ends; nothing remains."""
+        """Removes and returns all unconfirmed groups. The caller completes them."""
         groups = self.groups()
         self._in_flight.clear()
         self._again.clear()
@@ -150,12 +162,13 @@ class ShardAcks:
 
 
 class Hold:
-    """The messages of one stored batch that this consumer holds, as a mask with a byte of 1 for each.
+    """The messages of one stored batch that this consumer holds, as a mask with a 1 byte for each held message.
 
-    left       number of messages held
-    counts     of those that came again, how often they were delivered before: the user may still have an earlier
-               attempt, whose end is not that of the present one
-    arrived_s  when the last of them came, in the loop's time; only a BufferWatch sets it
+    Attributes:
+        left: The number of held messages.
+        counts: The number of earlier deliveries of each redelivered message. The application may still be processing an
+            earlier attempt, and finishing that attempt must not finish the current attempt.
+        arrived_s: When the last message arrived, in event loop time. Only a BufferWatch sets this.
     """
 
     __slots__ = ("arrived_s", "counts", "first_offset", "left", "mask")
@@ -168,9 +181,10 @@ class Hold:
         self.arrived_s = 0.0
 
     def add(self, delivered: bytes, counts: Mapping[int, int] = MappingProxyType({})) -> bytes:
-        """Hold delivered messages. Returns the mask of those that were not held before.
+        """Marks delivered messages as held, and returns the mask of the messages that were not held before.
 
-        delivered   a byte of 1 for each delivered message of the batch, else 0
+        Args:
+            delivered: One byte per message of the batch: 1 if it was delivered, otherwise 0.
         """
         size = len(delivered)
         new = int.from_bytes(delivered, "little") & ~int.from_bytes(self.mask, "little")
@@ -184,11 +198,11 @@ class Hold:
         return added
 
     def has(self, index: int, count: int) -> bool:
-        """The message is held, and was delivered so often before."""
+        """Returns whether the message is held with `count` earlier deliveries."""
         return bool(self.mask[index]) and self.counts.get(index, 0) == count
 
     def drop(self, index: int, count: int = 0) -> bool:
-        """Release a message that was delivered so often before. False: this attempt is not held."""
+        """Stops holding the attempt with `count` earlier deliveries. Returns False if that attempt is not held."""
         if not self.mask[index] or (self.counts and self.counts.get(index, 0) != count):
             return False
         self.mask[index] = 0
@@ -196,7 +210,7 @@ class Hold:
         return True
 
     def keep_back(self, index: int, count: int) -> bool:
-        """As `drop`, but the message stays held, until it is dropped with the count KEPT_BACK."""
+        """Like `drop`, but the message stays held until it is dropped with the count KEPT_BACK."""
         if not self.drop(index, count):
             return False
         self.mask[index] = 1
@@ -215,7 +229,7 @@ class Hold:
 
 
 class Holds:
-    """What a queue consumer holds in one shard, by batch."""
+    """The messages that a queue consumer holds in one shard, by batch."""
 
     __slots__ = ("_by_offset",)
 
@@ -246,10 +260,10 @@ class Holds:
 
 
 class CreditBudget:
-    """How much the broker may deliver: a budget of messages and bytes.
+    """Flow control: a budget of messages and bytes that the broker may deliver.
 
-    Deliveries count against it until the user takes them. What was taken is granted again at half of the budget, so
-    that it is worth a frame.
+    Deliveries count against the budget until the application takes them. Freed credit is granted again once it reaches
+    half of the budget, so that each grant is worth sending a frame.
     """
 
     __slots__ = ("_buffered_bytes", "_buffered_messages", "_freed_bytes", "_freed_messages", "bytes", "messages")
@@ -266,39 +280,43 @@ class CreditBudget:
 
     @property
     def all_taken(self) -> bool:
-        """Nothing is buffered."""
+        """Whether the buffer is empty."""
         return not self._buffered_messages
 
     def taken(self, messages: int, bytes_: int) -> None:
-        """Deliveries have left the buffer."""
+        """Records that messages have left the buffer."""
         self._buffered_messages -= messages
         self._buffered_bytes -= bytes_
         self._freed_messages += messages
         self._freed_bytes += bytes_
 
     def untaken(self, messages: int, bytes_: int) -> None:
-        """Deliveries are in the buffer again."""
+        """Records that messages were put back into the buffer."""
         self.taken(-messages, -bytes_)
 
     def opened(self) -> tuple[int, int]:
-        """The first grant after an opening: the budget without what is buffered here."""
+        """Returns the first grant after the shard is opened: the budget minus what is already buffered."""
         self._freed_messages = self._freed_bytes = 0
         return max(0, self.messages - self._buffered_messages), max(0, self.bytes - self._buffered_bytes)
 
     def start_over(self, at_once: int = 1) -> tuple[int, int]:
-        """The first grant after the broker was asked to stop: what was granted before is void.
+        """Returns the first grant after the broker was asked to stop delivering, which cancels all earlier grants.
 
-        at_once: as in `grant`
+        `at_once` has the same meaning as in `grant`.
         """
         return self.opened()
 
     @property
     def worthwhile(self) -> bool:
-        """Enough was taken for a new grant."""
+        """Whether enough credit has been freed for a new grant."""
         return self._freed_messages * 2 >= self.messages or self._freed_bytes * 2 >= self.bytes
 
     def grant(self, now_s: float = 0.0, at_once: int = 1) -> tuple[int, int] | None:
-        """Messages and bytes to grant now; None if it is too little. at_once: messages that the user takes together."""
+        """Returns the messages and bytes to grant now, or None if too little credit has been freed.
+
+        Args:
+            at_once: The number of messages that the application takes at a time.
+        """
         if not self.worthwhile:
             return None
         granted = self._freed_messages, self._freed_bytes
@@ -307,13 +325,13 @@ class CreditBudget:
 
 
 class AdaptiveBudget(CreditBudget):
-    """Buffers about as many messages as the user takes in a second.
+    """A credit budget that buffers about as many messages as the application takes in one second.
 
-    It begins with one, and at most doubles with each grant. So slow jobs do not wait behind each other at one consumer
-    while others are idle, and fast ones travel in batches.
+    The budget starts at one message and at most doubles with each grant. Slow jobs therefore do not queue up at one
+    consumer while other consumers are idle, and fast jobs are delivered in batches.
 
-    It never has less room than for the messages that the user takes together. Else batches whose work takes longer than
-    a second, whatever their size, would shrink to single messages.
+    The budget never falls below the number of messages that the application takes at a time. Otherwise, batches that
+    take longer than a second to process regardless of their size would shrink to single messages.
     """
 
     __slots__ = ("_granted_s", "_messages_max")

@@ -1,4 +1,4 @@
-"""Received messages as pyarrow's columns. The only module here that needs pyarrow."""
+"""Converts received messages to pyarrow columns. This is the only client module that needs pyarrow."""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Something that ends once, with success or an error, and that many callers may await. Pure: it has no event loop.
+"""A lightweight future that completes once, with success or an error, and that many callers can await.
 
-One object serves a whole group of messages, so that a single message costs none. Callers register a listener. It is
-called once, when the completion ends or other ones take its place, and then checks the state.
+One object serves a whole group of messages, which avoids an allocation per message. Callers register a listener. The
+listener is called once, when the completion ends or is replaced by other completions, and must then check the state.
+
+Pure: this module does no I/O and uses no event loop.
 """
 
 from __future__ import annotations
@@ -12,9 +14,12 @@ from magnetar.client.errors import MagnetarError
 
 
 class Completion:
-    """ended     the outcome is known and final
-    error     why it failed; None for success, or if it has not ended
-    listened  how many members of the group have a listener
+    """The shared outcome of a group of operations.
+
+    Attributes:
+        ended: Whether the outcome is known and final.
+        error: The failure. None on success, or if the completion has not ended.
+        listened: The number of members of the group that have a listener.
     """
 
     __slots__ = ("_listeners", "ended", "error", "listened")
@@ -26,7 +31,7 @@ class Completion:
         self._listeners: list[Callable[[], None]] | None = None
 
     def listen(self, listener: Callable[[], None], members: int = 1) -> None:
-        """Call the listener once, at the end, or now if it has ended."""
+        """Calls the listener once when the completion ends, or immediately if it has already ended."""
         self.listened += members
         if self.ended:
             listener()
@@ -36,7 +41,7 @@ class Completion:
             self._listeners.append(listener)
 
     def end(self, error: MagnetarError | None = None) -> None:
-        """Set the outcome. Only the first call counts."""
+        """Sets the outcome. Only the first call has an effect."""
         if not self.ended:
             self.ended = True
             self.error = error

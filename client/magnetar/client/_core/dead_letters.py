@@ -1,7 +1,10 @@
-"""Messages that a queue subscription gives up: after which attempt, and how their copies look. Pure.
+"""Dead letters: when a queue subscription gives up on a message, and what the dead letter copy contains.
 
-A copy is published by a producer of its own, whose id follows from the attempt. So an attempt that is given up twice,
-as after a crash between copying and acknowledging, is stored once in the dead letter topic.
+Each copy is published by a dedicated producer whose id is derived from the attempt. If the same attempt is
+dead-lettered twice, for example after a crash between copying and acknowledging, the dead letter topic stores it only
+once.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,11 +23,14 @@ from magnetar.wire.names import NAME_LENGTH_MAX
 AFTER_MAX = 1000
 
 UNSEEN_AFTER_MIN = 3
-"""Deliveries before which a message always goes to the user. What was prefetched beside a message that kills its
-consumers is lost twice with it, and then tried alone."""
+"""Until it has this many deliveries, a message always goes to the application. A message that was prefetched together
+with a poison message is lost twice along with it, and is then tried alone.
+"""
 
 AGAIN_S_MAX = 1800.0
-"""A copy that is repeated after an hour is stored twice: the shard has forgotten the first one."""
+"""The cap on the retry backoff. A copy that is repeated after an hour is stored twice, because the shard has forgotten
+the first copy.
+"""
 
 REASON_CHARACTERS_MAX = 500
 
@@ -35,22 +41,23 @@ DELIVERIES = "dead-letter.deliveries"
 REASON = "dead-letter.reason"
 TIME = "dead-letter.time"
 PROPERTIES = frozenset({TOPIC, SUBSCRIPTION, ID, DELIVERIES, REASON, TIME})
-"""Properties that a copy has beside those of the message."""
+"""The properties that a dead letter has in addition to those of the original message."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """When a message of a queue that keeps failing goes to a dead letter topic instead of coming again.
+    """The policy that moves a repeatedly failing queue message to a dead letter topic instead of redelivering it.
 
-    after   the number of deliveries after which it does
-    topic   None: the names of topic and subscription with ".dead", such as "orders.mailer.dead"
+    Attributes:
+        after: The number of deliveries after which the message is moved.
+        topic: The dead letter topic. The default is `TOPIC.SUBSCRIPTION.dead`, such as "orders.mailer.dead".
     """
 
     after: int = 5
     topic: str | None = None
 
     def __post_init__(self) -> None:
-        """Raises InvalidArgument."""
+        """Raises InvalidArgument if `after` or `topic` is invalid."""
         if not isinstance(self.after, int) or not 1 <= self.after <= AFTER_MAX:
             raise InvalidArgument(f"a DeadLetter needs after= from 1 to {AFTER_MAX} deliveries: after=`{self.after}`")
         if self.topic is not None:
@@ -70,14 +77,18 @@ class DeadLetter:
 
 
 def again_after_s(longest_backoff_s: float, timeout_s: float) -> float:
-    """When a message comes again whose copy was not stored within the timeout, or not acknowledged after it was."""
+    """Returns the redelivery delay for a message whose dead letter copy was not stored within the timeout.
+
+    The same delay applies if the copy was stored but the message was not acknowledged afterwards.
+    """
     return max(2 * timeout_s, min(longest_backoff_s, AGAIN_S_MAX))
 
 
 class Attempt(NamedTuple):
-    """What one subscription tried with one message, up to its next seek.
+    """Identifies one subscription's processing of one message, up to the subscription's next seek.
 
-    positions   how often the shard's cursor was sought
+    Attributes:
+        positions: The number of seeks on the shard's cursor.
     """
 
     subscription_id: int
@@ -94,10 +105,10 @@ class Attempt(NamedTuple):
 
 
 def reason_of(error: BaseException) -> str:
-    """Type and text of an exception."""
+    """Returns the type and text of an exception."""
     try:
         text = str(error)
-    except Exception:  # Its own code fails. The message has to go on.
+    except Exception:  # The exception's own `__str__` failed. The message must still be handled.
         text = ""
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
@@ -112,7 +123,7 @@ def copied_properties(
     reason: str,
     time: str,
 ) -> dict[str, str]:
-    """The properties of the copy. `time`: when it is made, as ISO 8601 text."""
+    """Returns the properties of the dead letter copy. `time` is when the copy is made, as ISO 8601 text."""
     # An exception may quote text that cannot be encoded.
     shown = reason[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()
     added = {TOPIC: topic, SUBSCRIPTION: subscription, ID: str(id), DELIVERIES: str(deliveries), TIME: time}

@@ -1,10 +1,11 @@
-"""Whether gRPC works in this process, which a fork or gevent can prevent.
+"""Detects whether gRPC works in this process. A fork or gevent can break it.
 
-gRPC's threads exist only where they were started. A forked child can use gRPC if nothing of it was in use at the fork:
-then it starts afresh. Otherwise every call would hang beyond its timeout, or crash the child. So closing a client
-leaves no object of gRPC, and a child that was forked too early gets an error that says what to do.
+gRPC's threads exist only in the process that started them. A forked child can use gRPC if gRPC was not in use at the
+time of the fork, because it then starts afresh. Otherwise every call would hang beyond its timeout or crash the child.
+Closing a client therefore frees all its gRPC objects, and a child that was forked too early gets an error that says
+what to do.
 
-Where gevent has replaced threads or `select`, gRPC's thread and the event loop would wait for each other without end.
+If gevent has patched threads or `select`, gRPC's thread and the event loop would deadlock.
 """
 
 from __future__ import annotations
@@ -21,37 +22,40 @@ from pathlib import Path
 from magnetar.client.errors import ClientClosed
 
 POLLER = "_poll_wrapper"
-"""In the name of the thread that gRPC has for asyncio as long as one of its objects exists, also one of another
-library."""
+"""Part of the name of gRPC's asyncio thread. That thread runs while any gRPC object exists, including objects of other
+libraries.
+"""
 
 NATIVE_THREADS = ("event_engine", "grpc_global_tim", "grpc_shutdown", "lifeguard")
-"""As Linux names the threads that gRPC starts by itself. A child that was forked while they were ending waits without
-end for its first answer."""
+"""The Linux names of gRPC's native threads. A child that was forked while they were exiting waits forever for its first
+response.
+"""
 
 ENDS_S = 0.25
-"""How long the threads of gRPC may take to end, on a busy machine, after its last object was freed."""
+"""How long gRPC's threads may take to exit on a busy machine after the last gRPC object is freed."""
 
 CHECK_S = 0.001
-"""Between two looks at them."""
+"""The interval between checks for those threads."""
 
 _connected: weakref.WeakSet[object] = weakref.WeakSet()
-"""Clients' ends of gRPC that have channels."""
+"""The clients' RPC objects that have open gRPC channels."""
 
 _at_fork: list[object] = []
-"""What used gRPC when this process was forked the last time."""
+"""The objects that were using gRPC when this process last forked."""
 
 _inherited: list[object] = []
-"""As `_at_fork`, in the child; empty: gRPC works here. Kept, because freeing the last object of gRPC would wait for a
-thread that the child does not have."""
+"""The child's copy of `_at_fork`. If it is empty, gRPC works in this process. The objects are kept alive, because
+freeing the last gRPC object would wait for a thread that the child does not have.
+"""
 
 
 def connects(owner: object) -> None:
-    """It has channels from now on."""
+    """Records that `owner` has open channels."""
     _connected.add(owner)
 
 
 def disconnected(owner: object) -> None:
-    """All its channels are closed."""
+    """Records that all of `owner`'s channels are closed."""
     _connected.discard(owner)
 
 
@@ -68,7 +72,7 @@ def check() -> None:
 
 
 def remedy() -> str:
-    """For what belongs to the parent process: how to get something that works."""
+    """Returns advice for the error raised when a child process uses an object of its parent."""
     if _inherited:
         return (
             "gRPC was in use when this process was forked, and does not work here: close all clients before the fork "
@@ -79,7 +83,7 @@ def remedy() -> str:
 
 
 def _grpc_runs() -> bool:
-    """Whether threads of gRPC are left. Waits a moment: its last object may have been freed just before."""
+    """Returns whether gRPC threads remain. Waits briefly, in case the last gRPC object was only just freed."""
     deadline = time.monotonic() + ENDS_S
     while any(POLLER in thread.name for thread in threading.enumerate()) or _native_threads():
         if time.monotonic() >= deadline:
@@ -89,17 +93,17 @@ def _grpc_runs() -> bool:
 
 
 def _native_threads() -> list[str]:
-    """Only on Linux."""
+    """Returns the names of gRPC's running native threads. Works only on Linux."""
     names = []
     for file in Path("/proc/self/task").glob("*/comm"):
-        with suppress(OSError):  # It has ended.
+        with suppress(OSError):  # The thread has exited.
             names.append(file.read_text().strip())
     return [name for name in names if name in NATIVE_THREADS]
 
 
 def _before_fork() -> None:
     if not _connected and _grpc_runs():
-        # Closed clients can only be left in cycles of references.
+        # Only reference cycles can still keep closed clients alive.
         gc.collect()
         _at_fork.extend([POLLER] if _grpc_runs() else [])
     _at_fork.extend(_connected)

@@ -1,5 +1,7 @@
-"""Whether an object of this library can be used: it is entered once, closed once, and used only in the event loop and
-process where its client was entered."""
+"""Tracks whether a client, producer, consumer or reader can be used.
+
+Each object is entered once, closed once, and used only in the event loop and process in which its client was entered.
+"""
 
 from __future__ import annotations
 
@@ -17,22 +19,24 @@ from magnetar.client._core import forks
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
 
 TIME_SLICE_S = 0.025
-"""As long as messages are buffered, other tasks of the event loop run at least this often. One of them sends the
-acknowledgements, and each group of these costs an fsync: with shorter turns a fast queue doubles the servers' work."""
+"""While messages are buffered, a consumer yields to the event loop's other tasks at least this often. One of those
+tasks sends the acknowledgements, and each group costs an fsync. With shorter time slices, a fast queue would double the
+servers' work.
+"""
 
 
 TIMEOUT_S_MAX = 86_400.0
 
 
 def checked_timeout(timeout: float) -> float:
-    """Raises InvalidArgument."""
+    """Returns the timeout. Raises InvalidArgument if it is out of range."""
     if not isinstance(timeout, int | float) or not 0.0 < timeout <= TIMEOUT_S_MAX:
         raise InvalidArgument(f"timeout must be above 0 and at most {TIMEOUT_S_MAX:.0f} seconds: timeout=`{timeout}`")
     return timeout
 
 
 class OnlyAsync:
-    """An object of `magnetar.client` in a `with` or `for` without `async`."""
+    """Raises a helpful error if an asyncio object is used in a `with` or `for` statement without `async`."""
 
     def __enter__(self) -> NoReturn:
         raise InvalidArgument(
@@ -41,7 +45,7 @@ class OnlyAsync:
         )
 
     def __exit__(self, *_: object) -> None:
-        """Without it, Python does not call `__enter__`."""
+        """Exists only because Python does not call `__enter__` unless this method is defined."""
 
     def __iter__(self) -> NoReturn:
         raise InvalidArgument("write `async for` instead of `for`, in an `async def`")
@@ -56,15 +60,17 @@ class _State(Enum):
 
 
 class TimeSlice:
-    """The time in which the client's event loop runs nothing but one caller.
+    """A period during which the client's event loop runs only one caller.
 
-    It begins when a call has found that it is in the right loop. Calls of the thread that follow need not look again:
-    that takes a system call in Python 3.11.
+    A time slice starts when a call has verified that it runs in the right loop. Later calls from the same thread skip
+    that check, which costs a system call in Python 3.11.
 
-    loop      the only event loop in which the client can be used; None before it is entered
-    thread    of the caller; 0: other tasks had their turn since the last call
-    ends      when the caller should let other tasks run
-    strides   for each consumer that has a stride (`_consumer/yield_budget.py`), the function that ends it
+    Attributes:
+        loop: The only event loop in which the client can be used. None before the client is entered.
+        thread: The caller's thread id. 0 if other tasks have run since the last call.
+        ends: When the caller should yield to other tasks.
+        strides: For each consumer with an active yield budget (`_consumer/yield_budget.py`), the function that ends
+            that budget.
     """
 
     __slots__ = ("ends", "loop", "strides", "thread")
@@ -76,8 +82,12 @@ class TimeSlice:
         self.strides: list[Callable[[], None]] = []
 
     def begin(self, kind: str) -> None:
-        """Raises ClientClosed in another event loop or thread, where a call would wait without end, and would break the
-        client for its owner."""
+        """Starts a time slice, unless one is active.
+
+        Raises:
+            ClientClosed: The caller is in another event loop or thread. A call from there would wait forever and would
+                break the client for its owner.
+        """
         thread = get_ident()
         if thread == self.thread or self.loop is None:
             return
@@ -91,7 +101,7 @@ class TimeSlice:
         self.loop.call_soon(self._end)
 
     def end_strides(self) -> None:
-        """Call it when an object of the client has a failure to raise, or can no longer be used."""
+        """Ends all yield budgets. Call this when one of the client's objects has a failure to raise or is unusable."""
         while self.strides:
             self.strides.pop()()
 
@@ -102,12 +112,13 @@ class TimeSlice:
 
 
 class Lifetime:
-    """The state of a client, or of one of its producers, consumers and readers, which are its children.
+    """The lifecycle state of a client, or of one of its children: a producer, consumer or reader.
 
-    over      why it cannot be used; None while it can
-    turn      of the client, for all its objects
-    closer    closes the object; called when its parent is closed first
-    calls_user   closing the object calls a function of the user
+    Attributes:
+        over: The reason why the object cannot be used. None while it is usable.
+        turn: The client's time slice, which all its objects share.
+        closer: Closes the object. It is called if the parent is closed first.
+        calls_user: Whether closing the object calls an application callback.
     """
 
     def __init__(self, kind: str, closer: Callable[[], Awaitable[None]] | None = None, parent: Lifetime | None = None):
@@ -123,22 +134,25 @@ class Lifetime:
         self._state = _State.NEW
         self._is_beside = False
         self._ended: asyncio.Event | None = None
-        """While a call waits for another one that closes it."""
+        """Created when a call has to wait for another call to finish closing the object."""
 
     def beside(self) -> Lifetime:
-        """For an object that this one needs, and closes. It may be opened while this one or its client is closing."""
+        """Returns a lifetime for a helper object that this object uses and closes.
+
+        The helper may be opened while this object or its client is closing.
+        """
         beside = Lifetime(self._kind, parent=self._parent)
         beside._is_beside = True
         return beside
 
     @property
     def is_open(self) -> bool:
-        """It was opened, and not closed yet. It may have failed."""
+        """Whether the object has been opened and not yet closed. An open object may have failed."""
         return self._state is _State.OPEN
 
     @property
     def is_closed(self) -> bool:
-        """It was closed, or is being closed."""
+        """Whether the object is closed or closing."""
         return self._state in (_State.CLOSING, _State.CLOSED)
 
     def check_open(self) -> None:
@@ -147,7 +161,7 @@ class Lifetime:
             raise self.over.again()
 
     def check(self) -> None:
-        """As `check_open`. Raises ClientClosed also in another event loop or thread."""
+        """Like `check_open`, but also raises ClientClosed in another event loop or thread."""
         self.check_open()
         self.check_loop()
 
@@ -156,7 +170,7 @@ class Lifetime:
         self.turn.begin(self._kind)
 
     def begin(self) -> None:
-        """It is being opened. Raises ClientClosed if it was opened before, or if its client is not open."""
+        """Marks the object as opening. Raises ClientClosed if it was opened before, or if its client is not open."""
         if self._parent is not None and not self._is_beside:
             self._parent.check()
         if self._state is not _State.NEW:
@@ -169,18 +183,18 @@ class Lifetime:
             _clients.add(self)
 
     def opened(self) -> None:
-        """It can be used."""
+        """Marks the object as usable."""
         if self._state is _State.OPENING:
             self._state = _State.OPEN
             self.over = None
 
     def fail(self, error: MagnetarError) -> None:
-        """It can no longer be used, for this reason. That does not close it."""
+        """Marks the object as unusable because of this error, without closing it."""
         self.over = error
         self.turn.end_strides()
 
     def close(self) -> bool:
-        """It is being closed. False: it is not open. Raises ClientClosed in another event loop."""
+        """Marks the object as closing. Returns False if it is not open. Raises ClientClosed in another event loop."""
         was_open = self._state is _State.OPEN
         if was_open:
             self.check_loop()
@@ -189,14 +203,14 @@ class Lifetime:
         return was_open
 
     async def closed(self) -> None:
-        """Returns when a call that is closing it has done so. Raises ClientClosed in another event loop."""
+        """Waits for a close in progress to finish. Raises ClientClosed in another event loop."""
         if self._state is _State.CLOSING:
             self.check_loop()
             self._ended = self._ended or asyncio.Event()
             await self._ended.wait()
 
     def end(self) -> None:
-        """It is closed. Its parent forgets it."""
+        """Marks the object as closed and removes it from its parent."""
         self._state = _State.CLOSED
         if self._ended is not None:
             self._ended.set()
@@ -205,7 +219,7 @@ class Lifetime:
         _clients.discard(self)
 
     def forked(self) -> None:
-        """This is a copy in a child process after a fork: the connections belong to the parent."""
+        """Marks this object and its children as closed in a forked child, because the parent owns the connections."""
         for lifetime in (self, *self.children):
             lifetime._state = _State.CLOSED
             lifetime.fail(ClientClosed(f"this {lifetime._kind} belongs to the parent process: {forks.remedy()}"))

@@ -1,4 +1,4 @@
-"""Checks of names that users give."""
+"""Validates the names that applications supply."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def full_topic(topic: str) -> str:
 
 
 def checked_name(kind: str, name: str) -> str:
-    """Raises InvalidArgument."""
+    """Returns the name. Raises InvalidArgument if it is invalid."""
     if not isinstance(name, str):
         raise InvalidArgument(f"the name of a {kind} must be a str: type=`{type(name).__name__}`")
     try:
@@ -27,7 +27,7 @@ def checked_name(kind: str, name: str) -> str:
 
 
 def checked_namespace(namespace: str) -> str:
-    """`tenant/namespace`. Raises InvalidArgument."""
+    """Returns the namespace as `tenant/namespace`. Raises InvalidArgument if it is invalid."""
     tenant, slash, name = namespace.partition("/") if isinstance(namespace, str) else ("", "", "")
     if not slash:
         raise InvalidArgument(f"a namespace must be tenant/namespace, such as public/default: namespace=`{namespace}`")

@@ -29,14 +29,16 @@ class Portal:
         self._scheduled = False
         self._stopped = False
         self._giving = threading.RLock()
-        """Held while the loop is given something: behind its stop nothing would run. A signal handler may call, too."""
+        """Held while work is submitted to the loop, because work submitted after the stop would never run. The lock is
+        reentrant because a signal handler may also submit work.
+        """
         # A daemon thread, so that a program can end without leaving its `with` block.
         self._thread = threading.Thread(target=self._loop.run_forever, name="magnetar-client", daemon=True)
         self._thread.start()
 
     @property
     def inherited(self) -> bool:
-        """This is a copy in a child process, which does not have the thread."""
+        """Whether this is a copy in a forked child process, which does not have the loop's thread."""
         return os.getpid() != self._pid
 
     @property
@@ -52,7 +54,7 @@ class Portal:
 
     @property
     def is_calling(self) -> bool:
-        """This is its thread, in a callback of a future."""
+        """Whether the caller is running in the loop's thread, as a future's callback does."""
         return threading.current_thread() is self._thread
 
     def _check_thread(self) -> None:
@@ -70,7 +72,7 @@ class Portal:
             raise
 
     def run_with_calls(self, work: Coroutine[Any, Any, T]) -> T:
-        """As `run`. Meanwhile this thread makes the calls that the coroutine passes to `call_back`."""
+        """Like `run`, but while waiting, this thread runs the functions that the coroutine passes to `call_back`."""
         calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         ends: list[Callable[[], None]] = []
         former = _calls.set((calls, ends))
@@ -85,12 +87,12 @@ class Portal:
             return self._result(future)
         except BaseException:
             future.cancel()
-            # Ctrl-C: what this thread has not called yet counts as called. Others may wait for it.
+            # After Ctrl-C, treat the callbacks that have not run as finished, because other tasks may wait for them.
             self.post(lambda: [end() for end in ends])
             raise
 
     def _start(self, work: Coroutine[Any, Any, T]) -> Future[T]:
-        """Raises ClientClosed."""
+        """Submits the coroutine to the loop. Raises ClientClosed if the loop cannot run it."""
         try:
             self._check_thread()
             self.check()
@@ -113,8 +115,10 @@ class Portal:
             ) from None
 
     def post(self, function: Callable[[], object]) -> bool:
-        """Call the function in the loop, soon, in the order of the posts. It must not raise. After the stop this does
-        nothing, and returns False."""
+        """Schedules the function in the loop. Functions run in the order in which they are posted, and must not raise.
+
+        Returns False, and does nothing, if the portal has stopped.
+        """
         if self.inherited:
             return False
         with self._giving:
@@ -125,13 +129,13 @@ class Portal:
                 self._scheduled = True
                 try:
                     self._loop.call_soon_threadsafe(self._drain)
-                except BaseException:  # Ctrl-C: the next post schedules it.
+                except BaseException:  # After Ctrl-C, the next post schedules the drain.
                     self._scheduled = False
                     raise
         return True
 
     def stop(self) -> None:
-        """End the thread. Tasks that still run there are cancelled. Raises ClientClosed in a callback."""
+        """Cancels the remaining tasks and stops the thread. Raises ClientClosed if called from a callback."""
         self._check_thread()
         if self.inherited:
             return
@@ -145,7 +149,7 @@ class Portal:
         self._loop.close()
 
     def _drain(self) -> None:
-        # Set first: later posts schedule another call, and earlier ones are served here.
+        # Clear the flag first: later posts then schedule another call, and earlier posts are handled here.
         self._scheduled = False
         while self._posted:
             self._posted.popleft()()
@@ -162,12 +166,14 @@ async def _cancel_all() -> None:
 _calls: ContextVar[tuple[SimpleQueue[Callable[[], None] | None], list[Callable[[], None]]]] = ContextVar(
     "magnetar_calls"
 )
-"""The calls that a thread has to make while it waits for a coroutine, and what ends the wait for each."""
+"""The callbacks that a thread must run while it waits for a coroutine, and the functions that end the wait for each."""
 
 
 def call_back(function: Callable[[], object]) -> asyncio.Future[None]:
-    """Have the thread that waits in `run_with_calls` call the function. The future ends with it, or raises its
-    error."""
+    """Runs the function in the thread that waits in `run_with_calls`.
+
+    The returned future completes when the function returns, or fails with the function's exception.
+    """
     loop = asyncio.get_running_loop()
     context = copy_context()
     ended: asyncio.Future[None] = loop.create_future()
@@ -186,7 +192,7 @@ def call_back(function: Callable[[], object]) -> asyncio.Future[None]:
             context.run(function)
         except Exception as error:
             failure = error
-        finally:  # Also at Ctrl-C.
+        finally:  # This also runs on Ctrl-C.
             with suppress(RuntimeError):  # The client is closed.
                 loop.call_soon_threadsafe(end, failure)
 

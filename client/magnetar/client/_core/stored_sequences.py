@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class StoredSequences(NamedTuple):
-    """Sequences first..last are stored from `offset` on; -1: the offset is not known."""
+    """Sequences `first` to `last` are stored starting at `offset`. An offset of -1 means that it is unknown."""
 
     first: int
     last: int

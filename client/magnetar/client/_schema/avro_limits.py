@@ -1,7 +1,9 @@
-"""What an Avro payload can cost its reader, by the schema with which it was written. Pure.
+"""Limits the resources that decoding an Avro payload can use, based on the writer's schema.
 
-fastavro's compiled reader limits neither the depth of values nor the length of arrays: with some schemas, a small
-payload would end the process or fill its memory. And a decimal number of a megabyte would take minutes.
+fastavro's compiled reader limits neither the nesting depth of values nor the length of arrays. With some schemas, a
+small payload could crash the process or exhaust its memory. A one-megabyte decimal number would take minutes to decode.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -12,15 +14,15 @@ from collections.abc import Mapping
 from typing import Any
 
 DEPTH_MAX = 200
-"""Levels of a value that the compiled reader gets."""
+"""The maximum nesting depth for which the compiled reader is used."""
 
 DECIMAL = "magnetar-decimal"
 DECIMAL_BYTES_MAX = 4096
-"""Bytes of a decimal number: nearly 10,000 digits."""
+"""The maximum size of a decimal number, which allows nearly 10,000 digits."""
 
 
 def with_limits(text: str, readers: dict[str, Any]) -> Any:
-    """A schema for fastavro. Its decimal numbers are read by a function of this module, which `readers` get, too."""
+    """Returns a fastavro schema whose decimals use a size-limited reader, and registers that reader in `readers`."""
     for kind in ("bytes", "fixed"):
         readers.setdefault(f"{kind}-{DECIMAL}", _limited(readers[f"{kind}-decimal"]))
     return json.loads(text, object_hook=_renamed)
@@ -41,9 +43,10 @@ def _limited(read: Any) -> Any:
 
 
 def is_deep(schema: Any, named: Mapping[str, Any]) -> bool:
-    """Whether its values can have more than DEPTH_MAX levels. `schema`, `named`: as fastavro has parsed them.
+    """Returns whether values can nest deeper than DEPTH_MAX. `schema` and `named` are as parsed by fastavro.
 
-    Raises ValueError if an array can have any number of items in a payload of any size.
+    Raises:
+        ValueError: The schema has an array of zero-byte items, so a payload of any size could hold any number of items.
     """
     try:
         return _Look(named).at(schema)[0] > DEPTH_MAX
@@ -57,7 +60,7 @@ class _Look:
         self._known: dict[str, tuple[float, bool]] = {}
 
     def at(self, schema: Any) -> tuple[float, bool]:
-        """The levels of the deepest value, and whether values have no bytes."""
+        """Returns the schema's maximum nesting depth, and whether its values are encoded in zero bytes."""
         if isinstance(schema, str):
             return self.at(self._named[schema]) if schema in self._named else (1, schema == "null")
         if isinstance(schema, list):
@@ -76,7 +79,7 @@ class _Look:
             return (1, False) if kind == "enum" else self.at(kind)
         name = schema["name"]
         if name not in self._known:
-            self._known[name] = math.inf, False  # What it is inside of itself.
+            self._known[name] = math.inf, False  # The result if the record contains itself.
             fields = [self.at(field["type"]) for field in schema["fields"]]
             self._known[name] = 1 + max((depth for depth, _ in fields), default=0), all(empty for _, empty in fields)
         return self._known[name]

@@ -1,6 +1,6 @@
-"""From values to payloads and back, for each kind of schema.
+"""Encodes values as payloads and decodes them, for each type of schema.
 
-The libraries for Avro and JSON Schema are imported when a producer or consumer has such a schema.
+The Avro and JSON Schema libraries are imported only when a producer or consumer uses such a schema.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ REASON_CHARACTERS_MAX = 300
 
 
 class WriterSchema:
-    """With which a payload was written. `named`: the schemas that it uses, in the order in which they are needed."""
+    """The schema with which a payload was written. `named` holds the schemas it references, in dependency order."""
 
     def __init__(self, schema: Schema, named: Mapping[str, Schema]) -> None:
         self.type = schema.type
@@ -31,25 +31,25 @@ class WriterSchema:
         self._named = named
         self._parsed: Any = None
         self._read: Any = None
-        """What reads values of its type: with Avro a function, with Protobuf a reader."""
+        """The cached decoder: a function for Avro, or a ProtobufReader for Protobuf."""
 
     def read_avro(self, data: bytes, reader: Any) -> Any:
-        """`reader`: a schema as fastavro has it, or None. Raises whatever that finds."""
+        """Decodes Avro data. `reader` is a parsed fastavro schema or None. fastavro's exceptions propagate."""
         if self._read is None:
             fastavro, known = _library("fastavro"), dict[str, Any]()
             readers = fastavro.read.LOGICAL_READERS
             for used in (*self._named.values(), self._schema):
-                # Some libraries let a field have a default of another type. What was written does not need it.
+                # Some libraries allow a field default of the wrong type. Reading does not need the writer's defaults.
                 self._parsed = fastavro.parse_schema(
                     with_limits(used.text, readers), named_schemas=known, _ignore_default_error=True
                 )
-            # The same in Python ends with an error where the compiled one would end the process.
+            # For deep values, the Python reader raises an error where the compiled reader would crash the process.
             module = _library("fastavro._read_py") if is_deep(self._parsed, known) else fastavro
             self._read = module.schemaless_reader
         return self._read(BytesIO(data), self._parsed, reader)
 
     def read_protobuf(self, data: bytes) -> Any:
-        """Raises whatever protobuf finds."""
+        """Decodes Protobuf data. The protobuf library's exceptions propagate."""
         if self._read is None:
             self._read = import_module("magnetar.client._schema.protobuf_values").ProtobufReader(
                 self._schema, self._named
@@ -58,17 +58,17 @@ class WriterSchema:
 
 
 class Values(ABC):
-    """Encodes and decodes the values of one schema, which the user gave."""
+    """Encodes and decodes values with the schema that the application supplied."""
 
     def __init__(self, schema: Schema) -> None:
         self.schema = schema
 
     @abstractmethod
     def encoded(self, value: Any) -> bytes:
-        """Without the schema's id. Raises SchemaMismatch."""
+        """Returns the encoded value, without the schema id prefix. Raises SchemaMismatch if the value is invalid."""
 
     def decoded(self, writer: WriterSchema, data: bytes) -> Any:
-        """Raises SchemaMismatch."""
+        """Decodes data that was written with the `writer` schema. Raises SchemaMismatch if that fails."""
         if writer.type == "JSON":
             return self._from_json(data)
         if writer.type == "AVRO":
@@ -87,7 +87,7 @@ class Values(ABC):
         _library("fastavro")
         try:
             return writer.read_avro(data, reader)
-        except Exception as error:  # Whatever the library finds in wrong bytes.
+        except Exception as error:  # The library can raise any exception for malformed bytes.
             raise _mismatch("a payload does not fit its Avro schema", error) from None
 
     def _from_protobuf(self, writer: WriterSchema, data: bytes) -> Any:
@@ -98,7 +98,7 @@ class Values(ABC):
 
 
 class ModelValues(Values):
-    """Objects of a Pydantic model."""
+    """Encodes and decodes instances of a Pydantic model."""
 
     def __init__(self, model: type[Model]) -> None:
         super().__init__(schema_of(model))
@@ -114,7 +114,7 @@ class ModelValues(Values):
             value = self._validated(lambda: self._model.model_validate(value))
         data = str(value.model_dump_json(by_alias=True)).encode()
         if self._has_numbers and b"null" in data and _has_no_json(value):
-            self._from_json(data)  # NaN has become null: refused unless consumers can read it.
+            self._from_json(data)  # NaN was encoded as null. Reject the value unless consumers can read it.
         return data
 
     def _from_json(self, data: bytes) -> Any:
@@ -139,7 +139,7 @@ class ModelValues(Values):
 
 
 def _has_no_json(value: Any) -> bool:
-    """Whether it is NaN or infinity, or has one of them inside."""
+    """Returns whether the value is, or contains, NaN or infinity."""
     kind = type(value)
     if kind in _PLAIN:
         return False
@@ -156,28 +156,28 @@ _PLAIN = frozenset({str, int, bool, bytes, type(None)})
 
 
 class AvroValues(Values):
-    """Dicts with an Avro schema."""
+    """Encodes and decodes dicts with an Avro schema."""
 
     def __init__(self, schema: Schema) -> None:
         super().__init__(schema)
         self._fastavro = fastavro = _library("fastavro")
         try:
             self._parsed = fastavro.parse_schema(json.loads(schema.text))
-            # As that of a writer with the same schema, so that the library sees that nothing has to be converted.
+            # Parsed in the same way as a writer's schema, so that fastavro skips conversion when the two are equal.
             self._reader = fastavro.parse_schema(with_limits(schema.text, fastavro.read.LOGICAL_READERS))
-        except Exception as error:  # The library has no common class for wrong schemas.
+        except Exception as error:  # The library has no common exception class for invalid schemas.
             raise InvalidArgument(f"this is not a valid Avro schema: {_short(error)}") from None
 
     def encoded(self, value: Any) -> bytes:
         written = BytesIO()
         try:
             self._fastavro.schemaless_writer(written, self._parsed, value)
-        except Exception as error:  # The library raises what Python does with a wrong value.
+        except Exception as error:  # The library raises ordinary Python exceptions for invalid values.
             raise _mismatch("a value does not fit the schema", self._reason(value) or error) from None
         return written.getvalue()
 
     def _reason(self, value: Any) -> str:
-        """With the field."""
+        """Returns a validation error text that names the invalid field."""
         validation = import_module("fastavro.validation")
         try:
             validation.validate(value, self._parsed, raise_errors=True)
@@ -190,7 +190,7 @@ class AvroValues(Values):
 
 
 class JsonValues(Values):
-    """Dicts with a JSON Schema."""
+    """Encodes and decodes dicts with a JSON Schema."""
 
     def __init__(self, schema: Schema) -> None:
         super().__init__(schema)
@@ -201,7 +201,7 @@ class JsonValues(Values):
             kind.check_schema(parsed)
         except (ValueError, jsonschema.SchemaError) as error:
             raise InvalidArgument(f"this is not a valid JSON Schema: {_short(error)}") from None
-        # An empty registry: by itself the library would fetch what a schema refers to.
+        # Pass an empty registry. By default the library would download the schemas that a schema references.
         self._validator = kind(parsed, registry=_library("referencing").Registry())
 
     def encoded(self, value: Any) -> bytes:
@@ -209,7 +209,7 @@ class JsonValues(Values):
             found = next(self._validator.iter_errors(value), None)
             text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
             data = text.encode()
-        except Exception as error:  # Also a reference that is unknown.
+        except Exception as error:  # This includes unresolvable references.
             raise _mismatch("a value does not fit the schema", error) from None
         if found is not None:
             raise _mismatch("a value does not fit the schema", f"{found.json_path}: {found.message}")
@@ -217,14 +217,14 @@ class JsonValues(Values):
 
 
 class AnyValues(Values):
-    """Dicts, with the schemas of their writers."""
+    """Decodes each payload to a dict, using its writer's schema."""
 
     def encoded(self, value: Any) -> bytes:
         raise AssertionError("a producer refuses this schema")
 
 
 def values_of(schema: SchemaLike) -> Values:
-    """Raises InvalidArgument."""
+    """Returns the codec for a schema. Raises InvalidArgument if the schema is invalid or unsupported."""
     if not isinstance(schema, Schema):
         schema_of(schema)
         return ModelValues(schema)
@@ -238,9 +238,12 @@ def values_of(schema: SchemaLike) -> Values:
 
 
 def value_as_json(message: Message) -> bytes:
-    """The value as JSON, with `Schema.any()`. A payload without a schema, or that cannot be decoded, stays as it is.
+    """Returns the value of a message received with `Schema.any()` as JSON.
 
-    Raises InvalidArgument if a library is missing: the payload is not to blame.
+    A payload that has no schema or cannot be decoded is returned unchanged.
+
+    Raises:
+        InvalidArgument: A required library is missing, which is not a problem with the payload.
     """
     if not schema_id_of(message.payload):
         return message.payload
@@ -253,14 +256,14 @@ def value_as_json(message: Message) -> bytes:
 
 
 def as_json(value: Any) -> bytes:
-    """A decoded value as JSON. Raises ValueError."""
+    """Serializes a decoded value as JSON. Raises ValueError if that is not possible."""
     return json.dumps(value, default=_as_text, ensure_ascii=False).encode()
 
 
 def _as_text(value: object) -> str:
-    """The text for a type that JSON does not have. Decimal numbers keep all their digits."""
+    """Converts a value of a type that JSON lacks to text. Decimal numbers keep all their digits."""
     if isinstance(value, datetime):
-        # A local timestamp has no time zone, and gets none.
+        # A local timestamp has no time zone, and none is added.
         return (value.astimezone(UTC) if value.tzinfo else value).isoformat().replace("+00:00", "Z")
     return value.hex() if isinstance(value, bytes) else str(value)
 

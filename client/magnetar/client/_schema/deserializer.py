@@ -1,6 +1,6 @@
-"""Reads the schemas with which messages were written, before the messages are given out: `message.value` cannot wait.
+"""Fetches writer schemas before messages reach the application, because `message.value` cannot wait for I/O.
 
-Schemas never change, so each is read once. One that does not exist may be registered later.
+Schemas never change, so each is fetched once. A schema that does not exist yet may be registered later.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from magnetar.client.message import MessageBatch
 from magnetar.client.schema import PREFIX_BYTES, SchemaLike, schema_id_of
 
 IDS_MAX = 10_000
-"""Schemas that are remembered. Above this number, all but those of the present messages are forgotten."""
+"""The size of the schema cache. When it overflows, only the schemas of the current messages are kept."""
 MISSING_S = 10.0
-"""How long it is remembered that there is no schema with an id."""
+"""How long the absence of a schema id is cached."""
 
 
 def _decoded(values: Values, writers: Mapping[int, WriterSchema | None], payload: bytes) -> Any:
-    """Raises SchemaMismatch."""
+    """Decodes a payload with its writer's schema. Raises SchemaMismatch if that fails."""
     schema_id = schema_id_of(payload)
     writer = writers.get(schema_id)
     if writer is None:
@@ -33,7 +33,10 @@ def _decoded(values: Values, writers: Mapping[int, WriterSchema | None], payload
 
 
 class SchemaReader:
-    """`arrived` is called when schemas were read, `failed` if that was not possible: the next look tries again."""
+    """Fetches and caches the writer schemas for one consumer.
+
+    `arrived` is called when a fetch finishes. `failed` is called if the fetch failed, and the next check retries it.
+    """
 
     def __init__(
         self,
@@ -42,26 +45,26 @@ class SchemaReader:
         arrived: Callable[[], object],
         failed: Callable[[MagnetarError], object],
     ) -> None:
-        """Raises InvalidArgument."""
+        """Raises InvalidArgument if the schema is invalid."""
         self._values = values_of(schema)
         self._schemas = schemas
         self._arrived = arrived
         self._failed = failed
         self._known: dict[int, WriterSchema | None] = {}
-        """None: there is no such schema."""
+        """The cached schemas by id. None means that the schema does not exist."""
         self._reading: asyncio.Task[None] | None = None
 
     def has_schemas(self, batch: MessageBatch) -> bool:
-        """Whether the values of these messages can be decoded now. If not, their schemas are being read."""
+        """Returns whether the batch's values can be decoded now. If not, starts fetching the missing schemas."""
         try:
             ids = {schema_id_of(payload) for payload in batch.payloads} - {0}
         except MagnetarError:
-            return True  # Its user gets the error.
+            return True  # The application gets the error when it uses the batch.
         unknown = ids - self._known.keys()
         if unknown and self._reading is None:
             self._reading = asyncio.create_task(self._read(unknown, ids), name="read schemas")
         if not unknown:
-            # With schemas of its own: messages may be kept for longer than this object remembers.
+            # Give the batch its own schema map, because messages may outlive the entries of this cache.
             batch.decode = partial(_decoded, self._values, {schema_id: self._known[schema_id] for schema_id in ids})
         return not unknown
 
@@ -70,7 +73,7 @@ class SchemaReader:
             self._reading.cancel()
 
     async def _read(self, ids: set[int], together: set[int]) -> None:
-        """`together`: with these, the messages can be decoded."""
+        """Fetches the schemas in `ids`. `together` holds all ids that the batch needs, which must not be evicted."""
         try:
             found = await self._schemas._by_id(ids)
         except MagnetarError as error:

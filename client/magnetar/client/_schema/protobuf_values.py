@@ -1,7 +1,8 @@
-"""Values that were written with a Protobuf schema, as dicts.
+"""Decodes values that were written with a Protobuf schema to dicts.
 
-The schema's text is enough: nothing is compiled. Before the data is the place of its message in the schema, as Kafka's
-serialisers write it: how many numbers follow, then the index of a message at each level. A single 0 is the first one.
+Only the schema's text is needed; nothing is compiled. The data is preceded by the path of its message type in the
+schema, in the format of Kafka's serialisers: a count, followed by the index of a message type at each nesting level. A
+single 0 means the first message type.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from magnetar.client.schema import Schema
 from magnetar.wire.protobuf.files import file_of
 
 NESTING_MAX = 100
-"""Protobuf reads no message that is nested deeper."""
+"""The protobuf library does not read messages that are nested more deeply."""
 
 Convert: TypeAlias = Callable[[Any], Any]
 
@@ -25,7 +26,7 @@ WRAPPERS = frozenset(
     f"google.protobuf.{kind}Value"
     for kind in ("Double", "Float", "Int64", "UInt64", "Int32", "UInt32", "Bool", "String", "Bytes")
 )
-"""Messages that stand for a value that can be missing."""
+"""The wrapper message types, which represent optional values."""
 
 _KNOWN: Mapping[str, Convert] = {
     "google.protobuf.Timestamp": lambda message: message.ToDatetime(tzinfo=UTC),
@@ -37,16 +38,16 @@ _KNOWN: Mapping[str, Convert] = {
 
 
 class ProtobufReader:
-    """For what was written with one schema. named: those that it imports, each after what it imports itself."""
+    """Decodes payloads that were written with one schema. `named` holds its imports, in dependency order."""
 
     def __init__(self, schema: Schema, named: Mapping[str, Schema]) -> None:
-        """Raises ValueError."""
+        """Raises ValueError if the schema is invalid."""
         self._messages = list(descriptor_of(schema, named).message_types_by_name.values())
         self._converters: dict[str, Convert] = dict(_KNOWN)
         """Converters by the full name of a message."""
 
     def read(self, data: bytes) -> Any:
-        """Raises ValueError, and what protobuf finds in wrong bytes."""
+        """Decodes one payload. Raises ValueError, or the protobuf library's exception for malformed bytes."""
         levels, at = _number(data, 0)
         if not 0 <= levels <= NESTING_MAX:
             raise ValueError("the place of the message in its schema is wrong")
@@ -68,7 +69,7 @@ class ProtobufReader:
                 for name, can_miss, one in fields
             }
 
-        self._converters[descriptor.full_name] = convert  # Before its fields: it may contain itself.
+        self._converters[descriptor.full_name] = convert  # Register first: the message type may be recursive.
         for field in descriptor.fields:
             can_miss = field.has_presence and not field.has_default_value
             fields.append((field.name, can_miss, self._values(field) if field.is_repeated else self._value(field)))
@@ -86,7 +87,7 @@ class ProtobufReader:
             return self._message(field.message_type)
         if field.enum_type is not None:
             names = {number: value.name for number, value in field.enum_type.values_by_number.items()}
-            return lambda number: names.get(number, str(number))  # A newer writer may know more.
+            return lambda number: names.get(number, str(number))  # A newer writer may have more enum values.
         return lambda value: value
 
 
@@ -100,7 +101,7 @@ def is_map(field: Any) -> bool:
 
 
 def _key(key: Any) -> str:
-    """The key of a map, as JSON has it."""
+    """Converts a map key to its JSON form."""
     return str(key).lower() if isinstance(key, bool) else str(key)
 
 
@@ -111,7 +112,7 @@ def _one_of(messages: Sequence[Any], index: int) -> Any:
 
 
 def _number(data: bytes, at: int) -> tuple[int, int]:
-    """A varint in zigzag form, and the place behind it. Raises ValueError."""
+    """Reads a zigzag varint, and returns it with the position after it. Raises ValueError if there is none."""
     value = 0
     for shift, byte in enumerate(data[at : at + 5]):
         value |= (byte & 0x7F) << 7 * shift

@@ -1,4 +1,4 @@
-"""Schemas in the cluster, as `client.admin.schemas`."""
+"""The client of the cluster's schema registry, available as `client.admin.schemas`."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ CompatibilityName: TypeAlias = Literal[
 ]
 
 VALUE_SUFFIX = "-value"
-"""What is behind the topic in the name of its payloads' subject."""
+"""The suffix appended to a topic name to form the subject of its payload schemas."""
 
 PAGE_SIZE = 500
 READ_MAX = 12
-"""Schemas in one call: each has up to 512 KiB, and an answer up to 8 MiB."""
+"""The maximum number of schemas per request. A schema can be up to 512 KiB, and a response up to 8 MiB."""
 
 
 _TYPES: Mapping[str, pb.SchemaType] = {
@@ -42,7 +42,7 @@ _COMPATIBILITIES: Mapping[str, pb.Compatibility] = {
 
 @dataclass(frozen=True, slots=True)
 class RegisteredSchema:
-    """A schema as a version of a subject. id: 0 in a dry run, if it has none yet."""
+    """A schema that is registered as a version of a subject. `id` is 0 in a dry run if the schema has no id yet."""
 
     subject: str
     version: int
@@ -51,7 +51,7 @@ class RegisteredSchema:
 
 @dataclass(frozen=True, slots=True)
 class SchemaSubject:
-    """The newest version of a subject. versions: how many there are."""
+    """A subject and its newest version. `versions` is the number of versions."""
 
     subject: str
     versions: int
@@ -62,7 +62,7 @@ class SchemaSubject:
 
 @dataclass(frozen=True, slots=True)
 class SubjectDescription:
-    """One version of a subject. compatibility: which one applies to new versions."""
+    """One version of a subject. `compatibility` is the rule that applies to new versions."""
 
     subject: str
     version: int
@@ -73,23 +73,33 @@ class SubjectDescription:
 
 
 class Schemas(AdminCalls):
-    """Schemas of messages. Those of a topic's payloads have the subject `TOPIC-value`."""
+    """Manages message schemas. The schemas of a topic's payloads are registered under the subject `TOPIC-value`."""
 
     _service = SCHEMA_SERVICE
 
     async def register(self, subject: str, schema: SchemaLike, *, dry_run: bool = False) -> RegisteredSchema:
-        """Make a schema the newest version, unless it is one already. Raises SchemaMismatch, InvalidArgument."""
+        """Registers a schema as the subject's newest version, unless it is already a version of the subject.
+
+        Raises:
+            SchemaMismatch: The schema is incompatible with earlier versions.
+            InvalidArgument: The subject or the schema is invalid.
+        """
         request = pb.RegisterSchemaRequest(subject=subject, schema=_to_message(schema), dry_run=dry_run)
         response = await self._call("RegisterSchema", request, pb.RegisterSchemaResponse)
         return RegisteredSchema(subject, response.version, response.schema_id)
 
     async def check(self, subject: str, schema: SchemaLike) -> list[str]:
-        """Why it would not fit earlier versions; empty if it does. Raises InvalidArgument if it is not a schema."""
+        """Returns the reasons why the schema is incompatible with earlier versions, or an empty list if it is
+        compatible.
+
+        Raises:
+            InvalidArgument: The schema is invalid.
+        """
         request = pb.CheckSchemaRequest(subject=subject, schema=_to_message(schema))
         return list((await self._ask("CheckSchema", request, pb.CheckSchemaResponse)).problems)
 
     async def list(self) -> list[SchemaSubject]:
-        """Subjects of all topics on which the client has a right."""
+        """Returns the subjects of all topics on which the client has any permission."""
         request, found = pb.ListSubjectsRequest(limit=PAGE_SIZE), list[SchemaSubject]()
         while True:
             page = await self._ask("ListSubjects", request, pb.ListSubjectsResponse)
@@ -102,7 +112,11 @@ class Schemas(AdminCalls):
             request.after = page.last
 
     async def describe(self, subject: str, version: int | None = None) -> SubjectDescription:
-        """One version with its schema; None: the newest. Raises InvalidArgument if there is none."""
+        """Returns one version of a subject with its schema. The default is the newest version.
+
+        Raises:
+            InvalidArgument: The version does not exist.
+        """
         request = pb.DescribeSubjectRequest(subject=subject, version=version or 0)
         found = await self._ask("DescribeSubject", request, pb.DescribeSubjectResponse)
         return SubjectDescription(
@@ -115,14 +129,26 @@ class Schemas(AdminCalls):
         )
 
     async def delete(self, subject: str, version: int | None = None, *, dry_run: bool = False) -> tuple[int, ...]:
-        """Take versions away; None: all. Returns them. Messages that have their ids can still be read."""
+        """Deletes one version of a subject, or all versions if `version` is None, and returns the deleted versions.
+
+        Messages that were written with those schemas can still be read.
+        """
         request = pb.DeleteSubjectRequest(subject=subject, version=version or 0, dry_run=dry_run)
         return tuple((await self._call("DeleteSubject", request, pb.DeleteSubjectResponse)).versions)
 
     async def compatibility(
         self, subject: str | None = None, compatibility: CompatibilityName | None = None, *, dry_run: bool = False
     ) -> str:
-        """Which changes are accepted for a subject; None: for all that have no own one. With an argument it is set."""
+        """Reads or changes the compatibility rule, which determines the schema changes that are accepted.
+
+        Args:
+            subject: The subject. None selects the default for subjects that have no rule of their own.
+            compatibility: The new rule, or None to keep the current rule.
+            dry_run: If true, nothing is changed.
+
+        Returns:
+            The resulting rule.
+        """
         request = pb.ConfigureSubjectRequest(subject=subject or "", dry_run=dry_run)
         if compatibility is not None:
             if compatibility not in _COMPATIBILITIES:
@@ -133,7 +159,7 @@ class Schemas(AdminCalls):
         return _name_of(_COMPATIBILITIES, response.compatibility)
 
     async def _newest_of(self, topic: str) -> tuple[Schema, Mapping[str, Schema]] | None:
-        """That of the topic's payloads, with the schemas that it uses. None: it has none."""
+        """Returns the topic's newest payload schema and the schemas it references, or None if there is none."""
         try:
             schema_id = (await self.describe(f"{topic}{VALUE_SUFFIX}")).id
         except InvalidArgument:
@@ -141,7 +167,7 @@ class Schemas(AdminCalls):
         return (await self._by_id([schema_id])).get(schema_id)
 
     async def _by_id(self, ids: Iterable[int]) -> Mapping[int, tuple[Schema, Mapping[str, Schema]]]:
-        """The schemas that exist, each with those that it uses."""
+        """Fetches schemas by id, each with the schemas it references. Ids that do not exist are omitted."""
         wanted, found = sorted(set(ids)), dict[int, pb.Schema]()
         asked = set(wanted)
         while wanted:
@@ -155,7 +181,7 @@ class Schemas(AdminCalls):
 
 
 def _named(schema: pb.Schema, found: Mapping[int, pb.Schema]) -> dict[str, Schema]:
-    """By name, each after those that it uses itself. Each is looked at once, however many ways lead to it."""
+    """Returns the referenced schemas by name, in dependency order. Each schema is visited only once."""
     named: dict[str, Schema] = {}
     seen: set[int] = set()
 
@@ -182,5 +208,5 @@ def _from_message(schema: pb.Schema) -> Schema:
 
 
 def _name_of(names: Mapping[str, int], number: int) -> str:
-    """A newer broker may know more than this client."""
+    """Returns the name of an enum value, or its number if the value comes from a newer broker and is unknown."""
     return next((name for name, value in names.items() if value == number), str(number))

@@ -1,4 +1,4 @@
-"""Turns what a producer with a schema sends into payloads."""
+"""Serializes values to payloads for a producer that has a schema."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from magnetar.client.schema import ANY, SchemaLike, prefix_of
 
 
 class EncodedValue(bytes):
-    """A payload that is complete: a blocking producer makes it in the thread of its user."""
+    """Marks a payload as already serialized. A blocking producer serializes in the application's thread."""
 
     __slots__ = ()
 
 
 class SchemaWriter:
-    """Call `register` before the first payload."""
+    """Serializes values with one schema. Call `register` before serializing the first value."""
 
     def __init__(self, schema: SchemaLike, schemas: Schemas) -> None:
-        """Raises InvalidArgument."""
+        """Raises InvalidArgument if the schema is invalid or cannot be used by a producer."""
         self._values = values_of(schema)
         if self._values.schema.type == ANY:
             raise InvalidArgument("a producer needs a schema of its own: Schema.any() is for consumers")
@@ -28,10 +28,10 @@ class SchemaWriter:
         self._prefix = b""
 
     async def register(self, topic: str) -> None:
-        """Raises SchemaMismatch, InvalidArgument, RetriableError."""
+        """Registers the schema for the topic. Raises SchemaMismatch, InvalidArgument or RetriableError."""
         registered = await self._schemas.register(f"{topic}{VALUE_SUFFIX}", self._values.schema)
         self._prefix = prefix_of(registered.id)
 
     def payload(self, value: Any) -> bytes:
-        """Raises SchemaMismatch."""
+        """Returns the encoded value with the schema id prefix. Raises SchemaMismatch if the value is invalid."""
         return value if type(value) is EncodedValue else EncodedValue(self._prefix + self._values.encoded(value))

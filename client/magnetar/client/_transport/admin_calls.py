@@ -1,4 +1,4 @@
-"""Calls of administration, which any broker answers."""
+"""Sends admin requests, which any broker can handle."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ResponseT = TypeVar("ResponseT", bound=ProtobufMessage)
 
 
 class AdminCalls:
-    """What the parts of `client.admin` have in common."""
+    """Base class of the `client.admin` APIs."""
 
     _service = ADMIN_SERVICE
 
@@ -33,5 +33,5 @@ class AdminCalls:
         return parsed
 
     async def _ask(self, method: str, request: ProtobufMessage, response: type[ResponseT]) -> ResponseT:
-        """A call without side effects: if one broker is silent, another one is asked in parallel."""
+        """Sends a request without side effects. If a broker does not respond, another is tried in parallel."""
         return await self._call(method, request, response, several=True)

@@ -1,4 +1,4 @@
-"""Calls that any broker of the cluster answers, and which brokers there are."""
+"""Tracks the known brokers, and sends the requests that any broker can handle."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.runtime.backoff import ExponentialBackoff
 
 ATTEMPT_S_MAX = 5.0
-"""For one broker to answer a call that other brokers can answer."""
+"""The time that one broker has to respond to a request that other brokers could also handle."""
 
 ATTEMPT_S_MIN = 0.001
 
 CHANGE_S_MAX = 15.0
-"""For one broker to carry out a change, if others are known: it may have to wait for them."""
+"""The time that one broker has to apply a change if other brokers are known. It may have to wait for them."""
 
 SILENCE_S_MAX = 1.0
-"""Without an answer for this time, another broker is asked in parallel, if two answers do no harm."""
+"""After this long without a response, a request that is safe to duplicate is also sent to another broker."""
 
 KNOWN_BROKERS_MAX = 64
 
 
 class Brokers:
-    """The brokers that the client knows: those that the user named, and those in layouts."""
+    """The brokers that the client knows: those that the application configured, and those learned from layouts."""
 
     def __init__(self, rpc: BrokerRpc, servers: Sequence[str], timeout_s: float) -> None:
         self._rpc = rpc
@@ -42,7 +42,7 @@ class Brokers:
         return self._preferred
 
     def learn(self, addresses: Iterable[str]) -> None:
-        """These brokers are in the cluster."""
+        """Adds these addresses to the known brokers."""
         for address in addresses:
             if address and address not in self._servers:
                 self._learned.pop(address, None)
@@ -51,11 +51,11 @@ class Brokers:
                     del self._learned[next(iter(self._learned))]
 
     def known(self) -> list[str]:
-        """The broker that answered last, then those that the user named, then the others."""
+        """Returns the broker that responded last, then the configured brokers, then the learned brokers."""
         return list(dict.fromkeys((self._preferred, *self._servers, *reversed(self._learned))))
 
     async def ask(self, method: str, request: bytes, deadline: float) -> bytes:
-        """Ask one broker after the other, until one answers or the time is over. Raises BrokerError."""
+        """Tries one broker after another until one responds or the deadline passes. Raises BrokerError on failure."""
         loop = asyncio.get_running_loop()
         failure: BrokerError | None = None
         addresses = self.known()
@@ -77,9 +77,10 @@ class Brokers:
         raise failure or unavailable("no broker is known: name one in connect()")
 
     async def ask_several(self, method: str, request: bytes, deadline: float, attempt_s: float = math.inf) -> bytes:
-        """As `ask`, but if a broker is silent, the next one is asked in parallel: for calls without side effects.
+        """Like `ask`, but tries the next broker in parallel if a broker is silent. For requests without side effects.
 
-        attempt_s   time for each broker
+        Args:
+            attempt_s: The timeout for each broker.
         """
         loop = asyncio.get_running_loop()
         addresses = iter(self.known())
@@ -114,11 +115,11 @@ class Brokers:
         return self._rpc.responses(address, method, request)
 
     async def responses(self, address: str, method: str, request: bytes) -> bool:
-        """Whether this broker answers this call within SILENCE_S_MAX."""
+        """Returns whether the broker responds to the request within SILENCE_S_MAX."""
         return await self.try_at(address, method, request, SILENCE_S_MAX) is not None
 
     async def try_at(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes | None:
-        """What this broker answers; None if it refuses, or is silent for this time."""
+        """Returns the broker's response, or None if the broker returns an error or does not respond in time."""
         try:
             return await self._rpc.call(address, method, request, timeout_s)
         except BrokerError:
@@ -133,10 +134,11 @@ class Brokers:
         several: bool = False,
         timeout_s: float | None = None,
     ) -> bytes:
-        """Repeat `ask`, or with `several` `ask_several`, until there is an answer.
+        """Retries `ask`, or `ask_several` if `several` is true, until there is a response. Raises only public errors.
 
-        Raises public errors: ClusterUnavailable after the timeout, by default the client's; InvalidArgument at once if
-        no address that the client knows is that of a broker.
+        Raises:
+            ClusterUnavailable: The timeout expired. The default is the client's timeout.
+            InvalidArgument: None of the known addresses belongs to a broker. This is raised without retrying.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + (self._timeout_s if timeout_s is None else timeout_s)
@@ -158,7 +160,7 @@ class Brokers:
 
 
 def _clearer(before: BrokerError | None, refused: BrokerError) -> BrokerError:
-    """The more informative failure: that of a broker, then one that is not silence, then the newer one."""
+    """Returns the more informative failure. Prefers one from a real broker, then a non-timeout, then the newer."""
     if before is None or before.no_broker != refused.no_broker:
         return refused if before is None or before.no_broker else before
     return before if refused.silence and not before.silence else refused

@@ -1,4 +1,4 @@
-"""A broker's refusal inside the client, and its conversion to a public error."""
+"""The client's internal representation of broker errors, and their conversion to public errors."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ _PUBLIC: Mapping[int, type[MagnetarError]] = {
     common_pb2.ERROR_REASON_REFUSED: OrderRefused,
     common_pb2.ERROR_REASON_SCHEMA_MISMATCH: SchemaMismatch,
 }
-"""Final reasons. For every other reason the client reconnects, asks for the owner, or waits."""
+"""The reasons that are not retried. For any other reason the client reconnects, looks up the owner, or waits."""
 
 OF_ONE_BATCH = frozenset(
     {
@@ -62,18 +62,19 @@ OF_ONE_BATCH = frozenset(
         common_pb2.ERROR_REASON_MESSAGE_TOO_LARGE,
     }
 )
-"""Reasons that reject only one batch, if the answer names it, and not its producer."""
+"""The reasons that reject only one batch, and not its producer, if the response identifies the batch."""
 
 
 class BrokerError(Exception):
-    """A broker refused, or did not answer: `reason` decides what the client does.
+    """A broker rejected a request or did not respond. `reason` determines what the client does next.
 
-    owner          address of the broker that serves the shard; empty: not known
-    retry_after_s  how long the broker asks to wait
-    silence        the broker did not answer in time
-    no_broker      something else than a broker answers at this address
-    hung_up        the server closed the connection before it answered, or could not prove who it is
-    one_batch      it rejects one known batch, and nothing else
+    Attributes:
+        owner: The address of the broker that serves the shard. Empty if unknown.
+        retry_after_s: How long the broker asks the client to wait.
+        silence: Whether the broker failed to respond in time.
+        no_broker: Whether the server at this address is not a broker.
+        hung_up: Whether the server closed the connection before responding, or could not prove its identity.
+        one_batch: Whether the error rejects only one identified batch.
     """
 
     def __init__(
@@ -103,11 +104,11 @@ class BrokerError(Exception):
 
     @property
     def final(self) -> bool:
-        """Another attempt would be refused, too."""
+        """Whether a retry would be rejected too."""
         return self.reason in _PUBLIC
 
     def public(self) -> MagnetarError:
-        """The error that users see."""
+        """Returns the corresponding public error."""
         kind = _PUBLIC.get(self.reason)
         if kind is not None:
             return kind(self.message)
@@ -119,7 +120,7 @@ class BrokerError(Exception):
 
 
 class ClientEnded(BrokerError):
-    """The client was closed while this was under way."""
+    """The client was closed while the request was in flight."""
 
     def __init__(self) -> None:
         super().__init__(UNAVAILABLE, "the client was closed meanwhile: connect again")
@@ -133,5 +134,5 @@ class ClientEnded(BrokerError):
 
 
 def unavailable(message: str) -> BrokerError:
-    """No broker answered, or the connection broke."""
+    """Returns the error for a broker that did not respond or a connection that broke."""
     return BrokerError(UNAVAILABLE, message)

@@ -1,16 +1,17 @@
 """The two streams from a client to a broker, and the handles that they multiplex.
 
-There is one `Produce` and one `Consume` stream for each broker. Each has a task that writes and one that reads. The
-writer takes everything that is queued, in one frame of at most 1 MiB or exactly one batch, and takes more when gRPC has
-accepted that frame. So frames are small when idle, and few and full under load. Two rules limit small frames:
+There is one `Produce` stream and one `Consume` stream per broker, each with a writer task and a reader task. The writer
+puts everything that is queued into one frame, which holds at most 1 MiB or exactly one batch, and builds the next frame
+when gRPC has accepted that one. Frames are therefore small when the client is idle, and few and full under load. Two
+rules limit the number of small frames:
 
-- Batches that come one by one would never fill a frame. If some come while a small frame is unanswered, the next frame
-  is sent GATHER_S after it.
-- Many producers with small batches could fill the broker's queues. While UNANSWERED_MAX of them have no answer, the
-  others wait, and their batches grow.
+- Batches that arrive one by one would never fill a frame. If batches arrive while a small frame awaits its response,
+  the next frame is sent GATHER_S after that frame.
+- Many producers with small batches could fill the broker's queues. While UNANSWERED_MAX producers await a response, the
+  other producers wait and their batches grow.
 
-A handle is one producer or consumer at one shard, and keeps its own state. A stream that ends reports the reason to its
-handles.
+A handle represents one producer or consumer on one shard, and keeps its own state. When a stream ends, it reports the
+reason to its handles.
 """
 
 from __future__ import annotations
@@ -38,32 +39,34 @@ from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.framing import bytes_fields, message_field
 
 FRAME_BYTES_MAX = 1 << 20
-"""A frame has at most this size, or one batch."""
+"""The maximum size of a frame, unless the frame holds a single batch."""
 
 BATCHES_PER_FRAME_MAX = 128
-"""A limit for small batches: the broker works on some while the client encodes others."""
+"""Limits frames of small batches, so that the broker processes some batches while the client encodes others."""
 
 SMALL_FRAME_BYTES = 64 << 10
 GATHER_S = 0.005
-"""A frame costs client, broker and bookies as much as tens of small batches in it. Applications that send one message
-at a time, or a lot, never wait."""
+"""How long to collect batches after a small frame. A frame costs the client, broker and bookies as much as tens of
+small batches. Applications that send one message at a time, or at a high rate, never wait.
+"""
 
 UNANSWERED_MAX = 2 * BATCHES_PER_FRAME_MAX
-"""Producers without an answer: the broker works on one frame of them and has received the next."""
+"""The limit on producers that await a response: one frame that the broker is processing, and one that it has queued."""
 UNANSWERED_S = 0.1
-"""After this time a producer no longer counts as unanswered: its shard may be unable to store anything."""
+"""After this time a producer no longer counts toward UNANSWERED_MAX, as its shard may be unable to store anything."""
 
 RANGES_PER_FRAME = 40_000
-"""Ranges of acknowledgements at which a frame is full enough, about 800 KiB; brokers refuse 100 000."""
+"""The number of acknowledgement ranges at which a frame is full, about 800 KiB. Brokers reject 100,000."""
 
 HANDSHAKE_S_MAX = 5.0
-"""For a broker to answer the greeting. After that, gRPC's keepalive detects a silent broker."""
+"""The timeout for the handshake. After the handshake, gRPC's keepalive detects an unresponsive broker."""
 
 PROTOCOL_VERSION = 2
 CLIENT_NAME = "magnetar-python"
 FEATURES = ("elastic", "delivery", "kafka")
-"""elastic: its producers follow shards that split and merge. delivery: its stream consumers release shards. kafka: it
-reads what Kafka clients have published."""
+"""The features that this client supports. elastic: producers follow shard splits and merges. delivery: stream consumers
+release shards. kafka: the client can read messages that Kafka clients published.
+"""
 
 _REQUEST_BATCHES_FIELD = 3
 _BATCHES_FIELD = 2
@@ -73,48 +76,48 @@ log = logging.getLogger("magnetar.client")
 
 
 class ProducerHandle(Protocol):
-    """A producer at a shard, as its stream sees it."""
+    """The interface through which a stream uses a producer on one shard."""
 
     def next_size(self) -> int:
-        """The approximate size of the next batch; 0: nothing can be sent now."""
+        """Returns the approximate size of the next batch, or 0 if nothing can be sent now."""
 
     def next_batch(self) -> bytes | None:
-        """The next batch, which is sent now; None if there is none after all."""
+        """Returns the next batch, which the stream sends immediately, or None if there is no batch after all."""
 
     def opened(self, opened: broker_pb2.ProducerOpened) -> None: ...
     def stored(self, stored: StoredSequences) -> None: ...
     def windowed(self, window_bytes: int) -> None: ...
     def ended(self, refused: BrokerError, sequence: int) -> None:
-        """The handle is closed on both sides. sequence: the first one of the batch that was refused, or -1."""
+        """Called when the handle is closed on both sides. `sequence` is the rejected batch's first sequence, or -1."""
 
 
 class ConsumerHandle(Protocol):
-    """A consumer at a shard, as its stream sees it."""
+    """The interface through which a stream uses a consumer on one shard."""
 
     def fill(self, request: broker_pb2.ConsumeRequest) -> int:
-        """Add what is queued to the request. Returns the number of offset ranges in it, at most 50 000."""
+        """Adds the queued items to the request. Returns the number of offset ranges, which is at most 50,000."""
 
     def opened(self, opened: broker_pb2.SubscriptionOpened) -> None: ...
     def delivered(self, delivery: broker_pb2.Delivery) -> None: ...
     def noticed(self, notice: broker_pb2.ConsumerNotice) -> None: ...
     def ended(self, refused: BrokerError, sequence: int = -1) -> None:
-        """The handle is closed on both sides."""
+        """Called when the handle is closed on both sides."""
 
 
 HandleT = TypeVar("HandleT", ProducerHandle, ConsumerHandle)
 
 
 class BrokerStream(ABC, Generic[HandleT]):
-    """What both kinds of stream have: a greeting, a writer, a reader, and handles."""
+    """Base class of both kinds of stream. Implements the handshake, the writer, the reader and the handle table."""
 
     method: str
 
     def __init__(self, rpc: BrokerRpc, address: str, ended: Callable[[], None]) -> None:
         self.address = address
         self.registered = address
-        """The address that layouts have for this broker, once it has answered the greeting."""
+        """The broker's address as it appears in layouts. Updated by the handshake."""
         self.features: frozenset[str] = frozenset()
-        """That the cluster's level allows, once the broker has answered the greeting."""
+        """The features that the cluster's feature level allows. Set by the handshake."""
         self._rpc = rpc
         self._ended = ended
         self._handles: dict[int, HandleT] = {}
@@ -127,11 +130,11 @@ class BrokerStream(ABC, Generic[HandleT]):
 
     @property
     def is_ready(self) -> bool:
-        """The broker has answered the greeting, and the stream has not ended."""
+        """Whether the handshake is complete and the stream has not ended."""
         return self._ready.done() and self._over is None
 
     async def ready(self) -> None:
-        """Wait until the broker has answered the greeting. Raises BrokerError."""
+        """Waits for the handshake to complete. Raises BrokerError if it fails."""
         await asyncio.shield(self._ready)
 
     def add(self, handle: HandleT) -> int:
@@ -148,7 +151,7 @@ class BrokerStream(ABC, Generic[HandleT]):
         self._handles.pop(number, None)
 
     def stop(self) -> asyncio.Task[None]:
-        """The task ends when the stream is closed."""
+        """Cancels the stream's task and returns it. The task finishes when the stream is closed."""
         self._task.cancel()
         return self._task
 
@@ -157,15 +160,15 @@ class BrokerStream(ABC, Generic[HandleT]):
 
     @abstractmethod
     def _response(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
-        """The broker's answer to the greeting, and the error if it refused."""
+        """Parses the handshake response. Returns the reply, and the error if the broker rejected the handshake."""
 
     @abstractmethod
     def _next_frame(self) -> bytes | None:
-        """What is queued now, up to the size of a frame; None if there is nothing."""
+        """Builds a frame from the queued items, up to the frame size limit. Returns None if nothing is queued."""
 
     @abstractmethod
     def _receive(self, frame: bytes) -> None:
-        """Raises BrokerError if the frame ends the stream."""
+        """Handles a frame from the broker. Raises BrokerError if the frame ends the stream."""
 
     async def _run(self) -> None:
         refused = unavailable(f"the connection was closed: broker=`{self.address}`")
@@ -175,7 +178,7 @@ class BrokerStream(ABC, Generic[HandleT]):
             self._ready.set_result(None)
             await self._talk(stream)
         except BrokerError as error:
-            # A token may end before its stream. The next call for the layout finds out whether there is a newer one.
+            # A token may expire while its stream is open. The next layout request checks for a newer token.
             refused = unavailable(error.message) if error.reason == UNAUTHENTICATED else error
         except DecodeError:
             refused = BrokerError(
@@ -204,7 +207,7 @@ class BrokerStream(ABC, Generic[HandleT]):
         self.features = frozenset(hello.features)
 
     async def _talk(self, stream: RpcStream) -> None:
-        """Read and write until one direction ends; then the other one is ended, too."""
+        """Runs the reader and the writer until one of them ends, then stops the other."""
         tasks = {
             asyncio.create_task(self._write(stream), name=f"{self.method} {self.address} writer"),
             asyncio.create_task(self._read(stream), name=f"{self.method} {self.address} reader"),
@@ -229,7 +232,7 @@ class BrokerStream(ABC, Generic[HandleT]):
                 await self._gather()
 
     async def _gather(self) -> None:
-        """Returns when the next frame may be formed."""
+        """Waits until the next frame may be built."""
 
     async def _read(self, stream: RpcStream) -> None:
         while True:
@@ -256,7 +259,7 @@ class BrokerStream(ABC, Generic[HandleT]):
 
 
 class ProduceStream(BrokerStream[ProducerHandle]):
-    """Producers at one broker."""
+    """The stream that carries this client's producers to one broker."""
 
     method = BROKER_SERVICE + "Produce"
 
@@ -265,9 +268,9 @@ class ProduceStream(BrokerStream[ProducerHandle]):
         self._waiting: deque[int] = deque()
         self._queued: set[int] = set()
         self._unanswered: dict[int, float] = {}
-        """Handles with a batch that was sent and has no answer, and the time of sending; the oldest first."""
+        """The send time for each handle with a batch that awaits a response, oldest first."""
         self._awaited = 0
-        """The last handle in a small frame, until the answer to it."""
+        """The last handle in a small frame, while that frame awaits its response."""
         self._answered = asyncio.Event()
         super().__init__(rpc, address, ended)
 
@@ -285,7 +288,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             self._answered.set()
 
     def wake(self, number: int, *, at_once: bool = False) -> None:
-        """The handle may have a batch to send: ask it. at_once: nothing more comes that it could wait for."""
+        """Tells the writer that the handle may have a batch. With `at_once`, it does not wait for more batches."""
         if number not in self._queued:
             self._queued.add(number)
             self._waiting.append(number)
@@ -294,9 +297,11 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             self._answered.set()
 
     async def _gather(self) -> None:
-        """After a small frame, wait until it is answered and no batch has come meanwhile, or until a producer flushes.
-        That takes at most GATHER_S. After any frame, wait until less than UNANSWERED_MAX producers are unanswered;
-        opening and closing does not wait for that.
+        """Delays the next frame so that batches can accumulate.
+
+        After a small frame, waits up to GATHER_S. The wait ends early if the response arrives and no new batch is
+        queued, or if a producer flushes. After any frame, waits until fewer than UNANSWERED_MAX producers await a
+        response. Open and close requests skip this second wait.
         """
         if self._awaited:
             await self._wait_for_responses(GATHER_S)
@@ -317,7 +322,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
         late.cancel()
 
     def _has_gathered(self, answered: Container[int]) -> bool:
-        """Whether `_gather` can return, now that these handles are answered."""
+        """Returns whether `_gather` can return, now that these handles have their responses."""
         if self._awaited:
             return self._awaited in answered and not self._has_batch()
         return len(self._unanswered) < UNANSWERED_MAX
@@ -344,7 +349,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             next_size = handle.next_size() if handle is not None else 0
             if size and next_size and size + next_size > FRAME_BYTES_MAX:
                 break
-            # One batch of each handle in turn, so that none waits behind a busy one.
+            # Take one batch from each handle in round-robin order, so that a busy handle does not delay the others.
             self._waiting.popleft()
             data = handle.next_batch() if handle is not None and next_size else None
             if data is None:
@@ -371,7 +376,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
     def _receive(self, frame: bytes) -> None:
         response = broker_pb2.ProduceResponse.FromString(frame)
         handles = self._handles
-        # Slices: to protobuf, the end of an iteration costs as much as ten values.
+        # Slice the repeated fields: in protobuf, ending an iteration costs as much as reading ten values.
         errors = response.errors[:]
         for opened in response.opened[:]:
             if (handle := handles.get(opened.handle)) is not None:
@@ -387,7 +392,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             )
         for number in (*columns[0], *[error.handle for error in errors]):
             self._unanswered.pop(number, None)
-        # Before the handles get their answers: batches that are sent in reply do not count as having come meanwhile.
+        # Check before the handles get their responses, so that batches sent in reaction do not prolong the wait.
         if self._has_gathered(columns[0]):
             self._answered.set()
         for number, first, last, offset in zip(*columns, strict=True):
@@ -404,14 +409,16 @@ class ProduceStream(BrokerStream[ProducerHandle]):
 
 
 class ConsumeStream(BrokerStream[ConsumerHandle]):
-    """Consumers and readers at one broker."""
+    """The stream that carries this client's consumers and readers to one broker."""
 
     method = BROKER_SERVICE + "Consume"
 
     def __init__(self, rpc: BrokerRpc, address: str, ended: Callable[[], None]) -> None:
         self._waiting: dict[int, None] = {}
         self._last_asked = 0
-        """The newest handle that has put something in a frame, first of all its opening: they wait in their order."""
+        """The newest handle that has added anything to a frame. A handle's first item is its open request, and handles
+        send these in order.
+        """
         self._closing: dict[int, bool] = {}
         """Handles to close, and whether each is opened again."""
         self._requests: dict[int, tuple[int, Callable[[broker_pb2.AckResult], None]]] = {}
@@ -419,16 +426,16 @@ class ConsumeStream(BrokerStream[ConsumerHandle]):
         super().__init__(rpc, address, ended)
 
     def wake(self, number: int) -> None:
-        """The handle has something to send: ask it."""
+        """Tells the writer that the handle has something to send."""
         if number not in self._waiting:
             self._waiting[number] = None
             self._work.notify()
 
     def request(self, number: int, answered: Callable[[broker_pb2.AckResult], None]) -> int:
-        """An id for a request of the handle. The function is called with the result.
+        """Allocates a request id for the handle. `answered` is called with the result.
 
-        It is not called if the handle or the stream ends first: the client may have repeated the request at another
-        broker by then, where ids are the same numbers.
+        The callback is not called if the handle or the stream ends first. By then the client may have retried the
+        request on another broker, whose stream uses the same id numbers.
         """
         request_id = self._next_request
         self._next_request += 1
@@ -436,13 +443,14 @@ class ConsumeStream(BrokerStream[ConsumerHandle]):
         return request_id
 
     def close(self, number: int, *, opens_again: bool) -> None:
-        """Close the handle, without waiting for the broker's answer.
+        """Closes the handle without waiting for the broker's response.
 
-        opens_again   the broker keeps what the consumer has for a moment, as after a lost connection
+        Args:
+            opens_again: If true, the broker briefly keeps the consumer's messages reserved, as after a lost connection.
         """
         if number in self._handles:
             self.remove(number)
-            if number <= self._last_asked:  # Else the broker does not know it, and would end the stream.
+            if number <= self._last_asked:  # The broker ends the stream if asked to close an unknown handle.
                 self._closing[number] = opens_again
                 self._work.notify()
 
@@ -506,12 +514,12 @@ class Streams(Generic[StreamT]):
         self._stopped = False
 
     def ready_at(self, address: str) -> StreamT | None:
-        """The stream to this broker if `at` would not wait for it."""
+        """Returns the stream to this broker if it is ready, and None otherwise."""
         stream = self._streams.get(address)
         return stream if stream is not None and stream.is_ready and not self._stopped else None
 
     async def at(self, address: str) -> StreamT:
-        """The stream to this broker, after its greeting. Raises BrokerError."""
+        """Returns the stream to this broker once its handshake is complete. Raises BrokerError on failure."""
         if self._stopped:
             raise ClientEnded
         stream = self._streams.get(address)

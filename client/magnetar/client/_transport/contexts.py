@@ -1,7 +1,8 @@
-"""Which cluster a client connects to, and with which files, where its program does not say so.
+"""Determines the cluster address and credential files when the application does not pass them.
 
-A context is a TOML file with the keys `server`, `ca`, `token_file` and `certificate`; its paths are relative to it.
-Beside a context the other variables do not count: the token of one cluster must not reach another one.
+A context is a TOML file with the keys `server`, `ca`, `token_file` and `certificate`. Its paths are relative to the
+file. When a context is used, the other environment variables are ignored, so that one cluster's token is never sent to
+another cluster.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ PathLike: TypeAlias = str | os.PathLike[str]
 
 @dataclass(frozen=True, slots=True)
 class NamedFile:
-    """A file or folder, and what named it, for errors."""
+    """A file or directory, together with the setting that specified it, for use in error messages."""
 
     path: Path
     source: str
@@ -39,7 +40,7 @@ class NamedFile:
 
 @dataclass(frozen=True, slots=True)
 class ClientContext:
-    """Where a cluster is, and the files to connect with. `server` is empty if nothing names one."""
+    """A cluster's address and credential files. `server` is empty if no address is configured."""
 
     server: str = ""
     ca: NamedFile | None = None
@@ -48,9 +49,10 @@ class ClientContext:
 
 
 def client_context(context: PathLike | None) -> ClientContext:
-    """What the file says; without one, the file that MAGNETAR_CONTEXT names; else the other variables.
+    """Reads the given context file, or else the file in MAGNETAR_CONTEXT, or else the other environment variables.
 
-    Raises InvalidArgument.
+    Raises:
+        InvalidArgument: The context file is unreadable or invalid.
     """
     if context is not None:
         return read_context(NamedFile(Path(context).expanduser(), "context="))
@@ -70,7 +72,7 @@ def _of_variable(name: str) -> NamedFile | None:
 
 
 def read_context(file: NamedFile) -> ClientContext:
-    """Raises InvalidArgument."""
+    """Parses a context file. Raises InvalidArgument if it is unreadable or invalid."""
     try:
         with file.path.open("rb") as opened:
             values = tomllib.loads(opened.read(CONTEXT_BYTES_MAX).decode())
@@ -78,7 +80,7 @@ def read_context(file: NamedFile) -> ClientContext:
         reason = (error.strerror or str(error)).lower()
         raise InvalidArgument(f"cannot read the context: {reason}: {file}") from None
     except ValueError:
-        # Without the cause, which may quote a token that was pasted into it.
+        # Omit the cause, which may quote a token that was pasted into the file.
         raise InvalidArgument(f'a context is a TOML file with lines such as ca = "ca.crt": {file}') from None
     for key, value in values.items():
         if key not in KEYS:

@@ -1,6 +1,6 @@
-"""What a client shows to brokers, and whom it trusts: from arguments of `connect`, a context or variables.
+"""The client's credentials and trusted CAs, taken from `connect` arguments, a context or environment variables.
 
-A token is sent over TLS only, and its text is in no error, log or `repr`.
+A token is sent only over TLS, and never appears in an error, a log or a `repr`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from magnetar.rpc.channel import ChannelTls
 from magnetar.v1 import common_pb2
 
 TOKEN_BYTES_MAX = 12 << 10
-"""Brokers take 16 KiB of metadata with a call."""
+"""Brokers accept 16 KiB of metadata per call."""
 
 TokenLike: TypeAlias = str | os.PathLike[str] | Callable[[], str | Awaitable[str]]
 
@@ -32,13 +32,14 @@ _TOKEN = re.compile(rf"[\w.~+=-]{{1,{TOKEN_BYTES_MAX}}}", re.ASCII)
 
 
 class TokenSource:
-    """The token that goes with each call.
+    """Supplies the token for each call.
 
-    A file is read for each of them. A function is called for the first one, and when its last token was refused.
+    A token file is reread for every call. A token function is called for the first call, and again whenever its last
+    token is rejected.
     """
 
     def __init__(self, given: TokenLike, named_by: str = "token=") -> None:
-        """Raises InvalidArgument, also if there is no token in the file."""
+        """Raises InvalidArgument if `given` is invalid, or is a file that contains no token."""
         self._file: NamedFile | None = None
         self._function: Callable[[], str | Awaitable[str]] | None = None
         self._token = ""
@@ -59,12 +60,12 @@ class TokenSource:
             )
 
     async def current(self) -> str:
-        """Raises BrokerError if the function returns none."""
+        """Returns the current token. Raises BrokerError if the token function does not return one."""
         self._read_again()
         return self._token or await self.instead_of("")
 
     async def instead_of(self, refused: str) -> str:
-        """A newer token than this one, or the same if there is none. Raises BrokerError."""
+        """Returns a newer token than `refused`, or the same token if there is none. May raise BrokerError."""
         self._read_again()
         if self._function is None:
             return self._token
@@ -75,11 +76,11 @@ class TokenSource:
 
     def _read_again(self) -> None:
         if self._file is not None:
-            with suppress(InvalidArgument):  # It is being replaced: the last token may still be good.
+            with suppress(InvalidArgument):  # The file is being replaced. The last token may still be valid.
                 self._token = _read_token(self._file)
 
     async def _ask(self, function: Callable[[], str | Awaitable[str]]) -> str:
-        """In a thread: it may ask another server."""
+        """Calls the token function in a thread, because it may block on a request to another server."""
         try:
             response = await asyncio.to_thread(function)
             return _checked(await response if inspect.isawaitable(response) else response, "what the function returned")
@@ -93,7 +94,7 @@ class TokenSource:
 
 
 def _read_token(file: NamedFile) -> str:
-    """Raises InvalidArgument."""
+    """Reads a token file. Raises InvalidArgument if it is unreadable or holds no valid token."""
     try:
         with file.path.open("rb") as opened:
             content = opened.read(TOKEN_BYTES_MAX + 2)
@@ -103,7 +104,7 @@ def _read_token(file: NamedFile) -> str:
 
 
 def _checked(token: object, source: str) -> str:
-    """Raises InvalidArgument, without the text of the token."""
+    """Validates a token's format. Raises InvalidArgument, whose message does not include the token."""
     if not isinstance(token, str) or not _TOKEN.fullmatch(token):
         raise InvalidArgument(
             f"this is not a token: it has letters, digits and . _ - only, and at most {TOKEN_BYTES_MAX}: {source}"
@@ -113,7 +114,12 @@ def _checked(token: object, source: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """tls: None for plain text, and then there is no token. certificate: folder of the client's own one."""
+    """The TLS settings and token of a client.
+
+    Attributes:
+        tls: None for plaintext connections, in which case there is no token.
+        certificate: The directory with the client's own certificate.
+    """
 
     tls: ChannelTls | None = None
     token: TokenSource | None = field(default=None, repr=False)
@@ -127,7 +133,7 @@ def credentials(
     certificate: PathLike | None,
     context: ClientContext,
 ) -> Credentials:
-    """An argument counts before the same key of the context. Raises InvalidArgument."""
+    """Builds the credentials. Arguments override the context. Raises InvalidArgument for invalid settings."""
     if tls is False:
         if ca is not None or token is not None or certificate is not None:
             raise InvalidArgument("ca=, token= and certificate= are for encrypted connections: leave out tls=False")
@@ -153,7 +159,7 @@ def _read_pair(folder: NamedFile) -> tuple[bytes, bytes]:
     """The certificate and its key. Raises InvalidArgument."""
     certificate, key = folder.path / "tls.crt", folder.path / "tls.key"
     try:
-        # An empty password: without one, a key that needs it would make OpenSSL ask on the terminal.
+        # Pass an empty password. Otherwise OpenSSL would prompt on the terminal for an encrypted key.
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(certificate, key, password="")
         return certificate.read_bytes(), key.read_bytes()
     except (OSError, ValueError) as error:

@@ -1,4 +1,4 @@
-"""What the cluster's level has enabled. A client asks before it begins something that older brokers would do wrong."""
+"""Checks the cluster's feature level before the client uses a feature that older brokers would mishandle."""
 
 from __future__ import annotations
 
@@ -8,11 +8,19 @@ from magnetar.client.errors import OrderRefused
 from magnetar.v1 import admin_pb2
 
 DELIVERY = "delivery"
-"""The feature of brokers that store counts and delays."""
+"""The feature that lets brokers store delivery counts and delays."""
 
 
 async def check_delivery(brokers: Brokers, otherwise: str) -> None:
-    """Raises OrderRefused if the feature is not enabled, MagnetarError. `otherwise`: what holds until then."""
+    """Checks that the `delivery` feature is enabled.
+
+    Args:
+        otherwise: The start of the error message, which describes the limitation without the feature.
+
+    Raises:
+        OrderRefused: The feature is not enabled.
+        MagnetarError: The request failed.
+    """
     request = admin_pb2.ClusterLevelRequest().SerializeToString()
     response = await brokers.call(ADMIN_SERVICE + "ClusterLevel", request, several=True)
     if DELIVERY not in admin_pb2.ClusterLevelResponse.FromString(response).features:

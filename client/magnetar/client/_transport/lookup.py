@@ -1,9 +1,10 @@
-"""Which shards a topic has and who serves them, as the brokers last reported.
+"""Topic layouts: a topic's shards and their owners, as last reported by the brokers.
 
-A layout is only a hint: the broker that gets a request decides. While the client uses a topic, a broker pushes its
-layout at each change. If possible it is a broker that serves no shard of the topic, because it can report that an owner
-is gone. A producer or consumer that gets an answer against its layout asks for a new one; requests at the same time
-share one call. Both kinds of layout go to all listeners of the topic.
+A layout is only a hint; the broker that receives a request decides whether it owns the shard. While the client uses a
+topic, a broker pushes the layout on every change. The client prefers a broker that serves no shard of the topic (a
+"bystander"), because that broker can still report that an owner is gone. A producer or consumer that gets a response
+that contradicts its layout requests a new layout, and concurrent requests share one call. Both pushed and requested
+layouts go to all listeners of the topic.
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2, metadata_pb2
 
 WATCHES_MAX = 100
-"""Topics whose layouts are pushed, as a connection carries 256 calls at a time. For other topics the client asks when
-something fails."""
+"""The maximum number of topics with pushed layouts, since a connection carries 256 concurrent calls. For further
+topics, the client requests the layout when something fails.
+"""
 
 WATCH_RETRY_S_MAX = 1.0
 WATCH_STEADY_S = 1.0
@@ -43,10 +45,14 @@ log = logging.getLogger("magnetar.client")
 
 
 class ShardLocation(NamedTuple):
-    """A shard, its inclusive slots, and the address of its owner; empty: it has none.
+    """A shard and its owner.
 
-    open     it takes messages. Others were split or merged, and have children
-    parents  the shards that it continues; they may be retired, and not in the layout
+    Attributes:
+        first_slot: The first slot, inclusive.
+        last_slot: The last slot, inclusive.
+        open: Whether the shard accepts messages. A shard that is not open was split or merged, and has children.
+        owner: The owner's address. Empty if the shard has no owner.
+        parents: The parent shards. They may be retired and missing from the layout.
     """
 
     shard_id: int
@@ -59,7 +65,7 @@ class ShardLocation(NamedTuple):
 
 @dataclass(frozen=True)
 class Layout:
-    """The shards of a topic at an epoch. `created_us`: when the topic was created; 0: not known."""
+    """The shards of a topic at one epoch. `created_us` is the topic's creation time, or 0 if unknown."""
 
     topic: str
     epoch: int
@@ -87,20 +93,21 @@ class Layout:
 
     @cached_property
     def _by_id(self) -> dict[int, ShardLocation]:
-        """Each producer and consumer looks for its own shard in every layout, and a topic may have a thousand."""
+        """An index by shard id. Every producer and consumer looks up its shard, and a topic may have a thousand."""
         return {shard.shard_id: shard for shard in self.shards}
 
     def is_older(self, other: Layout) -> bool:
-        """Than the other one. A topic that was deleted and created again counts its epochs from 1.
+        """Returns whether this layout is older than `other`.
 
-        Clocks of brokers differ, so it may seem to be created earlier than the deleted one.
+        A topic that was deleted and recreated restarts its epochs at 1. Because broker clocks differ, the new topic may
+        appear to have been created before the deleted topic.
         """
         if self.created_us and other.created_us and self.created_us != other.created_us:
             return self.created_us < other.created_us - CLOCKS_DIFFER_US
         return self.epoch < other.epoch
 
     def same_shards(self, other: Layout) -> bool:
-        """The layouts differ at most in owners."""
+        """Returns whether the two layouts are the same except for their owners."""
         return self._open_by_id == other._open_by_id
 
     @cached_property
@@ -116,17 +123,22 @@ class Layouts:
         self._refreshing: dict[str, asyncio.Task[Layout]] = {}
         self._confirming: dict[tuple[str, str], asyncio.Task[Layout | None]] = {}
         self._listeners: dict[str, dict[object, Callable[[Layout], None]]] = {}
-        """By topic, each under a key of its own: a program may have a thousand producers at hundreds of shards."""
+        """The listeners by topic. Each has a unique key, as a program may have a thousand producers on hundreds of
+        shards.
+        """
         self._watches: dict[str, tuple[_Watch, asyncio.Task[None]]] = {}
         self._can_watch = True
 
     async def get(
         self, topic: str, *, create: bool, purpose: int = 0, source: str = "", timeout_s: float | None = None
     ) -> Layout:
-        """The current layout; with `create` the topic is created if it does not exist. Raises public errors.
+        """Returns the topic's current layout. Raises only public errors.
 
-        purpose, source   what the created topic is for, and the topic that it serves
-        timeout_s         None: the client's
+        Args:
+            create: Whether to create the topic if it does not exist.
+            purpose: The purpose of a topic that this call creates.
+            source: The topic that the created topic serves.
+            timeout_s: The timeout. None uses the client's timeout.
         """
         request = broker_pb2.ResolveRequest(topic=topic, purpose=purpose, source=source)  # type: ignore[arg-type]  # same numbers
         request.create = create and bool(purpose)
@@ -154,11 +166,11 @@ class Layouts:
         return self._learn(broker_pb2.ResolveResponse.FromString(response))
 
     async def refresh(self, topic: str) -> Layout:
-        """The current layout, in one attempt; listeners get it, too. Raises BrokerError."""
+        """Fetches the layout in a single attempt, and also passes it to the listeners. May raise BrokerError."""
         return await asyncio.shield(self.ask(topic))
 
     def ask(self, topic: str) -> asyncio.Task[Layout]:
-        """As `refresh`, in the background; a failure is ignored."""
+        """Like `refresh`, but runs in the background and ignores failures."""
         task = self._refreshing.get(topic)
         if task is None:
             task = self._refreshing[topic] = asyncio.create_task(self._refresh(topic), name=f"resolve {topic}")
@@ -166,7 +178,7 @@ class Layouts:
         return task
 
     async def according_to(self, address: str, topic: str) -> Layout | None:
-        """The layout as this broker has it; None if it refuses or is silent. Listeners do not get it."""
+        """Returns this broker's view of the layout, or None on an error or timeout. Listeners are not notified."""
         key = address, topic
         task = self._confirming.get(key)
         if task is None:
@@ -180,13 +192,13 @@ class Layouts:
         return None if response is None else Layout.of(broker_pb2.ResolveResponse.FromString(response).layout)
 
     def suspect(self, topic: str) -> None:
-        """There is no progress: ask for the layout, and check whether the broker that pushes it still answers."""
+        """Handles a stall: requests the layout, and checks that the broker that pushes it still responds."""
         self.ask(topic)
         if (watched := self._watches.get(topic)) is not None:
             watched[0].suspect()
 
     def listen(self, topic: str, listener: Callable[[Layout], None]) -> Callable[[], None]:
-        """Call the listener with each new layout of the topic. Returns a function that ends this."""
+        """Calls the listener with each new layout of the topic. Returns a function that removes the listener."""
         key, listeners = object(), self._listeners.setdefault(topic, {})
         listeners[key] = listener
         if topic not in self._watches and len(self._watches) < WATCHES_MAX and self._can_watch:
@@ -203,7 +215,7 @@ class Layouts:
         return end
 
     async def stop(self) -> None:
-        """End all watches, and the calls of `according_to`."""
+        """Cancels all watches and all `according_to` calls."""
         tasks = [*(task for _, task in self._watches.values()), *self._confirming.values()]
         self._watches = {}
         self._can_watch = False
@@ -225,7 +237,7 @@ class Layouts:
     def _refreshed(self, topic: str, task: asyncio.Task[Layout]) -> None:
         self._refreshing.pop(topic, None)
         if not task.cancelled():
-            # Marks the error as seen: callers that waited have it, too.
+            # Mark the error as retrieved. Any callers that waited receive it too.
             task.exception()
 
     def _learn(self, response: broker_pb2.ResolveResponse | broker_pb2.WatchLayoutResponse) -> Layout:
@@ -236,7 +248,7 @@ class Layouts:
     # --- pushed layouts ---
 
     async def _watch(self, topic: str, watch: _Watch) -> None:
-        """Watch at one broker after the other until the last listener has gone."""
+        """Watches the layout on one broker after another until the last listener is removed."""
         loop = asyncio.get_running_loop()
         delays = ExponentialBackoff(random.random, max_s=WATCH_RETRY_S_MAX)
         try:
@@ -250,7 +262,7 @@ class Layouts:
                         self._can_watch = False
                 if loop.time() - began >= WATCH_STEADY_S:
                     delays.reset()
-                # Without a pause, two brokers that each see the other as a bystander would send the client to and fro.
+                # Without a pause, the client would bounce between two brokers that each see the other as a bystander.
                 await asyncio.sleep(delays.next_s(at_once=True))
                 if watch.exhausted:
                     watch.start_over()
@@ -278,7 +290,7 @@ class _Watch:
 
     @property
     def exhausted(self) -> bool:
-        """Every known broker was tried, and none keeps pushing."""
+        """Whether every known broker has been tried and none keeps pushing layouts."""
         return all(address in self._tried for address in self._brokers.known())
 
     def start_over(self) -> None:
@@ -286,7 +298,7 @@ class _Watch:
         self._silent.clear()
 
     async def responses(self) -> AsyncIterator[broker_pb2.WatchLayoutResponse]:
-        """What the next broker pushes, until it ends or a better one is known. Raises BrokerError."""
+        """Yields the next broker's pushes until its stream ends or a better broker is found. May raise BrokerError."""
         address = self._next()
         self._better = None
         self._tried.add(address)
@@ -308,12 +320,12 @@ class _Watch:
             await stream.close()
 
     def suspect(self) -> None:
-        """Leave the watched broker unless it answers soon: a broker that hangs closes no connection."""
+        """Leaves the watched broker unless it responds soon. A hung broker does not close its connections."""
         if self._stream is not None and (self._suspecting is None or self._suspecting.done()):
             self._suspecting = asyncio.create_task(self._leave_if_silent(self._address, self._stream))
 
     async def close(self) -> None:
-        """End the check of the watched broker."""
+        """Cancels the liveness check of the watched broker."""
         if self._suspecting is not None:
             self._suspecting.cancel()
             await asyncio.gather(self._suspecting, return_exceptions=True)
@@ -325,9 +337,10 @@ class _Watch:
             await stream.close()
 
     async def _following(self, stream: RpcStream, address: str) -> bytes | None:
-        """The next frame; None at the end, or if the watched broker is an owner and a bystander answers.
+        """Returns the next frame, or None if the stream ends or the watch should move from an owner to a bystander.
 
-        A bystander that does not answer may be the owner that was lost. So the present watch is kept meanwhile.
+        A bystander that does not respond may be the owner that was just lost, so the current watch stays open while the
+        bystander is probed.
         """
         bystanders = self._bystanders() if address in self._owners else []
         if not bystanders:
@@ -353,7 +366,7 @@ class _Watch:
         return self._better or next(iter(self._bystanders() or untried or self._brokers.known()))
 
     def _bystanders(self) -> list[str]:
-        """Brokers that serve no shard of the topic, as far as known; in random order, to spread many clients."""
+        """Returns the brokers not known to serve a shard of the topic, shuffled to spread clients across them."""
         unfit = self._owners | self._tried | self._silent
         known = [address for address in self._brokers.known() if address not in unfit]
         random.shuffle(known)

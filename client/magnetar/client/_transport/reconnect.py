@@ -1,17 +1,18 @@
-"""Keeps a producer or consumer open at the owner of a shard, through crashes, hand-offs and reconnects.
+"""Keeps a producer or consumer connected to a shard's owner through crashes, hand-offs and reconnects.
 
     resolve ──▶ connect ──▶ open ──▶ (in use) ──▶ ended: why?
        ▲                                             │
        └────────── wait, doubling, with jitter ◀─────┘
 
-Only the reason of the end decides what follows. If the broker names the owner, the link goes there at once. A final
-reason ends the link. For any other reason it tries again, without limit. Timeouts do not end it either: if something is
-pending and there is no progress for `timeout` seconds, `_timed_out` reports that to the user, and the link continues.
+A `ShardLink` is this logical connection. When its handle ends, the reason alone determines what happens next. If the
+broker names the owner, the link connects there immediately. A final (non-retriable) reason ends the link. For any other
+reason the link retries indefinitely. Timeouts do not end the link either: if work is pending and there is no progress
+for `timeout` seconds, `_timed_out` reports this to the application and the link continues.
 
-A layout may name another owner than the one before. A link that is not open, or open at a silent owner, goes to the new
-one at once. Any other link waits HINT_GRACE_S for another layout or a redirect, and then stays as long as its broker
-confirms that it owns the shard. The broker that sent the layout may be seconds behind, and a consumer that leaves the
-true owner gives messages to others that its user still has.
+A new layout may name a different owner. A link that is not open, or whose owner is unresponsive, moves to the new owner
+immediately. Any other link waits HINT_GRACE_S for another layout or a redirect, and then stays for as long as its
+broker confirms that it owns the shard. The reason is that the broker that sent the layout may be seconds behind. If a
+consumer left the true owner, messages that its application is still processing would go to other consumers.
 """
 
 from __future__ import annotations
@@ -36,23 +37,25 @@ HINT_GRACE_S = 0.3
 """After a layout names another owner, an open link waits this long before it asks its broker."""
 
 CONFIRM_EVERY_S = 1.0
-"""The link repeats the question at this interval: an owner that was replaced takes some time to find out."""
+"""The interval at which the link asks again. An owner that was replaced takes some time to find that out."""
 
 CONFIRMATIONS_MAX = 60
 """After this many confirmations the link ignores the layout."""
 
 SILENCE_S = 1.0
-"""Without progress for this time, the client asks for the layout, as often, and checks the broker that pushes it."""
+"""After this long without progress, and then at this interval, the client requests the layout and checks the broker
+that pushes it.
+"""
 
 BLOCKED_S = 1.0
-"""If a timer is late by this, the program has held up the event loop. The wait for a broker then starts over."""
+"""If a timer fires this late, the application has blocked the event loop, and the broker's timeout restarts."""
 
 log = logging.getLogger("magnetar.client")
 
 
 @dataclass(frozen=True, slots=True)
 class LinkContext(Generic[StreamT]):
-    """What a link needs: brokers to ask, layouts, streams to brokers, and the timeout."""
+    """The dependencies of a `ShardLink`: the known brokers, the layouts, the streams to brokers, and the timeout."""
 
     brokers: Brokers
     layouts: Layouts
@@ -60,12 +63,12 @@ class LinkContext(Generic[StreamT]):
     timeout_s: float
 
     def within(self, timeout: float | None) -> LinkContext[StreamT]:
-        """With this timeout; None: the same. Raises InvalidArgument."""
+        """Returns a context with this timeout, or this context if it is None. May raise InvalidArgument."""
         return self if timeout is None else replace(self, timeout_s=checked_timeout(timeout))
 
 
 class ShardLink(ABC, Generic[StreamT]):
-    """One handle at one shard; see the module's docstring."""
+    """Keeps one producer or consumer handle open on the current owner of one shard."""
 
     def __init__(self, cluster: LinkContext[StreamT], topic: str, shard_id: int, owner: str) -> None:
         self.topic = topic
@@ -89,29 +92,29 @@ class ShardLink(ABC, Generic[StreamT]):
         self._owner_changed = asyncio.Event()
         self._hint: asyncio.Task[None] | None = None
 
-    # --- what kinds of link do ---
+    # --- hooks for subclasses ---
 
     @abstractmethod
     def _open(self, stream: StreamT) -> int:
-        """Add this handle to the stream and send the opening. Returns its number."""
+        """Adds this handle to the stream and sends the open request. Returns the handle's number."""
 
     @abstractmethod
     def _lost(self) -> None:
-        """The handle is closed."""
+        """Called when the handle is closed."""
 
     @abstractmethod
     def _failed(self, refused: BrokerError) -> None:
-        """The link has ended for a final reason."""
+        """Called when the link has ended with an error that is not retried."""
 
     @abstractmethod
     def _waiting(self) -> bool:
-        """Something is pending that needs the broker."""
+        """Returns whether any pending work needs the broker."""
 
     @abstractmethod
     def _timed_out(self, refused: BrokerError) -> None:
-        """There was no progress for the whole timeout. refused: the last error."""
+        """Called when there was no progress for the whole timeout. `refused` is the last error."""
 
-    # --- life ---
+    # --- lifecycle ---
 
     @property
     def started(self) -> bool:
@@ -123,7 +126,7 @@ class ShardLink(ABC, Generic[StreamT]):
             self._task = asyncio.create_task(self._run(), name=f"{type(self).__name__} {self.topic} {self.shard_id}")
 
     def stop(self) -> Coroutine[Any, Any, None]:
-        """End the link now, also if the caller is cancelled next. The broker closes the handle in the background."""
+        """Stops the link now, even if the caller is then cancelled. The broker closes the handle in the background."""
         self.abandon()
         return self._has_stopped()
 
@@ -132,7 +135,7 @@ class ShardLink(ABC, Generic[StreamT]):
             await asyncio.wait({self._task})
 
     def abandon(self) -> None:
-        """As `stop`, without waiting."""
+        """Like `stop`, but does not wait."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -157,16 +160,16 @@ class ShardLink(ABC, Generic[StreamT]):
         except Exception as error:
             log.exception("link failed: topic=`%s` shard=`%d`", self.topic, self.shard_id)
             refused = unavailable(f"internal error in the client, please report it: {error!r}")
-        self._stopped = True  # Else the wait for a broker would go on, and be reported instead of this failure.
+        self._stopped = True  # Otherwise the progress timer would report a timeout instead of this failure.
         self._failed(refused)
 
     async def _attempt(self) -> BrokerError:
-        """Open at the owner, and wait until the handle ends. Returns why it ended."""
+        """Opens the handle on the owner, waits until the handle ends, and returns the reason."""
         try:
             address = self._connecting_to = self._owner or await self._resolve()
             self._owner = ""
             self._owner_changed.clear()
-            # Connecting takes several turns of the event loop, which in a busy program are milliseconds each.
+            # Connecting takes several event loop iterations, each of which takes milliseconds in a busy program.
             stream = self._cluster.streams.ready_at(address) or await self._connect(address)
             self._number = self._open(stream)
         except BrokerError as error:
@@ -188,7 +191,7 @@ class ShardLink(ABC, Generic[StreamT]):
         return refused
 
     async def _connect(self, address: str) -> StreamT:
-        """Raises BrokerError: NOT_OWNER also if a layout names another owner meanwhile."""
+        """Connects to a broker. Raises BrokerError, with NOT_OWNER if a layout names another owner meanwhile."""
         connecting = asyncio.ensure_future(self._cluster.streams.at(address))
         changed = asyncio.ensure_future(self._owner_changed.wait())
         try:
@@ -210,7 +213,7 @@ class ShardLink(ABC, Generic[StreamT]):
                 self._owner = self._known_owner
 
     def _layout_changed(self, layout: Layout) -> None:
-        """Follow a layout whose owner differs from that of the layout before."""
+        """Reacts to a layout that names a different owner than the previous layout did."""
         location = layout.shard(self.shard_id)
         if location is None or location.owner == self._known_owner:
             return
@@ -231,7 +234,7 @@ class ShardLink(ABC, Generic[StreamT]):
             self._hint = None
 
     async def _follow(self, owner: str) -> None:
-        """Go to this owner as soon as the link's broker no longer confirms that it is the owner itself."""
+        """Moves to `owner` as soon as the current broker no longer confirms that it owns the shard."""
         if not self.silent:
             await asyncio.sleep(HINT_GRACE_S)
         for _ in range(CONFIRMATIONS_MAX):
@@ -257,14 +260,14 @@ class ShardLink(ABC, Generic[StreamT]):
         layout = await self._cluster.layouts.refresh(self.topic)
         if layout.shard(self.shard_id) is None:
             raise unavailable(f"the shard is not in the topic's layout: topic=`{self.topic}` shard=`{self.shard_id}`")
-        # A later layout may have come since this one.
+        # A newer layout may have arrived in the meantime.
         return self._known_owner or self._cluster.brokers.preferred
 
     def _knows_where(self, refused: BrokerError) -> bool:
         return bool(self._owner) or refused.reason == WRONG_SHARD
 
     def _release(self, stream: StreamT) -> None:
-        """The link no longer uses the stream. A handle that is still open is closed at the broker, too."""
+        """Detaches the link from the stream. If the handle is still open, it is also closed on the broker."""
         if self._closed is not None and not self._closed.done():
             self._close(stream, opens_again=False)
             self._lost()
@@ -291,17 +294,17 @@ class ShardLink(ABC, Generic[StreamT]):
 
     @property
     def silent(self) -> bool:
-        """Something is pending, without progress for SILENCE_S."""
+        """Whether work is pending and there has been no progress for SILENCE_S."""
         return self._timer is not None and self._waiting() and self._loop.time() - self._progress_at >= SILENCE_S
 
     def _expect_progress(self) -> None:
-        """Something is pending: check for progress from now on."""
+        """Starts monitoring progress, because work is now pending."""
         if self._timer is None and not self._stopped:
             self._progress_at = self._loop.time()
             self._check_in(self._cluster.timeout_s)
 
     def _progressed(self) -> None:
-        """The broker has done something that was pending."""
+        """Records that the broker has completed some pending work."""
         self._progress_at = self._loop.time()
         self._delays.reset()
 
@@ -327,7 +330,7 @@ class ShardLink(ABC, Generic[StreamT]):
             return
         now = self._loop.time()
         if now - self._check_at >= BLOCKED_S:
-            # Answers may have waited all this time for the event loop.
+            # Responses may have been waiting for the event loop all this time.
             log.warning(
                 "the event loop was blocked for %.0f s: give long work to asyncio.to_thread(), topic=`%s`",
                 now - self._check_at, self.topic,
@@ -338,7 +341,7 @@ class ShardLink(ABC, Generic[StreamT]):
             self._timed_out(self._cause())
             self._progress_at, remaining_s = now, self._cluster.timeout_s
         elif now - self._progress_at >= SILENCE_S:
-            # A broker that hangs closes no connection. Others know whether the shard has a new owner.
+            # A hung broker does not close its connections. Other brokers know whether the shard has a new owner.
             self._cluster.layouts.suspect(self.topic)
         if self._waiting() and not self._stopped:
             self._check_in(remaining_s)

@@ -1,4 +1,4 @@
-"""How the client reaches brokers: calls and streams of bytes, with gRPC behind them."""
+"""The client's RPC layer: byte-level calls and streams to brokers, implemented with gRPC."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from magnetar.runtime.tasks import is_cancelled
 from magnetar.v1 import common_pb2
 
 CLOSE_S_MAX = 1.0
-"""For gRPC to end a call that the client has cancelled."""
+"""How long to wait for gRPC to finish a call that the client has cancelled."""
 
 PROBE_S = 2.0
-"""For a server to show whether it is a broker."""
+"""The timeout for probing whether a server is a broker."""
 
 HUNG_UP = ("socket closed", "handshake failed", "reset by peer", "verification check failed")
-"""In gRPC's text when a connection ends before it is used, which happens if only one side speaks TLS."""
+"""Phrases in gRPC errors for a connection that closed before use, which happens if only one side uses TLS."""
 
 BROKER_SERVICE = "/magnetar.v1.BrokerService/"
 ADMIN_SERVICE = "/magnetar.v1.AdminService/"
@@ -60,7 +60,7 @@ class BrokerRpc(Protocol):
     """Calls and streams to brokers, by address."""
 
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
-        """Raises BrokerError."""
+        """Sends a request and returns the response. Raises BrokerError on failure."""
 
     def stream(self, address: str, method: str) -> RpcStream: ...
 
@@ -104,7 +104,7 @@ class GrpcRpc:
         )
 
     async def _is_broker(self, address: str) -> bool:
-        """Whether the server knows a call that every broker knows."""
+        """Returns whether the server implements a method that every broker implements."""
         try:
             await self._ask(address, BROKER_SERVICE + "Resolve", b"", PROBE_S)
         except BrokerError as refused:
@@ -112,7 +112,7 @@ class GrpcRpc:
         return True
 
     async def _ask(self, address: str, method: str, request: bytes, timeout_s: float) -> Any:
-        """With a newer token if the broker refuses the first one."""
+        """Sends a request. If the broker rejects the token, retries once with a newer token, if there is one."""
         source = self._credentials.token
         if source is None:
             return await self._send(address, method, request, timeout_s, ())
@@ -130,7 +130,7 @@ class GrpcRpc:
         return await self._send(address, method, request, deadline - time(), bearing(newer))
 
     async def _send(self, address: str, method: str, request: bytes, timeout_s: float, metadata: CallMetadata) -> Any:
-        # No object of gRPC in a variable: see `_outcome`.
+        # Do not store gRPC objects in variables: see `_outcome`.
         return await _outcome(
             self._channel(address).unary_unary(method)(request, timeout=timeout_s, metadata=metadata), address
         )
@@ -174,7 +174,7 @@ class GrpcRpc:
 
 
 async def _within(seconds: float, token: Awaitable[str]) -> str:
-    """Raises BrokerError."""
+    """Waits for a token. Raises BrokerError on timeout."""
     try:
         async with asyncio.timeout(seconds):
             return await token
@@ -183,25 +183,25 @@ async def _within(seconds: float, token: Awaitable[str]) -> str:
 
 
 def bearing(token: str) -> CallMetadata:
-    """What a call carries with this token."""
+    """Returns the call metadata that carries this token."""
     return (("authorization", f"Bearer {token}"),)
 
 
 class GrpcStream:
-    """A call of grpc.aio with a stream of answers. It begins with the first write or read.
+    """A grpc.aio call with a stream of responses. The call starts on the first write or read.
 
-    If its token has ended, the stream did: another one is opened with a newer token, as after a lost connection. Only
-    calls with one answer decide that there is none.
+    When its token expires, the stream ends, and the client opens another stream with a newer token, as after a lost
+    connection. Only unary calls conclude that no newer token exists.
     """
 
     def __init__(self, address: str, begin: Callable[[CallMetadata], Any], source: TokenSource | None) -> None:
         self._address = address
         self._begin: Callable[[CallMetadata], Any] | None = begin
-        """None once it has begun, or is closed."""
+        """Starts the call. None once the call has started or the stream is closed."""
         self._source = source
         self._token = ""
         self._call: Any = None
-        """None before it begins, and once it is closed."""
+        """The gRPC call. None before it starts and after it is closed."""
         self._has_answered = False
 
     async def write(self, frame: bytes) -> None:
@@ -242,17 +242,17 @@ class GrpcStream:
             raise _broken(self._address)
 
     async def _can_go_on(self) -> bool:
-        """Whether another stream may be accepted."""
+        """Returns whether the broker might accept a new stream after this authentication failure."""
         return self._has_answered or (
             self._source is not None and await self._source.instead_of(self._token) != self._token
         )
 
 
 async def _outcome(work: Awaitable[Any], address: str) -> Any:
-    """The result of a call. Every failure is a BrokerError.
+    """Returns the result of a call, converting every failure to a BrokerError.
 
-    No error refers to an object of gRPC, not even through its traceback: it may outlive the client, and then gRPC would
-    keep running (see `_core/forks.py`).
+    No error may refer to a gRPC object, even through its traceback. The error may outlive the client, and would then
+    keep gRPC running (see `_core/forks.py`).
     """
     try:
         return await work
@@ -275,7 +275,7 @@ def _broken(address: str) -> BrokerError:
 
 
 def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerError:
-    """The broker's own error if it sent one, else that of gRPC."""
+    """Returns the error that the broker sent or, if it sent none, an error based on the gRPC status."""
     sent = error_of(error)
     if sent is not None:
         return BrokerError.of(sent)

@@ -1,6 +1,6 @@
-"""TLS of the client: whom it trusts, and what is wrong if no encrypted connection begins.
+"""Loads the client's trusted CAs, and diagnoses TLS connection failures.
 
-gRPC says only that a handshake failed, or that the connection was closed. Python's `ssl` knows the cause.
+gRPC reports only that a handshake failed or that the connection was closed. Python's `ssl` module reports the cause.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ CA_BYTES_MAX = 4 << 20
 OTHER_HOST = frozenset({62, 64})
 """OpenSSL's codes for a certificate that does not have the name, or the IP address, of the host."""
 OUT_OF_TIME = frozenset({9, 10})
-"""For one that is not valid yet, or that has ended."""
+"""OpenSSL's codes for a certificate that is not valid yet or has expired."""
 
 
 def read_roots(file: NamedFile) -> bytes:
@@ -39,7 +39,7 @@ def read_roots(file: NamedFile) -> bytes:
 
 
 def _text(roots: bytes) -> str:
-    """For `ssl`, which takes no other characters, not even in comments."""
+    """Converts the certificates to ASCII, because `ssl` rejects other characters, even in comments."""
     return roots.decode("ascii", "ignore")
 
 
@@ -48,9 +48,9 @@ def _no_certificate(file: NamedFile) -> InvalidArgument:
 
 
 def system_roots() -> bytes:
-    """The authorities that the system trusts. Raises InvalidArgument.
+    """Returns the CA certificates that the system trusts. Raises InvalidArgument if there are none.
 
-    gRPC has a list of its own, without the authorities that a company adds to its hosts.
+    gRPC has its own list, which lacks the CAs that a company adds to its hosts.
     """
     paths = ssl.get_default_verify_paths()
     files = [Path(paths.cafile)] if paths.cafile else sorted(Path(paths.capath or "/nowhere").glob("*.0"))
@@ -61,9 +61,10 @@ def system_roots() -> bytes:
 
 
 async def obstacle(address: str, tls: ChannelTls | None, certificate: Path | None, timeout_s: float) -> str:
-    """Why no connection to a broker begins, if that is due to TLS; otherwise empty. Sends nothing but a handshake.
+    """Returns why connecting to a broker fails if TLS is the cause, or an empty string. Sends only a handshake.
 
-    certificate   the folder of the client's own one
+    Args:
+        certificate: The directory with the client's own certificate.
     """
     host, port = split_address(address)
     host = host.strip("[]")
