@@ -22,7 +22,7 @@ OUT_OF_TIME = frozenset({9, 10})
 
 
 def read_roots(file: NamedFile) -> bytes:
-    """The certificates of the authorities that the client trusts, as PEM. Raises InvalidArgument."""
+    """Reads the trusted CA certificates as PEM. Raises InvalidArgument if the file is unreadable or invalid."""
     try:
         with file.path.open("rb") as opened:
             roots = opened.read(CA_BYTES_MAX)
@@ -108,7 +108,7 @@ async def _try(host: str, port: int, tls: ChannelTls | None, certificate: Path |
 
 
 async def _refused_certificate(host: str, port: int, context: ssl.SSLContext, certificate: Path | None) -> str:
-    """What is wrong if the server ends the connection because of the client's certificate; otherwise empty."""
+    """Returns a diagnosis if the server rejects the client's certificate, and an empty string otherwise."""
     reader, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=host)
     try:
         if await reader.read(1):
@@ -131,7 +131,7 @@ async def _refused_certificate(host: str, port: int, context: ssl.SSLContext, ce
 
 
 def _context(tls: ChannelTls | None, certificate: Path | None) -> ssl.SSLContext:
-    """Without `tls` it trusts everybody: it is for finding out whether the server speaks TLS."""
+    """Builds an SSL context. Without `tls` it trusts any server, and serves only to detect whether TLS is in use."""
     context = ssl.create_default_context(cadata=None if tls is None else _text(tls.roots))
     if tls is None:
         context.check_hostname = False
@@ -143,10 +143,10 @@ def _context(tls: ChannelTls | None, certificate: Path | None) -> ssl.SSLContext
 
 
 async def _shake_hands(host: str, port: int, context: ssl.SSLContext) -> list[str]:
-    """The hosts that the server's certificate names, if it was checked."""
+    """Performs a TLS handshake. Returns the hosts in the server's certificate, if the certificate was verified."""
     _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=host)
     try:
         certificate = writer.get_extra_info("peercert") or {}
         return [name for kind, name in certificate.get("subjectAltName", ()) if kind in ("DNS", "IP Address")]
     finally:
-        writer.transport.abort()  # It would wait for the server's goodbye.
+        writer.transport.abort()  # A graceful close would wait for the server's TLS shutdown.
