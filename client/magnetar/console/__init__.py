@@ -1,1 +1,1 @@
-"""The web console: pages that show a cluster in a browser. It uses the client library, as the command does."""
+"""The web console, which shows a cluster in a browser. Like the command line, it uses the client library."""

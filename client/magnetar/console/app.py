@@ -1,6 +1,6 @@
-"""The pages as a web application: which address shows what, and who may ask.
+"""The console's web application: maps URLs to pages and decides which requests are allowed.
 
-A GET changes nothing in the cluster. It opens idle shards only to read messages, or for the preview of a change.
+A GET request changes nothing in the cluster. It opens idle shards only to read messages or to preview a change.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def create_app(
     history: TrafficHistory | None = None,
     patient: Client | None = None,
 ) -> ASGIApp:
-    """For the users of this machine. The clients were entered in the event loop of the application."""
+    """Creates the application for local users. The clients must have been entered in the application's event loop."""
     asking = Asking(client, responses)
     return guarded(pages_of(asking, asking, permissions, history or TrafficHistory(), patient or client), Site())
 
@@ -56,12 +56,13 @@ def create_app(
 def pages_of(
     own: Asking, shared: Asking, permissions: Permissions, history: TrafficHistory, patient: Client, person: str = ""
 ) -> ASGIApp:
-    """All pages, as one person sees them.
+    """Creates an application with all pages as one user sees them.
 
-    own       asks with the rights of this person
-    shared    asks what everyone sees alike who may view the cluster
-    patient   for changes, which may take longer
-    person    who is logged in
+    Args:
+        own: Queries the cluster with this user's permissions.
+        shared: Queries the data that is the same for all users who may view the cluster.
+        patient: A client with a longer timeout, for changes.
+        person: The name of the logged-in user.
     """
     navigation = NAVIGATION if permissions.cluster else NAVIGATION[1:2]
     changes = ChangePages(patient)
@@ -105,15 +106,18 @@ def pages_of(
 
 
 async def search(request: Request) -> Response:
-    """Answers the field on top of each page: a message id leads to the message, all else to topics."""
+    """Handles the search field at the top of each page. A message id opens the message, other text finds topics."""
     query = request.query_params.get("q", "").strip()[:QUERY_LENGTH_MAX]
     id = message_id(query)
     return RedirectResponse("/topics?" + urlencode({"q": query}) if id is None else message_path(id), 303)
 
 
 def guarded(app: ASGIApp, site: Site) -> ASGIApp:
-    """Refuses requests that are not meant for the site. Other sites may have links to pages, but not load them as
-    images or frames: each message that is shown is read from the cluster. Adds HEADERS to all answers."""
+    """Wraps an application to reject requests that are not addressed to the site, and adds HEADERS to all responses.
+
+    Other sites may link to pages but may not load them as images or frames, because every message that a page shows is
+    read from the cluster.
+    """
 
     async def response(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -132,7 +136,7 @@ def guarded(app: ASGIApp, site: Site) -> ASGIApp:
         elif _is_part_of_another_site(scope):
             answering = _NO_PART
         if site.host:
-            # As the browser has it: a proxy that speaks TLS passes requests on in plain text, and may add the port.
+            # Restore the scheme and host that the browser used. A TLS proxy forwards plain HTTP and may add the port.
             others = [(name, value) for name, value in scope["headers"] if name != b"host"]
             scope = {**scope, "scheme": site.scheme, "headers": [(b"host", site.host.encode()), *others]}
         await answering(scope, receive, send_with_headers)

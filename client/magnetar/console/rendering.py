@@ -1,4 +1,4 @@
-"""Pages as HTML: one template for all."""
+"""Renders pages as HTML, using one template for all pages."""
 
 from __future__ import annotations
 
@@ -26,8 +26,13 @@ def rendered(
     person: str = "",
     status: int = 200,
 ) -> Response:
-    """navigation: titles and addresses; without any there is no search either. token: that proves where a form comes
-    from. person: who is logged in."""
+    """Renders a page as an HTML response.
+
+    Args:
+        navigation: The title and URL of each navigation link. If empty, the search field is hidden too.
+        token: The CSRF token, which proves that a form came from this console.
+        person: The name of the logged-in user.
+    """
     shown = _template().render(page=page, path=request.url.path, pages=navigation, token=token, person=person)
     return HTMLResponse(shown, status)
 

@@ -1,4 +1,4 @@
-"""What the web server of a console runs: the clients, the collection of the history, and the pages."""
+"""Sets up what the console's web server runs: the clients, the history collector and the pages."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from magnetar.console.routes.login import LoginPages
 from magnetar.console.routes.sessions import People, Person
 
 CHANGE_S = 30.0
-"""Without progress, until a change counts as failed."""
+"""How long a change may make no progress before it counts as failed."""
 
 
 @asynccontextmanager
@@ -33,8 +33,12 @@ async def running(
     site: Site | None,
     data_dir: Path | None,
 ) -> AsyncIterator[ASGIApp]:
-    """The application, as long as the block runs. site: where people log in; None: for the users of this machine.
-    data_dir: keeps the history."""
+    """Provides the application for the duration of the block.
+
+    Args:
+        site: The address at which users log in, or None for a console that serves local users without a login.
+        data_dir: The folder in which the history is saved.
+    """
     change_s = max(CHANGE_S, response_s)
 
     async with connect(servers, timeout=response_s, tls=tls) as client:

@@ -1,7 +1,7 @@
-"""The web server of the console, in a thread of its own with its own event loop and client.
+"""The console's web server, which runs in its own thread with its own event loop and client.
 
-In the main thread uvicorn would replace the signal handlers, and with them the orderly stop of a server process. The
-thread ends with the process, so a console never keeps one from ending.
+In the main thread, uvicorn would replace the signal handlers and so break the orderly shutdown of a server process. The
+thread is a daemon, so a console never keeps a process from exiting.
 """
 
 from __future__ import annotations
@@ -21,22 +21,23 @@ PORT = 7640
 HOST = "127.0.0.1"
 
 RESPONSE_S = 5.0
-"""For the cluster to answer a question."""
+"""How long the cluster may take to respond to a query."""
 
 LATE_S = 0.1
 STOP_S = 3.0
 
 CONNECTIONS_MAX = 1_000
-"""Beyond it, browsers get the answer 503."""
+"""Above this limit, browsers receive status 503."""
 
 
 @dataclass(frozen=True, slots=True)
 class Team:
-    """A console that several people use, each with a token of their own.
+    """Settings for a console that is shared by several users, each with their own token.
 
-    site          where they reach it
-    host          to listen on
-    certificate   folder with `tls.crt` and `tls.key`; None: a proxy speaks TLS
+    Attributes:
+        site: The address at which users reach the console.
+        host: The address to listen on.
+        certificate: The folder with `tls.crt` and `tls.key`, or None if a proxy terminates TLS.
     """
 
     site: Site
@@ -45,10 +46,14 @@ class Team:
 
 
 class ConsoleServer:
-    """`servers`, `tls`: as for `connect`, which also reads its variables. `or_any_port`: a taken port is not an error.
+    """Serves the console from a background thread.
 
-    team       None: it has no login, and only users of this machine reach it
-    data_dir   keeps the history; None: it is forgotten at the end
+    Args:
+        servers: As for `connect`, which also reads its environment variables.
+        or_any_port: Whether to use a free port if `port` is taken.
+        tls: As for `connect`.
+        team: The settings for a shared console. If None, there is no login and only local users can connect.
+        data_dir: The folder in which the history is saved. If None, the history is lost when the server stops.
     """
 
     def __init__(
@@ -77,24 +82,24 @@ class ConsoleServer:
         self._thread: threading.Thread | None = None
 
     def start(self) -> str:
-        """Listens, and returns the address for browsers. Raises OSError."""
+        """Starts listening and returns the URL for browsers. Raises OSError."""
         listening = self._listen()
         self._thread = threading.Thread(target=self._run, args=(listening,), name="magnetar-console", daemon=True)
         self._thread.start()
         return str(self._team.site) if self._team else f"http://{HOST}:{listening.getsockname()[1]}"
 
     def stop(self) -> None:
-        """Waits at most STOP_S."""
+        """Stops the server, waiting at most STOP_S."""
         if self._thread is None:
             return
-        self._is_stopping = True  # Before the look at the loop: a thread that has none yet sees it.
+        self._is_stopping = True  # Set before checking for the loop, so that a thread without a loop yet sees it.
         if self._loop is not None and self._stop is not None:
-            with suppress(RuntimeError):  # The loop has ended.
+            with suppress(RuntimeError):  # The loop is already closed.
                 self._loop.call_soon_threadsafe(self._stop.set)
         self._thread.join(STOP_S)
 
     def wait(self, timeout_s: float) -> bool:
-        """Whether the server has ended by itself within this time."""
+        """Waits up to `timeout_s` and returns whether the server has exited."""
         assert self._thread is not None
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
@@ -116,7 +121,7 @@ class ConsoleServer:
         self._stop, self._loop = asyncio.Event(), asyncio.get_running_loop()
         if self._is_stopping:
             return
-        # Imported here: it takes half a second, in which the process already does its work.
+        # Imported late because it takes half a second, during which the process can already do its work.
         import uvicorn
 
         from magnetar.console.http.certificate_renewal import certificate_files, renew
@@ -139,5 +144,5 @@ class ConsoleServer:
             await serving
             if renewing is not None:
                 renewing.cancel()
-        # gRPC reports the end of calls that were cancelled to this event loop, and complains if it is closed.
+        # gRPC reports the completion of cancelled calls to this event loop, and complains if the loop is closed.
         await asyncio.sleep(LATE_S)

@@ -1,15 +1,18 @@
-"""Numbers and texts for people, the same in the console and on the command line. Pure."""
+"""Formats numbers and text for display, in the same way in the console and on the command line.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
 
 def number_of(number: int, one: str, many: str = "") -> str:
-    """1, "ledger" -> "1 ledger"; 2 -> "2 ledgers", or with `many` as the plural."""
+    """Formats a count with its noun, such as "1 ledger" or "2 ledgers". `many` gives an irregular plural."""
     return f"{number:,} {one if number == 1 else many or one + 's'}"
 
 
 def human_bytes(size_bytes: int) -> str:
-    """1536 -> "1.5 KiB"."""
+    """Formats a size in binary units. For example, 1536 becomes "1.5 KiB"."""
     if size_bytes < 1024:
         return f"{size_bytes} B"
     size = float(size_bytes)
@@ -21,7 +24,7 @@ def human_bytes(size_bytes: int) -> str:
 
 
 def human_seconds(seconds: float) -> str:
-    """93.4 -> "1 min 33 s"."""
+    """Formats a duration. For example, 93.4 becomes "1 min 33 s"."""
     if seconds < 60:
         return f"{seconds:.1f} s"
     whole = int(seconds)
@@ -33,7 +36,7 @@ def human_seconds(seconds: float) -> str:
 
 
 def rough_period(seconds: float) -> str:
-    """The largest unit alone: 100000 -> "28 h"; 700000 -> "8 days"."""
+    """Formats a duration in a single large unit. For example, 100000 becomes "28 h" and 700000 becomes "8 days"."""
     for unit, size_s in (("weeks", 7 * 86400), ("days", 86400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * size_s:
             return f"{seconds / size_s:.0f} {unit}"
@@ -41,13 +44,16 @@ def rough_period(seconds: float) -> str:
 
 
 def printable(text: str) -> str:
-    """The text with escapes for line ends and control characters: some of it comes from users, and a terminal would
-    obey it, and a browser turn the text round."""
+    """Escapes line breaks and control characters.
+
+    Some text comes from users. A terminal would interpret its control characters, and a browser could reverse the text
+    direction.
+    """
     if text.isprintable():
         return text
     return "".join(one if one.isprintable() else repr(one)[1:-1] for one in text)
 
 
 def printable_lines(text: str) -> str:
-    """As `printable`, but line ends stay."""
+    """Like `printable`, but keeps line breaks."""
     return "\n".join(map(printable, text.split("\n")))

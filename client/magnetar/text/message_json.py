@@ -1,4 +1,4 @@
-"""Messages as JSON objects, the same in a terminal and in a download."""
+"""Converts messages to JSON objects, in the same form for the terminal and for downloads."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 def described(message: Message) -> dict[str, Any]:
-    """A message as JSON: text as text, other bytes as base64."""
+    """Returns a message as a JSON object. Text is kept as text, and other bytes are encoded as base64."""
     fields: dict[str, Any] = {"id": str(message.id), "key": message.key}
     if isinstance(message.key, bytes):
         fields["key"] = None

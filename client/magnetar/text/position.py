@@ -1,4 +1,7 @@
-"""Positions in a topic, as people write them into fields. Pure."""
+"""Parses the topic positions that users type into form fields.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ HINT = "latest, earliest, a time in UTC such as 2026-12-20 13:00, or a message i
 
 
 def parse_position(text: str) -> Position:
-    """Raises ValueError."""
+    """Parses `latest`, `earliest`, a time or a message id. Raises ValueError."""
     text = text.strip()
     if text in ("latest", "earliest"):
         return LATEST if text == "latest" else EARLIEST
@@ -23,10 +26,10 @@ def parse_position(text: str) -> Position:
 
 
 def parse_time(text: str) -> datetime | None:
-    """In UTC unless it has an offset; None: it is not a time."""
+    """Parses an ISO 8601 time, which is in UTC unless it has an offset. Returns None if the text is not a time."""
     text = text.strip()
     if text.isdecimal() and len(text) > len("20130131"):
-        return None  # Milliseconds since 1970: Python takes some of them for a day in the year 1767.
+        return None  # Python would parse some millisecond timestamps as a date in the year 1767.
     try:
         time = datetime.fromisoformat(text)
     except ValueError:
@@ -35,7 +38,7 @@ def parse_time(text: str) -> datetime | None:
 
 
 def message_id(text: str) -> MessageId | None:
-    """None: it is none, or has no offset."""
+    """Parses a message id. Returns None if the text is not a message id or has no offset."""
     try:
         found = MessageId.parse(text.strip())
     except InvalidArgument:

@@ -1,4 +1,7 @@
-"""Sizes, rates and periods as people write them: 1.5 GiB, 50MB/s, 36h. Pure."""
+"""Parses and formats sizes, rates and periods such as 1.5 GiB, 50MB/s and 36h.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +15,18 @@ _UNITS = {
 BYTES_MAX = 1 << 60
 _SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 24 * 3600, "w": 7 * 24 * 3600}
 PERIOD_DAYS_MAX = 36_500
-"""A hundred years: Python has no times that are much later."""
+"""A hundred years. Python cannot represent times that are much later."""
 UNNAMED_RATE_MIN = 1000
-"""A lower number without a unit was hardly meant as bytes per second."""
+"""A smaller number without a unit is unlikely to be meant as bytes per second."""
 
 
 def parse_rate(text: str) -> int:
-    """Bytes per second, above zero, at which something is copied. Raises ValueError."""
+    """Parses a copy rate into a positive number of bytes per second. Raises ValueError."""
     return _parse_rate(text, "would never end: use a rate above zero, or pause the operation")
 
 
 def parse_traffic(text: str) -> int:
-    """Bytes per second, above zero, above which a shard is split. Raises ValueError."""
+    """Parses the traffic above which a shard is split into a positive number of bytes per second. Raises ValueError."""
     return _parse_rate(text, "would split every shard: use a rate above zero, or set auto to off")
 
 
@@ -38,12 +41,12 @@ def _parse_rate(text: str, why_not_zero: str) -> int:
 
 
 def parse_size(text: str) -> int:
-    """Bytes. Raises ValueError."""
+    """Parses a size into bytes. Raises ValueError."""
     return _parse(text, f"{text!r} is not a size: use one such as 500MB or 2GiB")
 
 
 def parse_period(text: str) -> float:
-    """Seconds. Raises ValueError."""
+    """Parses a period into seconds. Raises ValueError."""
     match = re.fullmatch(r"\s*(\d{1,9}(?:\.\d{1,9})?)\s*([a-z]*)\s*", text, flags=re.IGNORECASE | re.ASCII)
     if match is not None and match[2].lower() in _SECONDS:
         seconds = float(match[1]) * _SECONDS[match[2].lower()]
@@ -66,7 +69,7 @@ def _parse(text: str, problem: str) -> int:
 
 
 def human_period(seconds: float) -> str:
-    """604800.0 -> "7d": in the largest unit that shows it exactly."""
+    """Formats a period in the largest unit that represents it exactly. For example, 604800.0 becomes "7d"."""
     for unit, scale in (("d", 24 * 3600), ("h", 3600), ("m", 60)):
         if seconds % scale == 0:
             return f"{seconds / scale:g}{unit}"
@@ -74,7 +77,7 @@ def human_period(seconds: float) -> str:
 
 
 def human_size(size_bytes: int) -> str:
-    """10_000_000_000 -> "10GB", as it is typed."""
+    """Formats a size as a user would type it. For example, 10_000_000_000 becomes "10GB"."""
     for unit, scale in (("TB", 10**12), ("GB", 10**9), ("MB", 10**6), ("kB", 10**3)):
         if size_bytes >= scale:
             return f"{size_bytes / scale:.4g}{unit}"
@@ -82,7 +85,7 @@ def human_size(size_bytes: int) -> str:
 
 
 def human_rate(bytes_per_s: float) -> str:
-    """50_000_000 -> "50.0 MB/s"."""
+    """Formats a rate. For example, 50_000_000 becomes "50.0 MB/s"."""
     for unit, scale in (("GB", 10**9), ("MB", 10**6), ("kB", 10**3)):
         if bytes_per_s >= scale:
             return f"{bytes_per_s / scale:.1f} {unit}/s"

@@ -1,4 +1,4 @@
-"""A change that a person makes on a page: fields, a dry run that says what would happen, then the change itself."""
+"""A change that a user makes from a page: a form, a dry run that shows what would happen, and the change itself."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ from magnetar.console.widgets.page import Remark, Section, remark
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a change has done, or would do.
+    """What a change did, or would do.
 
-    text      one sentence
-    button    carries it out, after a dry run; empty: there is nothing to do
-    chosen    what the dry run has chosen for empty fields, or seen: the change gets it, so that it does the same
-    command   does the same in a terminal
-    link      to what it made: text and address
+    Attributes:
+        text: A one-sentence summary.
+        button: The label of the button that applies the change after a dry run. Empty if there is nothing to do.
+        chosen: Values that the dry run chose for empty fields or observed. They are passed to the real change, so that
+            it does the same as the dry run.
+        command: The equivalent terminal command.
+        link: The text and URL of a link to what the change created.
     """
 
     text: str
@@ -31,16 +33,21 @@ class Outcome:
 
 
 Run: TypeAlias = Callable[[Values, bool], Awaitable[Outcome]]
-"""With the values of the fields, and whether it is a dry run. Raises ValueError for a value, and MagnetarError."""
+"""Runs a change, given the field values and whether it is a dry run. Raises ValueError for a bad value, or
+MagnetarError.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class PageChange:
-    """title   what is changed, and how
-    fields   without any, the dry run begins at once
-    back     the page of what is changed: text and address
-    typed    a name that has to be typed before: something is deleted for good
-    looks_first   its dry run without values says what a person wants to know before
+    """The definition of a change that the console offers.
+
+    Attributes:
+        title: Says what is changed and how.
+        fields: The form fields. If there are none, the dry run starts immediately.
+        back: The text and URL of a link to the page of the changed object.
+        typed: A name that the user must type to confirm a permanent deletion.
+        looks_first: Whether to start with a dry run without values, which shows what the user needs to know first.
     """
 
     title: str
@@ -52,11 +59,11 @@ class PageChange:
 
 
 Changes: TypeAlias = Mapping[str, PageChange]
-"""Changes by the last part of their address."""
+"""Changes by the last segment of their URL."""
 
 
 def whole_number(values: Values, name: str) -> int | None:
-    """None: the field is empty. Raises ValueError."""
+    """Parses a field as a non-negative integer. Returns None if the field is empty. Raises ValueError."""
     text = values.get(name, "").strip()
     if not text:
         return None

@@ -1,4 +1,4 @@
-"""Changes of brokers and bookies: drain them, and spread their load evenly."""
+"""Console actions for brokers and bookies: draining and rebalancing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Changes of a subscription: move it, skip messages, delete it."""
+"""Console actions for a subscription: seek, skip messages and delete."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def subscription_changes(client: Client, topic: str, name: str) -> Changes:
             raise ValueError(f"{until!r} is not a time: use one such as 2026-12-20 13:00")
         if id and one is None:
             raise ValueError(f"{id!r} is not a message id: use one such as 7:88123")
-        # The oldest are others once some were acknowledged: those would be lost.
+        # Acknowledgements since the preview change which messages are oldest, so the wrong messages would be lost.
         seen = str(await acknowledged()) if count else ""
         if not dry_run and seen != values.get("seen", ""):
             raise ValueError("messages were acknowledged since the preview: look again, or name a time or an id")

@@ -1,4 +1,5 @@
-"""Changes of a topic: publish a test message, split and merge, its policy, dead letters, delete it."""
+"""Console actions for a topic: publish a test message, split, merge, set the policy, redrive dead letters and
+delete."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ PUBLISHED_BY = {"published-by": "console"}
 """Properties of a test message."""
 
 REDRIVEN_MAX = 10_000
-"""Dead letters that are published while the page waits."""
+"""Maximum number of dead letters that are republished while the page waits."""
 
 _POLICY = (
     FormField("auto", "automatic shards", kind="select", choices=("", "on", "off", "by-use")),

@@ -1,4 +1,4 @@
-"""Fills the history while the console runs, also when nothing looks: a chart is needed after the trouble began."""
+"""Collects the history while the console runs, even with no page open, because charts are needed after the fact."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from magnetar.console.data.saved_history import encoded, write_history
 log = logging.getLogger("magnetar.console.collector")
 
 BUSIEST = 200
-"""Topics and subscriptions, of each, that are remembered."""
+"""The number of topics, and the number of subscriptions, that are recorded."""
 
 SAVED_S = 300.0
-"""Between two times at which the history is saved; also at the end."""
+"""Interval between saves of the history. It is also saved on shutdown."""
 
 OLD_S = 300.0
-"""A busy cluster is asked less often. Until then its last answer counts as the present one."""
+"""A busy cluster is queried less often. Its last response counts as current up to this age."""
 
 
 async def collect(client: Client, responses: QueryCache, history: TrafficHistory) -> None:
-    """Until it is cancelled. Pages get the same answers, so the cluster is asked once."""
+    """Collects until cancelled. Pages share the cached responses, so the cluster is queried only once."""
     while True:
         await look(client, responses, history)
-        # In the middle of each step: none is left out, however long a look takes.
+        # Wake in the middle of each step, so that no step is skipped however long a poll takes.
         await asyncio.sleep(FINE.step_s - (now_s() - FINE.step_s / 2) % FINE.step_s)
 
 

@@ -1,4 +1,7 @@
-"""What a page shows of a payload or key: JSON, text, or hex. No program of a user decodes anything here. Pure."""
+"""Decodes a payload or key for display as JSON, text or hex. No user code is run for decoding.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -10,19 +13,24 @@ Decoding: TypeAlias = Literal["auto", "json", "utf-8", "hex"]
 DECODINGS: tuple[Decoding, ...] = ("auto", "json", "utf-8", "hex")
 
 SHOWN_BYTES_MAX = 4096
-"""Bytes of a payload that a page shows; all of it is a download."""
+"""Bytes of a payload that a page shows. The full payload is available as a download."""
 
 
 @dataclass(frozen=True, slots=True)
 class Decoded:
-    """note: why it is shown in another form than was asked for, or that it is not complete."""
+    """Text to display. `note` explains that it is truncated, or why it is not in the requested format."""
 
     text: str
     note: str = ""
 
 
 def decoded(payload: bytes, wanted: Decoding = "auto", size_bytes: int = 0) -> Decoded:
-    """The beginning of the payload. `auto`: JSON with indents, else text, else hex. size_bytes: if it is not whole."""
+    """Decodes the start of a payload.
+
+    Args:
+        wanted: The format. `auto` tries indented JSON, then text, then hex.
+        size_bytes: The full size, if `payload` is already truncated.
+    """
     size_bytes = max(size_bytes, len(payload))
     start, is_cut = payload[:SHOWN_BYTES_MAX], size_bytes > SHOWN_BYTES_MAX
     cut = f"the first {SHOWN_BYTES_MAX:,} of {size_bytes:,} bytes" if is_cut else ""
@@ -40,7 +48,7 @@ def decoded(payload: bytes, wanted: Decoding = "auto", size_bytes: int = 0) -> D
 
 
 def is_binary(payload: bytes) -> bool:
-    """Whether it seems to be no text. Control characters are valid UTF-8."""
+    """Returns whether a payload looks binary. Control characters are checked too, because they are valid UTF-8."""
     start = payload[:SHOWN_BYTES_MAX]
     return _text(start, is_cut=len(payload) > len(start)) is None or any(byte < ord("\t") for byte in start)
 
@@ -52,7 +60,7 @@ def decoded_key(key: str | bytes | None) -> str:
 
 
 def _text(start: bytes, *, is_cut: bool) -> str | None:
-    """A character may be cut through at the end."""
+    """Decodes UTF-8, dropping a partial last character if the bytes are truncated. Returns None if invalid."""
     for end in range(len(start), max(0, len(start) - 4 * is_cut) - 1, -1):
         try:
             return start[:end].decode()

@@ -1,4 +1,4 @@
-"""Files that the console sends. Each is in memory until the browser has it, so only a few are under way."""
+"""File downloads. A file stays in memory until the browser has received it, so only a few may run at a time."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 DOWNLOADS_AT_ONCE = 4
-"""Downloads of all people together."""
+"""Maximum number of concurrent downloads across all users."""
 
 LINES_AT_ONCE = 100
 PIECE_BYTES = 64 << 10
@@ -19,7 +19,7 @@ PIECE_BYTES = 64 << 10
 def in_turn(
     places: asyncio.Semaphore, file_of: Callable[[Request], Awaitable[Response]]
 ) -> Callable[[Request], Awaitable[ASGIApp]]:
-    """Makes the file and sends it, unless all places are taken."""
+    """Returns a handler that builds and sends a file, or responds with 503 if all download slots are taken."""
 
     async def response(request: Request) -> ASGIApp:
         async def send_file(scope: Scope, receive: Receive, send: Send) -> None:
@@ -33,7 +33,7 @@ def in_turn(
 
 
 def file(lines: Sequence[bytes], name: str) -> Response:
-    """That no browser opens by itself."""
+    """Returns a response that browsers save as a file instead of displaying it."""
     headers = {
         "Content-Disposition": f'attachment; filename="{name}"',
         "Content-Length": str(sum(map(len, lines))),
@@ -42,7 +42,7 @@ def file(lines: Sequence[bytes], name: str) -> Response:
 
 
 async def _pieces(lines: Sequence[bytes]) -> AsyncIterator[bytes]:
-    """A slow browser gets one after the other: all at once would be in memory twice."""
+    """Yields the file in chunks. Sending it all at once to a slow browser would hold it in memory twice."""
     for start in range(0, len(lines), LINES_AT_ONCE):
         joined = b"".join(lines[start : start + LINES_AT_ONCE])
         for begin in range(0, len(joined), PIECE_BYTES):

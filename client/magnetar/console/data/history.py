@@ -1,7 +1,9 @@
-"""What the console remembers, for its charts: traffic, backlogs and events. Pure.
+"""The history behind the console's charts: traffic, backlogs and events.
 
-Everything has a fixed size: SERIES_MAX series of three resolutions, 8 MB. A series that has left the busiest, or the
-furthest behind, is forgotten first when there are more.
+Its size is bounded: SERIES_MAX series at three resolutions take 8 MB. Above that number, the series that are no longer
+among the busiest or the furthest behind are evicted first.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ EVENTS_MAX = 200
 
 @dataclass(frozen=True, slots=True)
 class Resolution:
-    """Points of so many seconds, for so many of them."""
+    """A chart resolution, which keeps `points` points of `step_s` seconds each."""
 
     name: str
     step_s: int
@@ -36,7 +38,7 @@ HOURS = Resolution("5 weeks", 3600, 840)
 RESOLUTIONS = (FINE, COARSE, HOURS)
 
 CLUSTER = "cluster"
-"""The key of the whole cluster's traffic. That of a topic is its name, that of a backlog (topic, subscription)."""
+"""The key of the whole cluster's traffic. A topic's key is its name, and a backlog's key is (topic, subscription)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +49,7 @@ class Event:
 
 @dataclass(slots=True)
 class Ring:
-    """Two numbers for each step: the last `points` of them. A step has the largest value that was seen in it."""
+    """A ring buffer with two numbers for each of the last `points` steps. Each step keeps the largest values seen."""
 
     points: int
     step: int
@@ -60,10 +62,10 @@ class Ring:
 
     def add(self, step: int, first: float, second: float) -> None:
         if self.step < 0:
-            self.step = step - 1  # Nothing is known of the steps before.
+            self.step = step - 1  # Nothing is known about earlier steps.
         if step <= self.step - self.points:
-            # The clock was set back while no console ran. What is known lies in the future, and would leave the chart
-            # empty until then.
+            # The clock was set back while no console was running. The recorded points lie in the future, and the chart
+            # would stay empty until then.
             self.step = step - self.points
         for missed in range(max(self.step + 1, step - self.points + 1), step + 1):
             self.first[missed % self.points] = self.second[missed % self.points] = nan
@@ -73,7 +75,7 @@ class Ring:
         self.second[place] = second if isnan(self.second[place]) else max(second, self.second[place])
 
     def until(self, step: int) -> tuple[list[float], list[float]]:
-        """The last points, the oldest first. NaN: nothing is known."""
+        """Returns both series up to this step, oldest point first. Unknown points are NaN."""
         steps = range(step - self.points + 1, step + 1)
         known = range(self.step - self.points + 1, self.step + 1)
         return (
@@ -83,10 +85,11 @@ class Ring:
 
 
 class TrafficHistory:
-    """Times are seconds of `history_clock.now_s`.
+    """The recorded traffic, backlogs and server events. Times are seconds from `history_clock.now_s`.
 
-    series_of   the rings of each key, one for each resolution
-    servers     the state of each, as it was seen last
+    Attributes:
+        series_of: The rings of each key, one for each resolution.
+        servers: The last seen state of each server.
     """
 
     def __init__(self) -> None:
@@ -95,7 +98,7 @@ class TrafficHistory:
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
 
     def add(self, now_s: float, traffic: ClusterTraffic) -> None:
-        """Traffic in bytes per second, published and delivered; backlogs in messages and bytes."""
+        """Records the published and delivered bytes per second, and the backlogs in messages and bytes."""
         self._add(CLUSTER, now_s, traffic.bytes_per_s, traffic.delivered_bytes_per_s)
         for topic in traffic.topics:
             self._add(topic.topic, now_s, topic.bytes_per_s, topic.delivered_bytes_per_s)
@@ -108,7 +111,7 @@ class TrafficHistory:
     def see_servers(
         self, now: datetime, brokers: Iterable[BrokerDescription], bookies: Iterable[BookieDescription]
     ) -> None:
-        """What has changed since the last look becomes events."""
+        """Records an event for each server whose state has changed since the last call."""
         states = {f"broker {one.id}": one.state for one in brokers}
         states |= {f"bookie {one.id}": one.state for one in bookies}
         before, self.servers = self.servers, states
@@ -116,14 +119,14 @@ class TrafficHistory:
             self.events.extend(Event(now, text) for text in _changes(before, states))
 
     def series(self, key: Hashable, now_s: float, resolution: Resolution) -> tuple[list[float], list[float]]:
-        """Both numbers for each step; empty lists if nothing is known."""
+        """Returns both series of a key, or empty lists if the key is unknown."""
         rings = self.series_of.get(key)
         if rings is None:
             return [], []
         return rings[RESOLUTIONS.index(resolution)].until(int(now_s // resolution.step_s))
 
     def growth_per_s(self, topic: str, subscription: str, now_s: float) -> float | None:
-        """How fast a backlog has grown in the last minutes, in messages a second; None: not known yet."""
+        """Returns a backlog's growth over the last minutes in messages per second, or None if not known yet."""
         messages, _ = self.series((topic, subscription), now_s, FINE)
         known = [(index, value) for index, value in enumerate(messages[-TREND_POINTS:]) if not isnan(value)]
         if len(known) < TREND_POINTS // 2:

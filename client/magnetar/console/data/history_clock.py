@@ -8,5 +8,5 @@ _BEGAN_S = time.time() - time.monotonic()
 
 
 def now_s() -> float:
-    """Never goes back while the process runs, and goes on in the next one."""
+    """Returns a time in seconds that never goes back while the process runs, and that continues across restarts."""
     return _BEGAN_S + time.monotonic()

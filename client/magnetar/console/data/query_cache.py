@@ -1,9 +1,9 @@
-"""What the cluster answered, for all who look: each question is asked once, and never twice at a time.
+"""A cache of cluster responses shared by all viewers. At most one request for each query is in flight at a time.
 
-1. An answer is fresh for `every_s`, and for at least SHARE_MIN times as long as the cluster worked on it. So the
-   console never takes more than a fiftieth of a broker's time, however many look.
-2. A page waits at most PAGE_WAIT_S. Then it shows the last answer with its age, or that there is none yet. If the
-   last answer took longer than that, it does not wait for a new one.
+1. A response stays fresh for `every_s`, and for at least SHARE_MIN times as long as the cluster took to produce it. The
+   console therefore never uses more than a fiftieth of a broker's time, however many viewers there are.
+2. A page waits at most PAGE_WAIT_S. It then shows the last response with its age, or says that there is none yet. If
+   the last response took longer than that, the page does not wait for a new response.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ ASKED_AT_ONCE = 8
 SEARCHES_AT_ONCE = 3
 SHARE_MIN = 50
 PATIENT_S = 30.0
-"""What is asked this rarely is large, such as the names of all topics: it may take as long."""
+"""A query that is repeated this rarely is large, such as listing all topics, and may take as long as its interval."""
 
 RETRY_S = 5.0
-"""After a question that was not answered."""
+"""Delay before a failed query is retried."""
 
 RESPONSES_MAX = 2_000
-"""Kept in memory; beyond it, those that were not looked at for longest are dropped."""
+"""Maximum number of cached responses. The least recently used responses are evicted."""
 
 log = logging.getLogger("magnetar.console.answers")
 
@@ -39,12 +39,13 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Seen(Generic[T]):
-    """The last answer.
+    """The latest response to a query.
 
-    value        None: there is none yet, or who asks may not see it
-    problem      why the cluster did not answer the last time; empty if it did
-    age_s        of the value
-    is_refused   the cluster has answered that a token or right is missing
+    Attributes:
+        value: The response, or None if there is none yet or the caller may not see it.
+        problem: Why the last request failed. Empty if it succeeded.
+        age_s: The age of `value`.
+        is_refused: Whether the cluster rejected the request for lack of a token or a permission.
     """
 
     value: T | None
@@ -63,7 +64,11 @@ class _Question:
 
 
 class QueryCache:
-    """Use it within one event loop, and close it there. `response_s`: for the cluster to answer a question."""
+    """Caches the responses to cluster queries. It must be used and closed in a single event loop.
+
+    Args:
+        response_s: How long the cluster may take to respond to a query.
+    """
 
     def __init__(self, response_s: float, now: Callable[[], float] = time.monotonic) -> None:
         self._response_s = response_s
@@ -72,7 +77,7 @@ class QueryCache:
         self._slots = asyncio.Semaphore(ASKED_AT_ONCE)
 
     async def get(self, key: Hashable, ask: Callable[[], Awaitable[T]], every_s: float = 2.0) -> Seen[T]:
-        """The answer to the question `key`, asked again if it is due. Raises nothing that the cluster answers."""
+        """Returns the response for `key`, refreshing it if it is due. Cluster errors are returned, not raised."""
         question = self._questions.setdefault(key, _Question())
         self._questions.move_to_end(key)
         self._drop_oldest()
@@ -84,7 +89,7 @@ class QueryCache:
         return Seen(cast("T | None", question.value), question.problem, age_s, question.is_refused)
 
     def renew(self) -> None:
-        """A change was made: everything is due. An answer that is under way may be older than the change."""
+        """Expires all responses after a change, including responses in flight, which may predate the change."""
         for question in self._questions.values():
             question.due_at, question.is_outdated = 0.0, question.task is not None
 
@@ -132,7 +137,7 @@ class QueryCache:
 
 @dataclass(frozen=True, slots=True)
 class Asking:
-    """Who asks, and what was answered. searches, downloads: places for those that read messages."""
+    """A client with its response cache, and the semaphores that limit concurrent searches and downloads."""
 
     client: Client
     responses: QueryCache

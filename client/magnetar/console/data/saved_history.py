@@ -1,7 +1,8 @@
-"""The history of a console as a file, so that its charts go on after a restart.
+"""Saves the console's history to a file, so that its charts continue after a restart.
 
-The file has its magic line, and compressed a JSON object on the first line, then the numbers of all series in its
-order: for each resolution the values of both lines. It has the size of the history in memory at most, 8 MB.
+The file starts with the magic line, and the rest is compressed. The compressed part has a JSON object on its first
+line, followed by the numbers of all series in the order that the object lists them: for each resolution, the values of
+both chart lines. The file is at most as large as the history in memory, 8 MB.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from magnetar.console.data.history import RESOLUTIONS, SERIES_MAX, Event, Ring, 
 MAGIC = b"magnetar console history 1\n"
 FILE = "console.history"
 BYTES_MAX = 16 << 20
-"""Bytes of the file's content. A larger file is not a history."""
+"""Maximum size of the file's content. A larger file is not a history."""
 
 log = logging.getLogger("magnetar.console.saved_history")
 
@@ -41,7 +42,7 @@ def encoded(history: TrafficHistory) -> bytes:
 
 
 def decoded(data: bytes) -> TrafficHistory:
-    """Raises ValueError if it is not what this version writes."""
+    """Decodes a history file. Raises ValueError if it is not in the format that this version writes."""
     if not data.startswith(MAGIC):
         raise ValueError("another version has written it")
     stream = zlib.decompressobj()
@@ -84,7 +85,7 @@ def _history(head: dict[str, Any], numbers: bytes) -> TrafficHistory:
 
 
 def read_history(folder: Path) -> TrafficHistory:
-    """A new one, if there is none that can be read."""
+    """Reads the saved history. Returns an empty history if the file is missing or unreadable."""
     file = folder / FILE
     try:
         with file.open("rb") as opened:
@@ -97,7 +98,7 @@ def read_history(folder: Path) -> TrafficHistory:
 
 
 def write_history(folder: Path, data: bytes) -> None:
-    """Whole or not at all. It names topics: other users may not read it. Raises OSError."""
+    """Replaces the file atomically. Other users may not read it, because it contains topic names. Raises OSError."""
     written = folder / f"{FILE}.new"
     with os.fdopen(os.open(written, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as opened:
         opened.write(data)

@@ -1,4 +1,4 @@
-"""Payloads that only a schema explains, as JSON: with the cluster's schemas, or with one that a person pastes."""
+"""Decodes schema-encoded payloads to JSON, using the cluster's schemas or a schema that the user pastes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from magnetar.client.schema import PREFIX_BYTES, schema_id_of
 
 
 def registered_value(message: Message) -> bytes | None:
-    """The value of a message from a reader with `Schema.any()`. None: it names no schema, or does not fit it."""
+    """Returns as JSON the value of a message that was read with `Schema.any()`.
+
+    Returns None if the message names no schema or does not fit its schema.
+    """
     if not schema_id_of(message.payload):
         return None
     try:
@@ -18,10 +21,10 @@ def registered_value(message: Message) -> bytes | None:
 
 
 def avro_value(text: str, payload: bytes) -> bytes:
-    """Decoded with this Avro schema. Raises ValueError, SchemaMismatch."""
+    """Decodes a payload to JSON with the given Avro schema. Raises ValueError or SchemaMismatch."""
     schema = Schema.avro(text)
     values, writer = values_of(schema), WriterSchema(schema, {})
-    if schema_id_of(payload):  # The id is from another registry, unless the data only looks like one.
+    if schema_id_of(payload):  # Either the id is from another registry, or the data only looks like an id.
         try:
             return as_json(values.decoded(writer, payload[PREFIX_BYTES:]))
         except SchemaMismatch:

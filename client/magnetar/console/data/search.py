@@ -1,11 +1,13 @@
-"""Which messages of a topic a search reads next, and what it shows of them. Pure.
+"""Plans a message search: which messages of a topic it reads next, and which matches it shows.
 
-1. A search goes through each shard in windows: from the newest message backwards, or from a position forwards. Windows
-   grow while nothing matches.
-2. It ends with as many matches as are wanted, at the end, or at a limit. What was not searched, or found and not shown,
-   is left for the next search, which begins exactly there.
+1. A search reads each shard in windows, backwards from the newest message or forwards from a position. The windows grow
+   while nothing matches.
+2. The search stops when it has enough matches, reaches the end, or hits a limit. Messages that were not searched, and
+   matches that were not shown, are left for the next search, which starts exactly there.
 
-Messages of several shards are shown by publish time. Across windows this order is approximate.
+Messages from several shards are shown in order of publish time. Across windows, this order is approximate.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ DOWNLOADED_MAX = 10_000
 GROWTH = 8
 WINDOW_MESSAGES_MAX = 10_000
 WINDOW_BYTES = 4 << 20
-"""About what a window should have."""
+"""The approximate target size of a window."""
 
 _REST = re.compile(r"[0-9]{1,19}:[0-9]{1,19}(,[0-9]{1,19}:[0-9]{1,19})*")
 
@@ -42,16 +44,17 @@ class Range(NamedTuple):
 
 
 Left: TypeAlias = Mapping[int, Range]
-"""What is not searched, by shard."""
+"""The range that has not been searched yet, by shard."""
 
 
 @dataclass(frozen=True, slots=True)
 class FoundMessage:
-    """A message that matches.
+    """A message that matches a search.
 
-    payload   at most SHOWN_BYTES_MAX + 1 bytes of it
-    value     the same of the payload as its schema has it, in JSON; empty: it has none
-    line      all of it, for a download
+    Attributes:
+        payload: At most the first SHOWN_BYTES_MAX + 1 bytes of the payload.
+        value: The payload decoded to JSON with its schema, truncated in the same way. Empty if it has no schema.
+        line: The whole message as one line of a download.
     """
 
     id: MessageId
@@ -70,11 +73,12 @@ class FoundMessage:
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """How far a search is.
+    """The progress of a search.
 
-    is_backward   the newest messages come first
-    window        messages that are read next of each shard, at most
-    wanted        matches, at most
+    Attributes:
+        is_backward: Whether the newest messages come first.
+        window: The maximum number of messages to read next from each shard.
+        wanted: The maximum number of matches.
     """
 
     left: Left
@@ -89,8 +93,11 @@ class Search:
         return len(self.found) >= self.wanted or not any(one.messages for one in self.left.values())
 
     def windows(self, message_bytes: Callable[[int], int], messages_max: int, bytes_max: int) -> dict[int, Range]:
-        """What to read next. `message_bytes`: of a message of a shard, about. Together at most `messages_max` with
-        `bytes_max`, but one of each shard."""
+        """Returns the range to read next from each shard.
+
+        Together, the ranges stay within `messages_max` and `bytes_max`, except that each has at least one message.
+        `message_bytes` returns the approximate size of a message in a shard.
+        """
         shards = [shard for shard, left in self.left.items() if left.messages]
         found = {}
         for shard in shards:
@@ -102,7 +109,7 @@ class Search:
         return found
 
     def after(self, windows: Mapping[int, Range], found: Iterable[FoundMessage]) -> Search:
-        """These windows were read, and had these matches."""
+        """Returns the search after these windows were read and produced these matches."""
         left = dict(self.left)
         for shard, (start, end) in windows.items():
             whole = left[shard]
@@ -112,11 +119,11 @@ class Search:
         return replace(self, left=left, found=[*self.found, *found], searched=searched, window=window)
 
     def smaller(self) -> Search:
-        """The last windows were too large to read."""
+        """Returns the search with a smaller window, after the last windows were too large to read."""
         return replace(self, window=max(1, self.window // GROWTH))
 
     def shown(self) -> Search:
-        """The wanted matches, in order. The others are left."""
+        """Returns the search with only the wanted matches, in order. Other matches are left for the next search."""
         order = sorted(self.found, key=lambda one: (one.time, one.offset), reverse=self.is_backward)
         left = dict(self.left)
         for one in order[self.wanted :]:
@@ -128,14 +135,14 @@ class Search:
         return replace(self, left=left, found=order[: self.wanted])
 
     def rest(self) -> str:
-        """Where the next search begins, for its address; empty if nothing is left."""
+        """Returns where the next search starts, encoded for its URL. Empty if nothing is left."""
         if not any(one.messages for one in self.left.values()):
             return ""
         return ",".join(f"{shard}:{one.end if self.is_backward else one.start}" for shard, one in self.left.items())
 
 
 def left_of(whole: Left, rest: str, *, is_backward: bool) -> Left:
-    """The ranges that `rest` leaves, of the shards that it names. Raises ValueError."""
+    """Returns the remaining ranges of the shards that `rest` names. Raises ValueError."""
     if not _REST.fullmatch(rest):
         raise ValueError("this address is not complete: begin a new search")
     places = {int(shard): int(offset) for shard, _, offset in (part.partition(":") for part in rest.split(","))}
@@ -147,7 +154,7 @@ def left_of(whole: Left, rest: str, *, is_backward: bool) -> Left:
 
 
 def ranges(topic: TopicDescription, key: str = "", shard: int | None = None) -> Left:
-    """What the topic has in this shard; with a key, in the shards that may have it."""
+    """Returns the stored range of each shard, limited to `shard` and to the shards that may hold `key`, if given."""
     slot = slot_of(key.encode()) if key and not topic.partitions else None
     return {
         one.shard: Range(one.start_offset, one.end_offset)
@@ -157,7 +164,7 @@ def ranges(topic: TopicDescription, key: str = "", shard: int | None = None) -> 
 
 
 def from_message(whole: Left, id: MessageId) -> Left:
-    """Its shard, from there on. Raises ValueError."""
+    """Returns the range of a message's shard from that message onwards. Raises ValueError."""
     if id.shard not in whole:
         raise ValueError(f"the topic has no shard {id.shard}, or the key belongs to another one")
     return {id.shard: Range(max(id.offset or 0, whole[id.shard].start), whole[id.shard].end)}
@@ -171,7 +178,7 @@ def message_bytes(shard: ShardDescription) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """What a message has to have: this key, and this text in its payload. Empty: any."""
+    """The key that a message must have and the text that its payload must contain. An empty value matches anything."""
 
     key: str = ""
     contains: str = ""
@@ -181,5 +188,5 @@ class Filter:
 
 
 def beginning(payload: bytes) -> bytes:
-    """Enough to show, and to see that there is more."""
+    """Truncates a payload to what a page shows, plus one byte that reveals whether there is more."""
     return payload[: SHOWN_BYTES_MAX + 1]

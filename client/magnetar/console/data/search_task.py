@@ -1,7 +1,8 @@
-"""Reads what `search.py` decides, by readers: they leave no trace in the cluster.
+"""Runs the searches that `search.py` plans. It uses readers, which leave no state in the cluster.
 
-A search ends after SEARCH_S, MESSAGES_MAX messages or BYTES_MAX bytes, also if its page was left before.
-SEARCHES_AT_ONCE run at a time; others are refused, since they would load the cluster as much as consumers do.
+A search stops after SEARCH_S, MESSAGES_MAX messages or BYTES_MAX bytes, even if the user has already left its page. At
+most SEARCHES_AT_ONCE searches run at a time. Further searches are rejected, because they would load the cluster as much
+as consumers do.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from magnetar.text.message_json import described
 SEARCH_S = 10.0
 MESSAGES_MAX = 50_000
 BYTES_MAX = 64 << 20
-"""That are read, and that are kept for a download."""
+"""Limit on the bytes that a search reads plus the bytes that it keeps for a download."""
 SHARDS_AT_ONCE = 8
 WINDOW_BYTES_MAX = 16 << 20
 """If a window has more bytes than this, a smaller one is read."""
@@ -48,7 +49,7 @@ Start: TypeAlias = Literal["latest", "earliest"] | datetime | MessageId
 
 
 class TooBusy(Exception):
-    """SEARCHES_AT_ONCE run already."""
+    """SEARCHES_AT_ONCE searches are already running."""
 
 
 class _TooLarge(Exception):
@@ -57,7 +58,7 @@ class _TooLarge(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """problem   why it stopped, if that was neither the end nor enough matches"""
+    """The outcome of a search. `problem` says why it stopped before reaching the end or finding enough matches."""
 
     search: Search
     problem: str = ""
@@ -71,7 +72,7 @@ class _Budget:
 
 class Searches:
     def __init__(self, client: Client, slots: asyncio.Semaphore) -> None:
-        """slots: of all people, SEARCHES_AT_ONCE."""
+        """`slots` is shared by all users and allows SEARCHES_AT_ONCE concurrent searches."""
         self._client = client
         self._slots = slots
 
@@ -85,10 +86,19 @@ class Searches:
         *,
         is_download: bool = False,
     ) -> Result:
-        """start: `latest`, which goes backwards, `earliest`, a time or a message. rest: where an earlier search ended.
-        shard: only this one. is_download: it finds DOWNLOADED_MAX messages, with their lines.
+        """Searches a topic.
 
-        Raises TooBusy, ValueError for a place that the topic does not have, TimeoutError and MagnetarError.
+        Args:
+            start: `latest` to search backwards, or `earliest`, a time or a message id to search forwards.
+            rest: Where an earlier search stopped.
+            shard: The only shard to search.
+            is_download: Whether to find up to DOWNLOADED_MAX messages, with their download lines.
+
+        Raises:
+            TooBusy: Too many searches are running.
+            ValueError: The topic has no such position.
+            TimeoutError: The cluster did not respond in time.
+            MagnetarError: The cluster returned an error.
         """
         ends = asyncio.get_running_loop().time() + SEARCH_S
         whole = ranges(topic, filter.key, shard)
@@ -109,7 +119,7 @@ class Searches:
             return await self._search(topic, Search(left, is_backward, wanted=wanted), filter, ends)
 
     async def one(self, topic: str, id: MessageId) -> Message | None:
-        """This message; None if the topic no longer has it. Raises as `run`."""
+        """Returns one message, or None if the topic no longer has it. Raises the same errors as `run`."""
         async with self._slot(), asyncio.timeout(SEARCH_S), self._reader(topic, id.shard, id.offset or 0, 1) as reader:
             async for message in reader:
                 return message if message.id == id else None
@@ -183,7 +193,7 @@ class Searches:
         return found
 
     async def _since(self, topic: str, time: datetime, whole: Left) -> Left:
-        """What was published at this time or later."""
+        """Returns the ranges of the messages that were published at this time or later."""
 
         async def first(shard: int, end: int) -> Range:
             async with self._reader(topic, shard, time, 1) as reader:
@@ -202,7 +212,7 @@ class Searches:
 
 
 async def _all(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """The results in order. Raises the first failure, and ends the others."""
+    """Runs coroutines concurrently and returns their results in order. The first failure cancels the others."""
     tasks = [asyncio.create_task(one) for one in work]
     try:
         return await asyncio.gather(*tasks)
@@ -213,7 +223,7 @@ async def _all(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
 
 
 def _found(message: Message) -> FoundMessage:
-    """With memory of its own: a message keeps its whole batch."""
+    """Copies what a page needs from a message, because a Message keeps its whole batch in memory."""
     payload = message.payload
     return FoundMessage(
         message.id,
@@ -230,10 +240,11 @@ _CELL_OF_A_FORMULA = re.compile(rb"(?<=[,;|])[=+@-]")
 
 
 def _with_line(message: Message) -> FoundMessage:
-    """For a download: only with what that needs, since there are many.
+    """Converts a message for a download, keeping only what the download needs because there may be many messages.
 
-    A spreadsheet that opens the file takes a comma in a text for the end of a cell, and would run a formula behind it.
-    So the text has the first character of that as an escape. Outside of texts, a space follows each comma.
+    A spreadsheet that opens the file treats a comma inside a string as the end of a cell, and would evaluate a formula
+    that follows it. The first character of such a formula is therefore written as a JSON escape. Outside strings, every
+    comma is followed by a space.
     """
     fields, value = described(message), registered_value(message)
     if value is not None:

@@ -17,9 +17,9 @@ def certificate_files(folder: Path) -> tuple[Path, Path]:
 
 
 def checked_certificate(folder: Path) -> None:
-    """Raises ValueError if there is no certificate with its key."""
+    """Raises ValueError unless the folder has a certificate and its key."""
     try:
-        # An empty password: without one, a key that needs it would make OpenSSL ask on the terminal.
+        # Pass an empty password, or OpenSSL would prompt on the terminal for an encrypted key.
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(*certificate_files(folder), password="")
     except (OSError, ValueError) as error:
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or str(error)
@@ -30,7 +30,10 @@ def checked_certificate(folder: Path) -> None:
 
 
 async def renew(context: ssl.SSLContext, folder: Path) -> None:
-    """Until it is cancelled. A pair that does not match, because it is half written, leaves the old one in use."""
+    """Reloads the certificate when its files change, until cancelled.
+
+    If certificate and key do not match because they are only partly written, the old certificate stays in use.
+    """
     known = _written(folder)
     while True:
         await asyncio.sleep(READ_S)
@@ -46,7 +49,7 @@ async def renew(context: ssl.SSLContext, folder: Path) -> None:
 
 
 def _written(folder: Path) -> list[int]:
-    """When each file was written; empty while one is being replaced."""
+    """Returns the modification time of each file, or an empty list while a file is being replaced."""
     try:
         return [file.stat().st_mtime_ns for file in certificate_files(folder)]
     except OSError:

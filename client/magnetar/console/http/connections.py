@@ -1,4 +1,4 @@
-"""The connections of browsers. One that sends no request, or takes no answer, ends: it would keep others out."""
+"""Browser connections. A connection that sends no request or reads no response is closed, to make way for others."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import asyncio
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 REQUEST_S = 30.0
-"""For a whole request to arrive, from the beginning of the connection or the end of the last answer."""
+"""Time allowed for a complete request to arrive, from the start of the connection or the end of the last response."""
 
 TAKEN_S = 60.0
-"""For a browser to go on taking an answer. It may have paused the download."""
+"""How long a browser may stop reading a response, for example because the download is paused."""
 
 WAITING_MAX = 100
-"""Connections of an address without a whole request. A further one ends the oldest."""
+"""Maximum connections from one address without a complete request. Another connection closes the oldest."""
 
 
 class BrowserConnection(H11Protocol):
@@ -27,7 +27,7 @@ class BrowserConnection(H11Protocol):
         waiting = {one._waiting.when(): one for one in own if one._waiting}
         if len(waiting) > WAITING_MAX:
             oldest = waiting[min(waiting)]
-            oldest._end_waiting()  # Its end is reported later: until then, it does not count.
+            oldest._end_waiting()  # The close is reported later, and the connection must not count until then.
             oldest.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:

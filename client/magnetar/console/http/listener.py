@@ -1,4 +1,4 @@
-"""Where the console listens. It counts connections by address, also those that have not yet begun to speak TLS."""
+"""The console's listening socket. It limits connections per address, including those that have not started TLS."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 BACKLOG = 128
 
 OF_AN_ADDRESS_MAX = 500
-"""Open connections. Further ones are closed at once: a process may open 1,024 files on many systems."""
+"""Maximum open connections from one address. More are closed at once, as many systems allow a process 1,024 files."""
 
 
 class Port(socket.socket):
@@ -19,7 +19,7 @@ class Port(socket.socket):
         connection, address = super().accept()
         if sum(host == address[0] and one.fileno() >= 0 for one, host in self._hosts.items()) >= OF_AN_ADDRESS_MAX:
             connection.close()
-            raise ConnectionAbortedError  # The event loop goes on with the next one.
+            raise ConnectionAbortedError  # The event loop continues with the next connection.
         self._hosts[connection] = address[0]
         return connection, address
 

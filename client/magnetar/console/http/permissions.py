@@ -1,5 +1,9 @@
-"""What a console offers, to all or to one person. The cluster decides what a person may do: this only hides the rest.
-Pure."""
+"""The features that a console offers to all users or to one user.
+
+The cluster enforces what a user may do. These settings only hide the features that the user cannot use.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +13,13 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Permissions:
-    """changes    False: it only looks
-    messages   False: it shows no content of messages
-    servers    False: it offers changes of topics alone
-    cluster    False: it shows topics alone
+    """The features that a console offers.
+
+    Attributes:
+        changes: If False, the console is read-only.
+        messages: If False, the content of messages is hidden.
+        servers: If False, only changes to topics are offered.
+        cluster: If False, only topics are shown.
     """
 
     changes: bool = True
@@ -22,7 +29,7 @@ class Permissions:
 
 
 def permissions_of(actions: Iterable[str], offered: Permissions) -> Permissions:
-    """What a person may do who was granted these actions, on any topics, at a console that offers so much."""
+    """Returns the features for a user who was granted `actions` on any topic, at a console that offers `offered`."""
     granted = frozenset(actions)
     return Permissions(
         changes=offered.changes and bool(granted - {"view"}),

@@ -1,4 +1,7 @@
-"""The address by which people reach a console, and what follows from it. Pure."""
+"""The URL at which users reach a console, and the host check and cookie name derived from it.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -11,24 +14,33 @@ PORT_OF = {"http": 80, "https": 443}
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """scheme   `http` or `https`
-    host     with its port, unless that is the usual one; empty: any name of this machine
+    """The scheme and host of a console's URL.
+
+    Attributes:
+        scheme: `http` or `https`.
+        host: The host, with its port unless that is the default. Empty means any loopback name of this machine.
     """
 
     scheme: str = "http"
     host: str = ""
 
     def is_meant(self, host: str) -> bool:
-        """Whether a request with this `Host` is for the console. Else any web page could read the cluster, with a name
-        of its own that resolves to the console's address."""
+        """Returns whether a request with this `Host` header is addressed to the console.
+
+        Without this check, any web page could read the cluster through a name of its own that resolves to the console's
+        address (DNS rebinding).
+        """
         if self.host:
             return host.lower().removesuffix(f":{PORT_OF[self.scheme]}") == self.host
         return without_port(host) in LOOPBACK
 
     @property
     def cookie(self) -> str:
-        """The name of the cookie of a login. It has the port, because browsers send the cookies of a host to all its
-        ports. With the prefix, no other host can set it."""
+        """The name of the login cookie.
+
+        The name includes the port, because browsers send a host's cookies to all its ports. The `__Host-` prefix keeps
+        other hosts from setting the cookie.
+        """
         port = self.host.rpartition(":")[2]
         name = f"magnetar-{port}" if port.isdecimal() else "magnetar"
         return f"__Host-{name}" if self.scheme == "https" else name
@@ -38,7 +50,7 @@ class Site:
 
 
 def site_of(url: str) -> Site:
-    """Raises ValueError."""
+    """Parses and validates the URL of a console. Raises ValueError."""
     try:
         parts = urlsplit(url.strip())
         host = parts.netloc.lower().removesuffix(f":{parts.port}") if parts.port else parts.netloc.lower().rstrip(":")

@@ -1,9 +1,9 @@
 """Pages that change the cluster: a form, its dry run, then the change.
 
-1. A GET shows the form, and begins the dry run of a change that needs no values for it.
-2. A POST brings the fields back, with a secret of this console that only its own pages have. It makes the dry run.
-3. The button under the dry run sends them again, with a mark that counts once: a second click changes nothing, and
-   shows what the first one has done.
+1. A GET shows the form, and starts the dry run if the dry run needs no values.
+2. A POST submits the fields with a CSRF token that only this console's pages contain, and performs the dry run.
+3. The button below the dry run submits the fields again with a single-use mark. A second click changes nothing and
+   shows the outcome of the first click.
 """
 
 from __future__ import annotations
@@ -30,23 +30,23 @@ from magnetar.console.widgets.form import Values, parsed
 from magnetar.console.widgets.page import Page, remark
 
 BODY_BYTES_MAX = 8 << 20
-"""Bytes of a form; a message has at most 5 MiB."""
+"""Maximum size of a form. A message can be up to 5 MiB."""
 
 MARKS_MAX = 1_000
-"""Remembered, with what their changes have done."""
+"""The number of used marks that are remembered, with the outcomes of their changes."""
 
 TWICE = "This was sent twice, and done once"
 
 
 ChangesOf: TypeAlias = Callable[[Request], Changes]
-"""What can be changed at an address."""
+"""Returns the changes that are available at the URL of a request."""
 
 
 class ChangePages:
     def __init__(self, client: Client) -> None:
         self._client = client
         self.token = secrets.token_urlsafe()
-        """A secret in all forms, for as long as this console runs."""
+        """The CSRF token included in all forms. It is valid for as long as this console runs."""
         self._made: OrderedDict[str, asyncio.Task[Result]] = OrderedDict()
 
     def routes(self) -> Mapping[str, ChangesOf]:
@@ -106,7 +106,7 @@ class ChangePages:
 
 
 Result: TypeAlias = tuple[Outcome | None, str]
-"""What happened, or why it did not."""
+"""The outcome of a change, or None and the reason why it failed."""
 
 
 async def _run(change: PageChange, values: Values, *, dry_run: bool) -> Result:

@@ -1,5 +1,4 @@
-"""The pages that show the present state, and are asked for again and again: they ask the cluster through
-`QueryCache`."""
+"""The pages that show the current state. Browsers poll them, so they query the cluster through `QueryCache`."""
 
 from __future__ import annotations
 
@@ -22,14 +21,14 @@ from magnetar.console.views.traffic import backlog_charts, resolution_of, traffi
 from magnetar.console.widgets.page import Page, messages_path
 
 NAMES_S = 30.0
-"""Between two questions for the names of all topics, or for the state of all ledgers."""
+"""Interval between queries for the names of all topics, or for the state of all ledgers."""
 
 
 class LivePages:
-    """What the routes call: they ask the cluster, and pure views make pages of the answers."""
+    """The handlers of the live pages. They query the cluster and pass the responses to pure view functions."""
 
     def __init__(self, own: Asking, shared: Asking, permissions: Permissions, history: TrafficHistory) -> None:
-        """own: asks about subscriptions. shared: asks about the cluster and its topics."""
+        """`own` is used to query subscriptions, and `shared` to query the cluster and its topics."""
         self._history = history
         self._admin, self._responses = own.client.admin, own.responses
         self._cluster, self._shared = shared.client.admin, shared.responses
@@ -88,7 +87,7 @@ class LivePages:
         actions = [("Messages", messages_path(name))] if self._permissions.messages else []
         if self._permissions.changes:
             actions += topic_actions(name, row.subscriptions)
-        # The history knows all topics: it is shown to who may see this one.
+        # The history covers all topics, so the charts are shown only to users who may see this topic.
         is_seen = row.topic.value is not None
         charts = traffic_charts(self._history, name, now_s(), _resolution(request)) if is_seen else []
         return topic_page(name, row.topic, row.subscriptions, actions, charts)

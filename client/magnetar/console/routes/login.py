@@ -1,6 +1,6 @@
-"""The way into a console that serves several people: the login, and behind it the pages of each person.
+"""The entry point of a multi-user console: handles the login and routes each user to their own pages.
 
-The browser keeps the id of the login in a cookie that no script reads, and that it sends to this console alone.
+The browser keeps the session id in a cookie that scripts cannot read and that is sent only to this console.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from magnetar.console.widgets.page import Page, Remark, remark
 LOGIN, LOGOUT = "/login", "/logout"
 BODY_BYTES_MAX = 16 << 10
 FORM_S = 10.0
-"""For a form to arrive."""
+"""Time allowed for the login form to arrive."""
 
 FIELD = "secret"
 LOGINS_AT_ONCE = 8
-"""Each asks the cluster."""
+"""Maximum number of concurrent login attempts. Each attempt queries the cluster."""
 
 _TOKEN = re.compile(r"[\w.~+=-]+", re.ASCII)
 
@@ -40,7 +40,7 @@ WRONG_TOKEN = "The token is not valid, or has expired: `magnetar access token cr
 
 
 class LoginPages:
-    """An ASGI application."""
+    """An ASGI application that handles login and logout, and passes other requests to the logged-in user's pages."""
 
     def __init__(self, site: Site, people: People) -> None:
         self._site = site
@@ -66,7 +66,7 @@ class LoginPages:
             await _to_login(request)(scope, receive, send)
 
     async def _log_in(self, request: Request, before: str) -> Response:
-        """before: the login that the browser has had."""
+        """Shows or handles the login form. `before` is the id of the browser's previous session."""
         if request.method != "POST":
             return _login_page(request)
         if not is_sent_by_this_site(request):
@@ -93,7 +93,7 @@ class LoginPages:
         return response
 
     async def _entered(self, token: str) -> str:
-        """Raises as `People.log_in`."""
+        """Logs in and returns the session id. Raises the same errors as `People.log_in`."""
         if self._in_flight >= LOGINS_AT_ONCE:
             raise LoginError("many people log in at this moment: try again")
         self._in_flight += 1
@@ -125,7 +125,7 @@ def _login_page(request: Request, problem: str = "", status: int = 200) -> Respo
 
 
 async def _token(request: Request) -> str:
-    """Raises WrongToken for what cannot be one."""
+    """Reads the token from the form. Raises WrongToken if the input cannot be a token."""
     body = bytearray()
     async for part in request.stream():
         body += part
@@ -141,16 +141,16 @@ async def _token(request: Request) -> str:
 
 
 def _to_login(request: Request) -> Response:
-    """A page that updates itself learns that the login is over, and reloads."""
+    """Redirects to the login page. A background refresh gets status 401 instead, which makes its page reload."""
     if request.headers.get("sec-fetch-dest", "document") != "document":
         return PlainTextResponse("log in first\n", 401)
-    path = request.scope["raw_path"].decode("latin-1")  # As it was quoted: a name may have a slash.
+    path = request.scope["raw_path"].decode("latin-1")  # Keep the quoting, because a name may contain a slash.
     wanted = f"{path}?{request.url.query}" if request.url.query else path
     return RedirectResponse(LOGIN if wanted == "/" else f"{LOGIN}?next={quote(wanted, safe='')}", 303)
 
 
 def _wanted(request: Request) -> str:
-    """The page that led to the login; never one of another site."""
+    """Returns the page to open after the login, which is never on another site."""
     wanted = request.query_params.get("next", "/")
     is_plain = wanted.isascii() and wanted.isprintable() and "\\" not in wanted
     return wanted if is_plain and wanted.startswith("/") and not wanted.startswith("//") else "/"

@@ -1,6 +1,8 @@
-"""How often an address may try a wrong token. Pure.
+"""Limits how often an address may try a wrong token.
 
-Tokens are too long to guess. The limit keeps a program that tries without end from loading the cluster.
+Tokens are too long to guess. The limit keeps a program that retries endlessly from loading the cluster.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -9,12 +11,12 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 
 WRONG_MAX = 10
-"""Wrong attempts from one address within WRONG_S."""
+"""Maximum number of failed attempts from one address within WRONG_S."""
 WRONG_S = 60.0
 ADDRESSES_MAX = 10_000
-"""Remembered; beyond it, the one that failed first is forgotten."""
+"""Maximum number of tracked addresses. Above it, the address with the oldest failure is evicted."""
 ADDRESS_CHARACTERS_MAX = 45
-"""As long as IPv6 has them. A proxy may pass on any text that a client sent as its address."""
+"""The length of the longest IPv6 address. A proxy may forward any text that a client claims as its address."""
 
 
 class WrongAttempts:
@@ -23,7 +25,7 @@ class WrongAttempts:
         self._failed: OrderedDict[str, deque[float]] = OrderedDict()
 
     def wait_s(self, address: str) -> float:
-        """Until the address may try again; 0: now."""
+        """Returns the seconds until the address may try again, or 0 if it may try now."""
         times = self._failed.get(address[:ADDRESS_CHARACTERS_MAX])
         return max(0.0, times[0] + WRONG_S - self._now()) if times and len(times) == WRONG_MAX else 0.0
 

@@ -1,4 +1,4 @@
-"""The pages that read messages: a search in a topic, one message, its payload as a file."""
+"""The pages that read messages: the search in a topic, a single message, and the download of its payload."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _SILENT = f"The cluster did not answer within {SEARCH_S:g} s"
 
 
 class MessagePages:
-    """shows_messages   False: a message is located, and its content stays hidden"""
+    """The handlers of the message pages. If `shows_messages` is False, they locate a message but hide its content."""
 
     def __init__(self, client: Client, slots: asyncio.Semaphore, *, shows_messages: bool) -> None:
         self._client = client
@@ -58,7 +58,7 @@ class MessagePages:
         )
 
     async def download(self, request: Request) -> Response:
-        """What the same search finds, as a file with a JSON object a line."""
+        """Runs the same search as the page and sends the matches as a file with one JSON object per line."""
         if not self._shows_messages or is_from_elsewhere(request):
             return PlainTextResponse("open the messages of the topic, and download them there\n", 404)
         topic = topic_of(request)
@@ -66,13 +66,13 @@ class MessagePages:
             result, _ = await self._search(topic, dict(request.query_params), is_download=True)
         except (ValueError, TooBusy, TimeoutError, MagnetarError) as error:
             return PlainTextResponse("".join(piece.text for piece in _problem(error).pieces) + "\n", 503)
-        # A file that lacks what the search has not reached says so by its name.
+        # The file name shows whether the search stopped before the end.
         name = topic.rpartition("/")[2] + ("-part" if result.search.rest() else "")
         found = result.search.found[::-1] if result.search.is_backward else result.search.found
         return file([one.line for one in found], f"{name}.jsonl")
 
     async def _search(self, topic: str, values: Values, *, is_download: bool = False) -> tuple[Result, int]:
-        """With the number of messages in the searched shards. Raises as `Searches.run`."""
+        """Returns the search result and the message count of the searched shards. Raises like `Searches.run`."""
         start = _start(values.get("from") or "latest")
         found, shard = Filter(values.get("key", ""), values.get("contains", "")), _shard(values.get("shard", ""))
         described = await self._client.admin.topics.describe(topic, open_only=True)
@@ -103,7 +103,7 @@ class MessagePages:
         return message_page(found, message, values, remarks, value)
 
     async def payload(self, request: Request) -> Response:
-        """As a file that no browser opens by itself."""
+        """Sends the payload of a message as a file that browsers save instead of displaying it."""
         id = message_id(request.path_params["id"])
         if id is None or is_from_elsewhere(request):
             return PlainTextResponse("open the page of the message, and download it there\n", 404)
@@ -122,7 +122,7 @@ class MessagePages:
 
 
 async def _explained(message: Message, avro: str) -> bytes | None:
-    """What its schema makes of the payload. avro: one that a person has pasted. Raises SchemaMismatch, ValueError."""
+    """Decodes a payload with the pasted schema `avro`, or else its own. Raises SchemaMismatch or ValueError."""
     if avro:
         return await asyncio.to_thread(avro_value, avro, message.payload)
     return registered_value(message)

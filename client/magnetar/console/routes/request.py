@@ -1,4 +1,4 @@
-"""What a request says about itself: which page, and whether it came from this console."""
+"""Helpers that inspect a request: which page it is for, and whether it came from this console."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from starlette.requests import Request
 from magnetar.console.widgets.page import Page
 
 QUERY_LENGTH_MAX = 300
-"""Characters of a search for topics."""
+"""Maximum length of a topic search, in characters."""
 
 PageOf: TypeAlias = Callable[[Request], Awaitable[Page]]
 
@@ -20,12 +20,12 @@ def topic_of(request: Request) -> str:
 
 
 def is_from_elsewhere(request: Request) -> bool:
-    """A page of another site has led the browser here: nothing begins before a person has seen it."""
+    """Returns whether another site sent the browser here. If so, nothing may run until the user has seen the page."""
     return request.headers.get("sec-fetch-site", "none") in ("cross-site", "same-site")
 
 
 def is_sent_by_this_site(request: Request) -> bool:
-    """Whether a browser sent a form of this console. All browsers that send neither header are too old to use."""
+    """Returns whether a form was submitted from this console. Browsers that send neither header are unsupported."""
     site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
     if site is None and origin is None:
         return False

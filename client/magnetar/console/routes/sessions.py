@@ -1,10 +1,10 @@
-"""Who is logged in to a console that serves several people.
+"""The login sessions of a multi-user console.
 
-1. Each person's questions and changes go to the cluster with their own token, so the cluster decides what they see and
-   do. The token is in memory only; the browser gets a random id instead.
-2. What everyone with the right `view` sees alike comes from the console's own questions, so that many people cost the
-   cluster no more than one.
-3. The cluster is asked again and again which rights a person has. Who loses the token loses the login, too.
+1. Each user's queries and changes go to the cluster with the user's own token, so the cluster decides what the user may
+   see and do. The token is kept only in memory, and the browser gets a random id instead.
+2. Data that is the same for everyone with the `view` permission comes from the console's own queries, so that many
+   users load the cluster no more than one user does.
+3. The console polls the cluster for each user's permissions. A user whose token becomes invalid is logged out.
 """
 
 from __future__ import annotations
@@ -24,27 +24,27 @@ from magnetar.console.http.permissions import Permissions, permissions_of
 
 LOGIN_S = 12 * 3600.0
 IDLE_S = 3600.0
-"""A login ends so long after its last request. A page that updates itself sends one every 2 s while it is in view."""
+"""A session expires this long after its last request. A live page sends a request every 2 s while it is visible."""
 
 LOGINS_MAX = 200
 OF_A_PERSON_MAX = 10
-"""Logins at a time. A further one ends the oldest."""
+"""Maximum concurrent sessions of one user. Another login closes the oldest session."""
 
 PERMISSIONS_S = 10.0
-"""Between two questions for a person's rights."""
+"""Interval between queries for a user's permissions."""
 
 
 class LoginError(Exception):
-    """The message has cause and remedy."""
+    """A login failed. The message gives the cause and the remedy."""
 
 
 class WrongToken(Exception):
-    """The cluster does not know it."""
+    """The cluster does not recognize the token."""
 
 
 @dataclass(frozen=True, slots=True)
 class Person:
-    """A person with clients of their own: `client` for questions, `patient` for changes."""
+    """A logged-in user with their own clients: `client` for queries, and `patient` (longer timeout) for changes."""
 
     principal: str
     client: Client
@@ -53,7 +53,7 @@ class Person:
 
 
 ClientOf: TypeAlias = Callable[[str, bool], Client]
-"""For a token; True: for changes, which may take longer."""
+"""Creates a client for a token. If the second argument is True, the client has the longer timeout for changes."""
 
 PagesOf: TypeAlias = Callable[[Person, Permissions], ASGIApp]
 
@@ -71,7 +71,11 @@ class _Login:
 
 
 class People:
-    """Use it within one event loop, and close it there. offered: to who has all rights."""
+    """The active sessions. The object must be used and closed in a single event loop.
+
+    Args:
+        offered: The features that the console offers to a user who has all permissions.
+    """
 
     def __init__(
         self,
@@ -89,7 +93,7 @@ class People:
         self._logins: dict[str, _Login] = {}
 
     async def log_in(self, token: str) -> str:
-        """The id of the login, for the cookie. Raises LoginError, WrongToken, MagnetarError."""
+        """Creates a session and returns its id for the cookie. Raises LoginError, WrongToken or MagnetarError."""
         await self._end_old()
         if len(self._logins) >= LOGINS_MAX:
             raise LoginError(f"{LOGINS_MAX} people are logged in, which is the limit: try again later")
@@ -115,7 +119,7 @@ class People:
         return id
 
     async def pages(self, id: str) -> ASGIApp | None:
-        """What the person with this login sees; None: there is no such login, or it is over."""
+        """Returns the pages of a session's user, or None if the session does not exist or has expired."""
         login = self._logins.get(id)
         if login is None or login.is_over(self._now()):
             await self.log_out(id)
@@ -124,12 +128,12 @@ class People:
         person = login.person
         identity = await person.responses.get("whoami", person.client.admin.access.whoami, PERMISSIONS_S)
         found = identity.value
-        # Unless access is enforced, a caller with a revoked token is an anonymous one, who may do everything.
+        # Unless access control is enforced, a caller with a revoked token is anonymous and may do everything.
         is_unproven = found is not None and (found.mode, found.principal) != ("enforce", person.principal)
         if identity.is_refused or is_unproven:
             await self.log_out(id)
             return None
-        # While the cluster is silent, the console goes on to offer the same.
+        # While the cluster is not responding, the user keeps the last known permissions.
         return login.pages if found is None else self._current(login, found)
 
     def _current(self, login: _Login, identity: AccessIdentity) -> ASGIApp:

@@ -1,1 +1,1 @@
-"""The pages: each takes what the cluster answered, and returns what the template shows."""
+"""The views of the console. Each view turns responses from the cluster into the page that the template renders."""

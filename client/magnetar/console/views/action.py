@@ -1,4 +1,7 @@
-"""The pages of a change: its form with the dry run, and what was done. Pure."""
+"""The pages of a change: its form with the dry run, and its outcome.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,11 @@ from magnetar.console.widgets.form import FormField, PageForm, Values, hidden
 from magnetar.console.widgets.page import Page, Section, remark
 
 TOKEN, MARK, TYPED = "token", "mark", "typed"
-"""Fields that belong to the form, not to the change."""
+"""Fields that control the form and are not passed to the change."""
 
 
 def change_page(change: PageChange, values: Values, planned: Outcome | None, problem: str = "", mark: str = "") -> Page:
-    """planned   what a dry run said; None: there was none, or it failed for this reason"""
+    """Builds the form page. `planned` is the dry run's outcome, or None if it did not run or failed with `problem`."""
     fields = [field.filled(values) for field in change.fields]
     form = PageForm(fields, "Preview", is_change=True) if fields or planned is None else None
     remarks = [remark("bad", problem)] if problem else []

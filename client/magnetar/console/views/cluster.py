@@ -1,4 +1,7 @@
-"""The first page: what needs attention, then how much there is. Pure."""
+"""The home page, which shows what needs attention, followed by the cluster's totals.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ if TYPE_CHECKING:
     from magnetar.console.data.query_cache import Seen
 
 REMARKS_MAX = 7
-"""Shown of each kind; the command has all."""
+"""Maximum number of remarks shown of each kind. The command line shows all of them."""
 
 
 def cluster_page(

@@ -1,4 +1,7 @@
-"""The messages of a topic, and one message. Pure."""
+"""The pages that show the messages of a topic, and a single message.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +35,10 @@ if TYPE_CHECKING:
     from magnetar.console.data.search import FoundMessage, Search
 
 LINE_LENGTH = 300
-"""Characters of a payload in the list."""
+"""Characters of a payload that are shown in the list."""
 
 FOLLOW = "follow"
-"""A parameter in the address of a page that searches again and again."""
+"""The URL parameter that makes a page repeat its search continuously."""
 
 _FIELDS = (
     FormField("from", "from", "latest", hint=HINT),
@@ -63,8 +66,11 @@ def messages_page(
     took_s: float = 0.0,
     remarks: Sequence[Remark] = (),
 ) -> Page:
-    """search   None: it was refused, or has not begun
-    stored   messages that the topic has, in the shards that were searched
+    """Builds the page with the search form and the matching messages.
+
+    Args:
+        search: The search, or None if it was rejected or has not started.
+        stored: The number of messages in the shards that were searched.
     """
     path = messages_path(topic)
     rest = "" if search is None else search.rest()
@@ -89,7 +95,8 @@ def messages_page(
 
 
 def _follow(path: str, values: Values, search: Search | None) -> list[tuple[str, str]]:
-    """Only the newest messages change."""
+    """Returns the link that starts or stops following. Only the newest messages change, so only they can be
+    followed."""
     kept = {name: value for name, value in values.items() if value and name != FOLLOW}
     if FOLLOW in values:
         return [("Stop following", f"{path}?{urlencode(kept)}")]
@@ -140,8 +147,11 @@ def message_page(
     remarks: Sequence[Remark],
     value: bytes | None = None,
 ) -> Page:
-    """message   None: it was deleted, or must not be shown
-    value     what its schema makes of the payload, as JSON
+    """Builds the page of one message.
+
+    Args:
+        message: The message, or None if it was deleted or must not be shown.
+        value: The payload decoded to JSON with its schema.
     """
     sections = [_places(found)]
     content, note, form = "", "", None

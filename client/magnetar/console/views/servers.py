@@ -1,4 +1,7 @@
-"""The pages Brokers and Storage. Pure."""
+"""The Brokers and Storage pages.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +30,13 @@ if TYPE_CHECKING:
     from magnetar.console.data.query_cache import Seen
 
 OPERATIONS_MAX = 5
-"""Rebalancings that are shown."""
+"""The number of rebalance operations that are shown."""
 
 FULL_SOON_S = 24 * 3600
-"""As brokers have it, which report a problem then."""
+"""The same threshold at which brokers report a filling disk as a problem."""
 
 FULL_PERCENT = 90
-"""From here on a disk is marked. A bookie stops writing a little later."""
+"""The usage at which a disk is highlighted. A bookie stops writing at a slightly higher usage."""
 
 
 def brokers_page(brokers: Seen[list[BrokerDescription]], *, may_change: bool = False) -> Page:
@@ -163,13 +166,13 @@ def is_full_soon(bookie: BookieDescription) -> bool:
 
 
 def used_percent(bookie: BookieDescription) -> int | None:
-    """How full its disk is; None: the bookie has no session, so it is not known."""
+    """Returns the disk usage in percent, or None if it is unknown because the bookie has no session."""
     total = bookie.disk_total_bytes
     return None if not total else round(100 * (total - bookie.disk_free_bytes) / total)
 
 
 def disks_last(bookies: Sequence[BookieDescription]) -> str:
-    """A sentence about the disk that is full first; empty if none is foreseen to be."""
+    """Returns a sentence about the disk that will fill up first, or "" if no disk is expected to fill up."""
     left = [one.disk_full_in_s for one in bookies if one.disk_full_in_s is not None]
     return f"Disks last about {rough_period(min(left))} at this rate" if left else ""
 
@@ -179,7 +182,7 @@ def stored_bytes(bookies: Sequence[BookieDescription]) -> int:
 
 
 def fullest_disk(bookies: Sequence[BookieDescription]) -> Figure:
-    """Not a sum: several bookies may share a disk."""
+    """Returns the usage of the fullest disk. A sum would mislead, because several bookies may share a disk."""
     used = [(percent, one.id) for one in bookies if (percent := used_percent(one)) is not None]
     if not used:
         return Figure("-", "", "fullest disk")

@@ -1,4 +1,7 @@
-"""What a page says about an answer that is missing or old. Pure."""
+"""The text that a page shows when a response from the cluster is missing or stale.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ ASKING = "Asking the cluster ..."
 
 
 def missing(responses: Iterable[Seen[Any]]) -> list[Remark]:
-    """One line for each reason why there is no answer, or only an old one."""
+    """Returns one remark for each distinct reason why a response is missing or stale."""
     found: dict[str, float] = {}
     for response in responses:
         if response.problem:
@@ -28,7 +31,7 @@ def _since(age_s: float) -> str:
 
 
 def empty(response: Seen[Any], text: str) -> str:
-    """What to show in place of no rows."""
+    """Returns the text for a table without rows: `text`, or the reason why there is no response."""
     if response.value is not None:
         return text
     if response.is_refused:

@@ -1,4 +1,7 @@
-"""The page of a topic, and that of one of its subscriptions. Pure."""
+"""The pages of a topic and of a subscription.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ if TYPE_CHECKING:
     from magnetar.console.data.query_cache import Seen
 
 ROWS_MAX = 200
-"""Shards or consumers; the command has all."""
+"""Maximum number of shards or consumers shown. The command line shows all of them."""
 
 RESHARDS_MAX = 10
 SLOTS = 65536
@@ -77,7 +80,7 @@ def topic_page(
 
 
 def topic_actions(topic: str, subscriptions: Seen[list[SubscriptionSummary]]) -> list[tuple[str, str]]:
-    """What can be changed. Only topics for dead letters have the subscription that keeps them."""
+    """Returns the links to a topic's actions. Only dead-letter topics have the `redrive` subscription."""
     has_letters = any(one.subscription == "redrive" for one in subscriptions.value or ())
     return [
         ("Publish a test message", change_path(topic_path(topic), "publish")),
@@ -199,7 +202,7 @@ def _lag(found: SubscriptionDescription) -> list[Figure]:
 
 
 def _why(causes: Seen[Sequence[Cause]]) -> Section:
-    """A cause may have texts of users, so commands are looked for in remedies only."""
+    """Explains why messages wait. A cause may quote user text, so only remedies are scanned for commands."""
     remarks = [
         Remark("", [Piece(_sentence(cause.text) + " "), *pieces(_sentence(cause.remedy))])
         for cause in causes.value or ()
@@ -208,7 +211,7 @@ def _why(causes: Seen[Sequence[Cause]]) -> Section:
 
 
 def _sentence(text: str) -> str:
-    """Begins with a capital letter, and ends with a full stop unless it ends with a command."""
+    """Capitalizes the text and appends a full stop, unless the text ends with a command."""
     return text[:1].upper() + text[1:] + ("" if not text or text.endswith("`") else ".")
 
 

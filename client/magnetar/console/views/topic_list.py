@@ -1,4 +1,7 @@
-"""The list of topics: a search over all names, and the details of those on the screen alone. Pure."""
+"""The topic list, which searches all topic names but fetches details only for the topics on the current page.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +20,16 @@ if TYPE_CHECKING:
     from magnetar.console.data.query_cache import Seen
 
 ROWS_MAX = 25
-"""For each row the cluster is asked twice."""
+"""Topics per page. Each row costs two queries to the cluster."""
 
 
 ORDERS = {"": "By name", "busiest": "Busiest first", "behind": "Furthest behind first"}
-"""The orders as the address has them, and in words."""
+"""The sort orders, as URL values with their labels."""
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """One page of the names that match a search. `number` begins with 1. order: one of ORDERS."""
+    """One page of the names that match a search. `number` starts at 1, and `order` is a key of ORDERS."""
 
     names: Sequence[str]
     matches: int
@@ -47,7 +50,10 @@ class TopicRow:
 def select(
     names: Sequence[str], query: str, number: int, order: str = "", traffic: ClusterTraffic | None = None
 ) -> Selection:
-    """A number beyond the last page is that of the last one. Topics without traffic, or a backlog, follow by name."""
+    """Selects one page of matching names. A page number beyond the end selects the last page.
+
+    When sorting by traffic or backlog, the topics that have none come last, by name.
+    """
     wanted = query.casefold()
     first = dict.fromkeys(_first(order, traffic))
     if first:
@@ -74,7 +80,7 @@ def topics_page(
     details: Mapping[str, TopicRow],
     traffic: ClusterTraffic | None = None,
 ) -> Page:
-    """traffic: None: it is not known, or must not be shown."""
+    """Builds the topic list. `traffic` is None if it is unknown or must not be shown."""
     responses = [names, *(response for row in details.values() for response in (row.topic, row.subscriptions))]
     rates = None if traffic is None else {one.topic: one for one in traffic.topics}
     none = f"No topic has {query} in its name." if query else "There is no topic. The first message creates one."
@@ -130,7 +136,7 @@ def _row(name: str, row: TopicRow, rates: Mapping[str, TopicTraffic] | None) -> 
 
 
 def _rates(name: str, rates: Mapping[str, TopicTraffic] | None) -> tuple[Cell, Cell]:
-    """Only the busiest topics are known by their rate: others have little or none."""
+    """Returns a topic's rate cells. Rates are known only for the busiest topics, as others have little traffic."""
     found = None if rates is None else rates.get(name)
     if found is None:
         return Cell("-", is_number=True), Cell("-", is_number=True)
@@ -142,7 +148,7 @@ def topic_bytes(topic: TopicDescription) -> int:
 
 
 def waiting(subscription: SubscriptionSummary) -> Cell:
-    """Messages that are not acknowledged. Those of some idle shards are not counted."""
+    """Returns the cell with the unacknowledged messages. The messages of some idle shards are not counted."""
     if not subscription.uncounted_shards:
         return number(subscription.backlog_messages)
     if not subscription.backlog_messages:

@@ -1,4 +1,7 @@
-"""Traffic and backlogs: tables of the largest, charts, and what has changed. Pure."""
+"""Views of traffic and backlogs: tables of the largest ones, charts, and recent events.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ if TYPE_CHECKING:
 ROWS_MAX = 7
 EVENTS_SHOWN = 10
 POINTS_MIN = 12
-"""Points of a chart, however new the console is."""
+"""Minimum number of points in a chart, even if the console has only just started."""
 
 
 def resolution_of(span: str | None) -> Resolution:
@@ -50,9 +53,11 @@ def with_traffic(
     *,
     is_filling: bool = False,
 ) -> Page:
-    """The first page with the traffic above its servers, and the last changes below them.
+    """Returns the home page with the traffic added above the servers, and the recent events below them.
 
-    is_filling   a disk will be full soon, so the page says what keeps most
+    Args:
+        is_filling: Whether a disk will be full soon, in which case the page names the subscription that retains the
+            most data.
     """
     found = traffic.value
     problems = [one for one in page.remarks if one.tone == "bad"]
@@ -93,7 +98,7 @@ def backlog_charts(
 def _drawn(
     title: str, series: Sequence[tuple[str, Sequence[float]]], shown: Callable[[float], str], resolution: Resolution
 ) -> list[Chart]:
-    """A chart begins with the first value that is known. The present step may have none yet."""
+    """Draws a chart that starts at the first known value. The current step is omitted if it has no value yet."""
     if series[0][1] and isnan(series[0][1][-1]):
         series = [(label, values[:-1]) for label, values in series]
     first = next((index for index, value in enumerate(series[0][1]) if not isnan(value)), 0)
@@ -103,7 +108,7 @@ def _drawn(
     begins = f"{human_seconds(len(kept[0][1]) * resolution.step_s)} ago"
     drawn = chart(title, kept, shown, begins)
     if drawn is None:
-        # The other spans stay in reach: the finest one has points first.
+        # Keep the links to the other time spans, because the finest resolution gets points first.
         drawn = Chart(title, (), "", "", empty=f"Its first line comes after {rough_period(2 * resolution.step_s)}.")
     return [replace(drawn, span=resolution.name, spans=[one.name for one in RESOLUTIONS])]
 
@@ -146,7 +151,7 @@ def _behind(traffic: Seen[ClusterTraffic], history: TrafficHistory, now_s: float
 
 
 def kept_section(traffic: Seen[ClusterTraffic]) -> Section:
-    """What could be deleted if these subscriptions had acknowledged it, or did not exist."""
+    """Lists the data that could be deleted if these subscriptions acknowledged it or did not exist."""
     behind = () if traffic.value is None else traffic.value.behind
     return Section(
         "What keeps the space",

@@ -1,6 +1,8 @@
-"""Line charts as SVG paths, drawn by the server. Pure.
+"""Line charts, drawn on the server as SVG paths.
 
-They are as wide as the page: only the lines are stretched, and all texts stand beside them.
+A chart fills the width of the page. Only the lines are stretched, and all labels are placed beside them.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ WIDTH, HEIGHT = 1000, 200
 
 @dataclass(frozen=True, slots=True)
 class ChartLine:
-    """path: of an SVG of WIDTH and HEIGHT. last: its newest value, in words."""
+    """One line of a chart. `path` fits an SVG of WIDTH by HEIGHT, and `last` is the newest value as text."""
 
     label: str
     last: str
@@ -23,8 +25,14 @@ class ChartLine:
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """top: the value at the upper edge, in words; the lower edge is 0. begins: the time at the left edge. span: the
-    one of `spans` that is shown. empty: why there are no lines."""
+    """A line chart.
+
+    Attributes:
+        top: The value at the top edge, as text. The bottom edge is 0.
+        begins: The time at the left edge.
+        empty: Why there are no lines.
+        span: The entry of `spans` that is shown.
+    """
 
     title: str
     lines: Sequence[ChartLine]
@@ -38,7 +46,7 @@ class Chart:
 def chart(
     title: str, series: Sequence[tuple[str, Sequence[float]]], shown: Callable[[float], str], begins: str
 ) -> Chart | None:
-    """None: there are fewer than two values to draw a line between."""
+    """Builds a chart. Returns None if there are fewer than two values to draw a line between."""
     known = [value for _, values in series for value in values if not isnan(value)]
     if sum(not isnan(value) for value in series[0][1]) < 2:
         return None
@@ -52,7 +60,7 @@ def _last(values: Sequence[float]) -> float:
 
 
 def _path(values: Sequence[float], top: float) -> str:
-    """A line of several parts if there are gaps."""
+    """Returns the SVG path of a line, which is broken wherever values are missing."""
     parts, follows = [], False
     for index, value in enumerate(values):
         if isnan(value):

@@ -1,4 +1,7 @@
-"""Forms of the pages, and what comes back from them. Pure."""
+"""The forms on pages, and the parsing of submitted forms.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ Values = Mapping[str, str]
 
 @dataclass(frozen=True, slots=True)
 class FormField:
-    """kind: `hidden` fields bring back what was entered before. choices: of a `select`."""
+    """A form field. A `hidden` field resubmits an earlier value, and `choices` lists the options of a `select`."""
 
     name: str
     label: str = ""
@@ -29,7 +32,7 @@ class FormField:
 
 @dataclass(frozen=True, slots=True)
 class PageForm:
-    """is_change: it is sent by POST, with the proof that it came from this console."""
+    """A form. If `is_change` is set, it is submitted by POST with the console's CSRF token."""
 
     fields: Sequence[FormField]
     button: str
@@ -42,5 +45,5 @@ def hidden(values: Values) -> list[FormField]:
 
 
 def parsed(body: bytes) -> dict[str, str]:
-    """The fields of a form that a browser sent; of several with a name, the last. Raises ValueError."""
+    """Parses the fields of a submitted form. If a name is repeated, the last value wins. Raises ValueError."""
     return dict(parse_qsl(body.decode(), keep_blank_values=True, max_num_fields=FIELDS_MAX, errors="strict"))

@@ -1,6 +1,9 @@
-"""What a page consists of: its template knows nothing else. Pure.
+"""The data model of a page, which is all that the template sees.
 
-All texts are shown as they are: the template escapes them. Some are from users: names, and errors of their programs.
+All text is shown literally, because the template escapes it. Some text comes from users, such as names and the errors
+of their programs.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -25,8 +28,13 @@ _SHORTEST_COMMAND = 2
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """A value in a table. `unit` is shown less strongly behind it; a number is aligned to the right; code is what
-    programs wrote."""
+    """A value in a table.
+
+    Attributes:
+        unit: Shown after the text in a muted style.
+        is_number: Whether the cell is right-aligned.
+        is_code: Whether the text was written by a program and is shown as code.
+    """
 
     text: str
     unit: str = ""
@@ -46,7 +54,7 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class Remark:
-    """A sentence that needs attention: `bad`, a problem; `warn`, a notice. href: the page of what it is about."""
+    """A sentence that needs attention. Tone `bad` marks a problem and `warn` a notice. `href` links to its subject."""
 
     tone: Tone
     pieces: Sequence[Piece]
@@ -55,7 +63,7 @@ class Remark:
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """Sentences and a table under a heading. Without any, `empty` says why, and what to do about it."""
+    """Remarks and a table under a heading. If there are neither, `empty` explains why and what to do."""
 
     title: str
     columns: Sequence[str] = ()
@@ -75,17 +83,20 @@ class Figure:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """summary   one sentence about what the page shows
-    actions    what can be done with it, and other pages about it: text and address
-    links      the pages before and after it, or above it
-    charts     below the figures
-    shards     a picture of the topic's shards
-    form       above the sections, and below the content
-    confirm    below them: carries out what they show
-    content    of a message, with its line ends
-    query      of the search field
-    command    shows the same facts in a terminal
-    is_live    it is asked for again and again
+    """The content of a page.
+
+    Attributes:
+        summary: One sentence about what the page shows.
+        actions: The text and URL of each available action and related page.
+        links: Links to the previous, next or parent page.
+        charts: The charts below the figures.
+        shards: A diagram of the topic's shards.
+        form: The form above the sections and below the content.
+        confirm: The form below the sections, which applies the change that they preview.
+        content: The content of a message, with its line breaks.
+        query: The text in the search field.
+        command: The terminal command that shows the same information.
+        is_live: Whether the browser refreshes the page periodically.
     """
 
     title: str
@@ -110,7 +121,7 @@ def number(value: int, *, tone: Tone = "") -> Cell:
 
 
 def measured(text: str, *, tone: Tone = "") -> Cell:
-    """A number with its unit, such as `1.5 KiB`."""
+    """Returns a cell for a number with its unit, such as `1.5 KiB`."""
     value, _, unit = text.partition(" ")
     return Cell(value, unit, tone=tone, is_number=True)
 
@@ -120,10 +131,10 @@ def remark(tone: Tone, text: str) -> Remark:
 
 
 def pieces(text: str) -> list[Piece]:
-    """Finds the commands in a sentence of the cluster: `magnetar ...` in backticks.
+    """Splits a sentence from the cluster into text and commands, which are `magnetar ...` in backticks.
 
-    Only a command without any character that means something to a shell is one. Facts come last, as cause=`...`; they
-    may be texts of users, so nothing in them is a command.
+    Text counts as a command only if it has no characters that are special to a shell. Details such as cause=`...` come
+    last and may contain user text, so nothing in them counts as a command.
     """
     found: list[Piece] = []
     is_code = in_facts = False
@@ -143,12 +154,12 @@ def _is_command(text: str) -> bool:
 
 
 def command(*words: str) -> str:
-    """`magnetar` with these words, as a shell reads them."""
+    """Returns a `magnetar` command line with these arguments, quoted for a shell."""
     return shlex.join(("magnetar", *words))
 
 
 def topic_path(topic: str) -> str:
-    """The address of a topic's page: always with its full name, so that no part of it is ambiguous."""
+    """Returns the URL of a topic's page. It always uses the full name, so that no segment is ambiguous."""
     return "/topics/" + "/".join(quote(part, safe="") for part in topic.split("/"))
 
 
@@ -157,7 +168,7 @@ def subscription_path(topic: str, subscription: str) -> str:
 
 
 def change_path(path: str, change: str) -> str:
-    """The address of the page that changes what another page shows."""
+    """Returns the URL of the page that changes the object shown at `path`."""
     return f"{path}/change/{change}"
 
 
@@ -170,5 +181,5 @@ def message_path(id: object) -> str:
 
 
 def short(topic: str) -> str:
-    """The topic as people write it."""
+    """Returns a topic name without the default namespace, as users write it."""
     return topic.removeprefix(_DEFAULT_NAMESPACE)

@@ -1,6 +1,9 @@
-"""The shards of a topic over time, as boxes: keys from top to bottom, and a column for the time between two cuts. Pure.
+"""Draws the shards of a topic over time as boxes.
 
-Columns have the same width: hours without a cut would leave no room for a minute with five.
+The key range runs from top to bottom, and each column is the period between two splits or merges. All columns have the
+same width. Otherwise, hours without a change would leave no space for a minute with five changes.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ LABEL_HEIGHT_MIN = 14
 
 @dataclass(frozen=True, slots=True)
 class Box:
-    """A shard, in the units of the picture. kind: `open`, `sealed` while a subscription still reads it, or `gone`."""
+    """A shard in diagram coordinates. `kind` is `open`, `sealed` (a subscription still reads it) or `gone`."""
 
     shard: int
     kind: str
@@ -37,7 +40,7 @@ class Box:
 
 @dataclass(frozen=True, slots=True)
 class ShardMap:
-    """times: where a cut was made, and when"""
+    """The diagram of a topic's shards. `times` labels splits and merges with their x position and time."""
 
     boxes: Sequence[Box]
     times: Sequence[tuple[float, str]]
@@ -52,7 +55,7 @@ class _Life:
 
 
 def shard_map(topic: TopicDescription) -> ShardMap | None:
-    """None: it was never cut, or has too many shards for a picture."""
+    """Builds the diagram. Returns None if the topic was never split or merged, or has too many shards to draw."""
     if not topic.cuts:
         return None
     lives: dict[int, _Life] = {}
