@@ -1,19 +1,22 @@
-"""Who gets which message of one shard for one subscription: decisions, without reading or sending anything. Pure.
+"""Decides which consumer of a subscription receives which message of a shard, without reading or sending anything.
 
-A dispatcher accepts events (a consumer attached or detached, credit, acknowledgements, loaded batches, a seek), and
-`dispatch()` returns effects: Deliver, Read and notices. No effect means that it is idle until the next event;
-`explain()` returns the reasons. The shell carries effects out in order, and changes the cursor before it calls `acked`.
+A dispatcher accepts events: a consumer attaching or detaching, credit, acknowledgements, loaded batches and seeks.
+`dispatch()` returns effects: Deliver, Read and notices. If there are no effects, the dispatcher is idle until the next
+event, and `explain()` returns the reasons. The caller carries out the effects in order, and updates the cursor before
+it calls `acked`.
 
-Every offset is in exactly one state:
+Every offset is in exactly one of these states:
 
-    acknowledged        by the cursor
-    >= position         not looked at yet. It may be pending at a consumer that held it before it attached
-    pending             delivered to exactly one consumer
-    waiting             below the position, to be delivered (again), lowest first
-    delayed             given back by a consumer: not delivered before its time, or before the cursor has stored it
+- Acknowledged: the cursor has recorded its acknowledgement.
+- At or above `position`: not examined yet. It may also be pending at a consumer that held it before attaching.
+- Pending: delivered to exactly one consumer.
+- Waiting: below `position`, and due to be delivered or redelivered, lowest offset first.
+- Delayed: nacked by a consumer. It is not redelivered before its due time, or before the cursor has stored the nack.
 
-Batches are delivered whole, with a selection. `LoadedBatches` keeps those that were read and are still needed, up to a
-limit in bytes.
+Batches are delivered whole, together with a selection of their messages. `LoadedBatches` caches the batches that have
+been read and are still needed, up to a limit in bytes.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from magnetar.shard.dispatch.flow import Credits
 from magnetar.shard.dispatch.offset_set import OffsetSet, ones
 
 LOADED_BYTES_MAX = 4 << 20
-"""Batches that a dispatcher keeps between passes. The result of the last read is kept in any case."""
+"""Maximum bytes of batches that a dispatcher keeps between passes. The result of the last read is always kept."""
 
 DISPATCH_BYTES_MAX = 1 << 20
 """Bytes of batches that one pass delivers; the last batch may exceed it."""
@@ -41,13 +44,13 @@ class CursorView(Protocol):
     def floor(self) -> int: ...
     @property
     def seeks(self) -> int:
-        """Seeks of the whole subscription that it has applied."""
+        """The number of subscription-wide seeks that the cursor has applied."""
 
     def next_unacked(self, offset: int, /) -> int:
         """The first offset at or above this one that is not acknowledged."""
 
     def unacked_selection(self, first_offset: int, count: int, /) -> bytes | None:
-        """Selection of the unacknowledged offsets among these; None if all are acknowledged."""
+        """Returns a selection of the unacknowledged offsets in the range, or None if all are acknowledged."""
 
 
 class LoadedBatch:
@@ -70,7 +73,10 @@ class LoadedBatch:
 
 
 class Deliver(NamedTuple):
-    """Send these messages of the batch to the consumer. `redeliveries`: pairs of index and earlier deliveries."""
+    """Effect: send the selected messages of the batch to the consumer.
+
+    `redeliveries` holds pairs of a message index and that message's number of earlier deliveries.
+    """
 
     consumer: int
     cursor_epoch: int
@@ -81,12 +87,15 @@ class Deliver(NamedTuple):
 
 
 class Read(NamedTuple):
-    """Read entries from this offset on, and report them by `loaded` or `read_failed`. There is one read at a time."""
+    """Effect: read entries from this offset and report the result with `loaded` or `read_failed`.
+
+    Only one read is in progress at a time.
+    """
 
     offset: int
     cursor_epoch: int
     tail: bool
-    """No read of what follows will come: this one is at the end of the log, or for a redelivery."""
+    """Whether no sequential read will follow, because this read is at the end of the log or is for a redelivery."""
 
 
 class CaughtUp(NamedTuple):
@@ -110,7 +119,7 @@ class Deactivated(NamedTuple):
 
 
 class EndReached(NamedTuple):
-    """The shard is sealed, and ends here. Everything was delivered to this consumer, or is acknowledged."""
+    """The shard is sealed and ends at `offset`. Every message was delivered to this consumer or is acknowledged."""
 
     consumer: int
     offset: int
@@ -121,8 +130,11 @@ Effect = Deliver | Read | Notice
 
 
 class WaitReason(Enum):
-    """Why nothing is delivered. Programs know the values: `magnetar why` shows them. `subscriptions/explain.py` has the
-    words."""
+    """Why nothing is being delivered.
+
+    Other programs depend on these values, because `magnetar why` prints them. The descriptions are in
+    `subscriptions/explain.py`.
+    """
 
     NO_CONSUMER = "no-consumer"
     NO_CREDIT = "no-credit"
@@ -142,7 +154,7 @@ class WaitReason(Enum):
     LOST = "connection-lost"
     SUSPECT = "suspect"
 
-    # Not known to dispatchers:
+    # Dispatchers never report the following reasons:
     NO_OWNER = "no-owner"
     NEW_OWNER = "new-owner"
     READ_FAILED = "read-failed"
@@ -158,7 +170,7 @@ class WaitReason(Enum):
 
 
 class Waiting(NamedTuple):
-    """One cause: the consumer that it concerns (None = all), and a number of slots or messages where there is one."""
+    """One reason for waiting, with the affected consumer (None for all) and, if relevant, a slot or message count."""
 
     reason: WaitReason
     consumer: int | None = None
@@ -220,14 +232,16 @@ class LoadedBatches:
 class DispatchConsumer:
     """The state of one attached consumer.
 
-    pending     delivered to it and neither acknowledged nor returned
-    paused      its outgoing buffer is full
-    caught_up   it was notified that it caught up, and nothing was delivered to it since
-    at_end      the same for the end of a sealed shard
-    is_lost     its connection broke; what it has is kept for a moment, because it may come back
-    suspects    of a queue: pending messages that were lost with their last consumers, and some that no longer are
-    suspects_max  how many it may have
-    last_turn   of a queue: number of the last delivery to it
+    Attributes:
+        pending: The messages delivered to the consumer that it has neither acknowledged nor nacked.
+        paused: Whether its outgoing buffer is full.
+        caught_up: Whether it was notified that it has caught up, and has received nothing since.
+        at_end: Like `caught_up`, but for the notice that a sealed shard has ended.
+        is_lost: Whether its connection broke. It keeps its messages briefly, because it may reconnect.
+        suspects: For a queue, the pending messages whose previous consumers disconnected while holding them. May
+            include entries that no longer qualify.
+        suspects_max: The maximum number of suspects that it may hold.
+        last_turn: For a queue, the sequence number of the last delivery to this consumer.
     """
 
     __slots__ = (
@@ -257,13 +271,14 @@ class DispatchConsumer:
 
 
 class Dispatch:
-    """The common part of all dispatchers.
+    """The base class of all dispatchers.
 
-    position        lowest offset not looked at
-    cursor_epoch    grows with each seek, and with each activation of a stream's consumer
-    reading         the read in progress; its result is dropped if the cursor epoch has changed by then
-    barred          slots that ancestors of the shard hold back from what is delivered in order, as bits
-    is_drained      the shard is sealed, and everything in it durably acknowledged
+    Attributes:
+        position: The lowest offset that has not been examined.
+        cursor_epoch: Incremented on each seek, and each time a stream consumer becomes active.
+        reading: The read in progress. Its result is dropped if the cursor epoch changes before it completes.
+        barred: A bit set of the slots for which the shard's ancestors block ordered delivery.
+        is_drained: Whether the shard is sealed and all its messages are durably acknowledged.
     """
 
     def __init__(self, cursor: CursorView) -> None:
@@ -281,20 +296,20 @@ class Dispatch:
     # Events
 
     def credit(self, consumer: int, messages: int, size_bytes: int) -> None:
-        """The consumer granted this much more; raises InvalidCredit."""
+        """Adds credit that the consumer has granted. Raises InvalidCredit."""
         self.consumers[consumer].credits.grant(messages, size_bytes)
 
     def stop(self, consumer: int) -> None:
-        """It gets nothing more. What it has can still be acknowledged and returned."""
+        """Stops delivering to the consumer. It can still acknowledge or nack the messages that it holds."""
         self.consumers[consumer].credits.is_stopped = True
 
     def refund(self, consumer: int, messages: int, size_bytes: int) -> None:
-        """A delivery to it was dropped before it was sent."""
+        """Restores the consumer's credit for a delivery that was dropped before it was sent."""
         if consumer in self.consumers:
             self.consumers[consumer].credits.refund(messages, size_bytes)
 
     def pause(self, consumer: int, paused: bool) -> None:
-        """Its outgoing buffer is full, or has room again."""
+        """Records whether the consumer's outgoing buffer is full."""
         self.consumers[consumer].paused = paused
 
     @property
@@ -303,25 +318,25 @@ class Dispatch:
         return any(not consumer.paused for consumer in self.consumers.values())
 
     def loaded(self, read: Read, batches: Sequence[LoadedBatch]) -> None:
-        """A read returned these batches, ascending; those of an older cursor epoch are dropped."""
+        """Accepts the batches of a completed read, in ascending order. Reads from an older cursor epoch are dropped."""
         if read == self.reading:
             self.reading = None
         if read.cursor_epoch == self.cursor_epoch:
             self.batches.load([batch for batch in batches if self._needed(batch)])
 
     def read_failed(self, read: Read) -> None:
-        """The read returned nothing. The next pass requests it again."""
+        """Records that the read returned nothing. The next pass requests it again."""
         if read == self.reading:
             self.reading = None
 
     def seek(self, offset: int) -> None:
-        """The cursor was moved there: everything from there on is delivered again."""
+        """Restarts delivery at the offset to which the cursor was moved."""
         self.cursor_epoch += 1
         self.is_drained = False
         self._restart(offset)
 
     def bar(self, slots: int) -> None:
-        """Ancestors of the shard hold back these slots, as bits, from what is delivered in order."""
+        """Sets the slots, as a bit set, for which the shard's ancestors block ordered delivery."""
         self.barred = slots
 
     @property
@@ -329,7 +344,7 @@ class Dispatch:
         return self.barred != 0
 
     def trimmed(self, start_offset: int) -> None:
-        """Everything below was deleted from the log."""
+        """Records that everything below `start_offset` was deleted from the log."""
         self.position = max(self.position, start_offset)
 
     # Decisions
@@ -348,7 +363,10 @@ class Dispatch:
         return effects
 
     def end_of_shard(self, end_offset: int) -> list[EndReached]:
-        """For a sealed shard when a pass had no effect: notices for consumers that did not have theirs yet."""
+        """Returns end-of-shard notices for the consumers that have not had one yet.
+
+        Called for a sealed shard after a pass that produced no effects.
+        """
         receivers = self.consumers.values() if self.is_drained else self._finished(end_offset)
         new = [consumer for consumer in receivers if not consumer.at_end]
         for consumer in new:
@@ -364,7 +382,7 @@ class Dispatch:
         return self.reading is None and not self._at_end(end_offset)
 
     def check(self, end_offset: int) -> None:
-        """Assert the invariants."""
+        """Asserts the invariants."""
         self.batches.check()
         assert self.position <= max(end_offset, self.cursor.floor)
         for consumer in self.consumers.values():
@@ -373,11 +391,11 @@ class Dispatch:
     # Parts
 
     def _plan_deliveries(self, end_offset: int, bytes_max: int, effects: list[Effect]) -> None:
-        """Append the deliveries of one pass. A batch that is missing becomes `_next_read`."""
+        """Appends the deliveries of one pass to `effects`. Sets `_next_read` if a needed batch is not loaded."""
         raise NotImplementedError
 
     def _restart(self, offset: int) -> None:
-        """Forget what was read and delivered, and continue at this offset."""
+        """Forgets what was read and delivered, and continues at this offset."""
         self.position = offset
         self.batches.clear()
         self._tail_at = -1
@@ -419,7 +437,7 @@ class Dispatch:
         return batch if batch.end_offset <= end_offset else None
 
     def _skip_acked(self, end_offset: int) -> None:
-        """Move the position to the first offset that is not acknowledged."""
+        """Advances the position to the first unacknowledged offset."""
         self.position = max(self.position, min(self.cursor.next_unacked(self.position), end_offset))
 
     def _unacked(self, batch: LoadedBatch) -> int:
@@ -430,7 +448,7 @@ class Dispatch:
         return int.from_bytes(selection, "little") if selection else ones(batch.count)
 
     def _unseen(self, batch: LoadedBatch) -> int:
-        """Bits of its messages that are neither acknowledged nor below the position."""
+        """Returns a bit set of the batch's messages that are neither acknowledged nor below the position."""
         seen = max(0, self.position - batch.first_offset)
         return self._unacked(batch) >> seen << seen
 

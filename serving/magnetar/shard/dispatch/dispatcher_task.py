@@ -1,7 +1,7 @@
 """The task that carries out a dispatcher's effects: it reads from the log and passes deliveries to consumers.
 
-It runs while consumers are attached. Failed reads are repeated with growing pauses. The result of a read that was
-requested before a seek has the old cursor epoch, and the dispatcher drops it.
+The task runs while consumers are attached. Failed reads are retried with exponential backoff. A read that was requested
+before a seek carries the old cursor epoch, so the dispatcher drops its result.
 """
 
 from __future__ import annotations
@@ -28,13 +28,18 @@ log = structlog.get_logger("magnetar.dispatch")
 
 
 class DispatchTask:
-    """Owns the task. `carry_out` sends an effect to its consumer.
+    """Runs a dispatcher in a background task.
 
-    `trimmed` is called when the requested offset was deleted from the log, `failed` when the task has failed, `passed`
-    with the offsets of messages that no bookie has or that are only for another subscription than this one.
+    Args:
+        carry_out: Sends an effect to its consumer.
+        trimmed: Called when the requested offset has been deleted from the log.
+        passed: Called with the offsets of messages to skip, because no bookie has them or because they are meant only
+            for another subscription.
+        failed: Called when the task has failed.
 
-    problem     why the last read failed; empty once one succeeded
-    suspended   while True nothing is delivered
+    Attributes:
+        problem: Why the last read failed. Cleared when a read succeeds.
+        suspended: While this is True, nothing is delivered.
     """
 
     def __init__(
@@ -60,13 +65,13 @@ class DispatchTask:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Follow the log from now on."""
+        """Starts the task, which follows the log from now on."""
         if self._task is None:
             self._log.on_end.append(self.wake)
             self._task = asyncio.create_task(self._run(), name=f"dispatch shard {self._log.shard_id}")
 
     def stop(self) -> None:
-        """A read in progress is cancelled; the next start requests it again."""
+        """Stops the task. A read in progress is cancelled, and is requested again after the next start."""
         if self._task is None:
             return
         self._log.on_end.remove(self.wake)
@@ -76,7 +81,7 @@ class DispatchTask:
             self.core.read_failed(self.core.reading)
 
     def wake(self) -> None:
-        """Run a pass: something has changed."""
+        """Triggers a dispatch pass because something has changed."""
         self._woken.set()
 
     async def _run(self) -> None:
@@ -135,8 +140,9 @@ class DispatchTask:
             log.warning("read failed", shard=self._log.shard_id, offset=read.offset, problem=self.problem)
         else:
             self.problem = ""
-            # A read from the cache does not suspend: let other tasks run, too. They may fill the buffer that this was
-            # read for, and thousands of consumers would each keep batches that none of them may deliver.
+            # A cached read does not suspend, so yield to other tasks here. They may fill the buffer that this read was
+            # meant for. Without the capacity check that follows, thousands of consumers could each keep batches that
+            # cannot be delivered.
             await asyncio.sleep(0)
             if not entries[0].batches:
                 core.read_failed(read)
@@ -151,7 +157,7 @@ class DispatchTask:
                 core.read_failed(read)
 
     def _pass_others(self, batches: list[LoadedBatch]) -> None:
-        """Messages that were published again after they had failed are for one subscription only."""
+        """Skips failed messages that were republished for a different subscription only."""
         for batch in batches:
             only = only_subscription(batch.data, batch.count)
             if only and only != self._subscription:

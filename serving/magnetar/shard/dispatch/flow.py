@@ -1,7 +1,10 @@
-"""Limits of delivery: a consumer's credits, unacknowledged messages, and the buffer of a stream. Pure.
+"""Flow control for delivery: consumer credit, limits on unacknowledged messages, and stream buffer watermarks.
 
-Credits are granted by the client and spent by deliveries: the selected messages, and the bytes of the whole batch that
-carries them. A delivery needs both to be positive; it may overdraw the bytes, since a batch is sent whole.
+The client grants credit in messages and in bytes. A delivery spends the number of selected messages and the size of the
+whole batch that carries them. Both credits must be positive before a delivery. A delivery may overdraw the byte credit,
+because a batch is always sent whole.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -11,13 +14,13 @@ CREDIT_BYTES_MAX = (1 << 47) - 1
 """The most unused credit that a handle may have."""
 
 CONSUMER_UNACKED_MAX = 50_000
-"""Messages delivered to one consumer of a queue subscription in one shard and not acknowledged."""
+"""Maximum number of unacknowledged messages per consumer of a queue subscription, in one shard."""
 
 SUBSCRIPTION_UNACKED_MAX = 200_000
-"""The same for all consumers of a subscription in one shard."""
+"""Maximum number of unacknowledged messages across all consumers of a subscription, in one shard."""
 
 TIME_SLICE_MESSAGES_MAX = 10_000
-"""Messages that a consumer of a queue gets in one turn, however large its credit is."""
+"""Maximum number of messages that a queue consumer receives in one time slice, regardless of its credit."""
 
 
 class InvalidCredit(ValueError):
@@ -25,9 +28,10 @@ class InvalidCredit(ValueError):
 
 
 class Credits:
-    """What one consumer may still get. A large batch may make both numbers negative.
+    """The remaining credit of one consumer. A large batch may make both numbers negative.
 
-    is_stopped   the consumer wants nothing before the next grant, which replaces what is left
+    Attributes:
+        is_stopped: Whether the consumer wants nothing until its next grant, which then replaces the remaining credit.
     """
 
     __slots__ = ("is_stopped", "messages", "size_bytes")
@@ -42,7 +46,7 @@ class Credits:
         return self.messages > 0 and self.size_bytes > 0 and not self.is_stopped
 
     def grant(self, messages: int, size_bytes: int) -> None:
-        """Add to both. Raises InvalidCredit without adding anything."""
+        """Adds message and byte credit. If it raises InvalidCredit, nothing is added."""
         if messages < 0 or size_bytes < 0 or not (messages or size_bytes):
             raise InvalidCredit(f"a credit must add messages or bytes messages=`{messages}` bytes=`{size_bytes}`")
         if self.is_stopped:
@@ -61,21 +65,22 @@ class Credits:
         self.size_bytes -= size_bytes
 
     def refund(self, messages: int, size_bytes: int) -> None:
-        """A delivery was dropped before it was sent."""
+        """Restores the credit for a delivery that was dropped before it was sent."""
         self.messages += messages
         self.size_bytes += size_bytes
 
 
 def share(undelivered: int, consumers: int) -> int:
-    """How many messages each of these consumers gets in its turn: an equal share of those that wait.
+    """Returns how many messages each consumer receives per time slice: an equal share of the undelivered messages.
 
-    In a long backlog these are whole batches, so that each is sent once. The last messages are spread over all.
+    With a long backlog, a share consists of whole batches, so each batch is sent only once. The last messages are
+    spread across all consumers.
     """
     return max(1, min(TIME_SLICE_MESSAGES_MAX, -(-undelivered // consumers)))
 
 
 class Watermarks:
-    """A count of buffered bytes. It is `full` from `high_bytes` on until it is back at `low_bytes`."""
+    """Counts buffered bytes. The buffer becomes `full` at `high_bytes` and stays full until it drops to `low_bytes`."""
 
     __slots__ = ("full", "high_bytes", "low_bytes", "size_bytes")
 
@@ -87,7 +92,7 @@ class Watermarks:
         self.full = False
 
     def add(self, size_bytes: int) -> bool:
-        """Returns whether this made it full."""
+        """Adds bytes, and returns whether this made the buffer full."""
         self.size_bytes += size_bytes
         if self.full or self.size_bytes < self.high_bytes:
             return False
@@ -95,7 +100,7 @@ class Watermarks:
         return True
 
     def remove(self, size_bytes: int) -> bool:
-        """Returns whether this made room again."""
+        """Removes bytes, and returns whether the buffer stopped being full as a result."""
         self.size_bytes -= size_bytes
         if not self.full or self.size_bytes > self.low_bytes:
             return False

@@ -1,20 +1,27 @@
-"""Dispatch of a queue subscription that keeps the order of keys: one consumer at a time gets a slot's messages. Pure.
+"""Dispatch for a key-ordered queue subscription, in which only one consumer at a time holds a slot's messages.
 
-Slots, not keys, are kept in order: what blocks a key also blocks the few other keys of its slot. Rules:
+Order is kept per slot rather than per key, so anything that blocks a key also blocks the few other keys in its slot.
+Rules:
 
-1. Groups of slots are assigned evenly to the consumers. A consumer that attaches or detaches moves as few as possible.
-2. A slot *drains* while messages of it are pending at a consumer that it is not assigned to. None of its messages is
-   delivered until these are acknowledged or returned.
-3. A message is withheld if its slot drains, if an earlier one of its slot waits, or if its consumer has no allowance.
-   Withheld and returned messages wait together and are delivered lowest first, each to the consumer of its slot.
-   So the next message that is delivered of a slot is always its earliest unacknowledged one.
-4. A delayed message withholds later ones of its slot. Its slot is stored with it: a new owner need not read it first.
-   Only what was given back before its slot was known is read.
-   What it withholds does not wait with the others: else a key that fails would soon stop all of them by rule 6.
-5. Slots that ancestors of the shard hold back are withheld in the same way, from their first message on.
-6. Looking ahead stops when `look_ahead()` messages wait; below that, no slot blocks another.
+1. Groups of slots are assigned evenly to the consumers. When a consumer attaches or detaches, as few groups as possible
+   move.
+2. A slot is *draining* while some of its messages are pending at a consumer that it is not assigned to. No message of
+   the slot is delivered until those messages are acknowledged or released.
+3. A message is held back if its slot is draining, if an earlier message of its slot is waiting, or if its consumer has
+   no allowance. These messages wait together with the messages to be redelivered, and go out lowest offset first, each
+   to the consumer of its slot. The next message delivered from a slot is therefore always its earliest unacknowledged
+   message.
+4. A delayed message causes later messages of its slot to be withheld. Its slot is stored with the delay, so a new owner
+   need not read the message first. Only messages that were nacked before their slot was known have to be read. Messages
+   withheld behind a delay are kept apart from the waiting messages. Otherwise one failing key would soon stop all keys
+   because of rule 6.
+5. Slots that are blocked by the shard's ancestors are withheld in the same way, starting with their first message.
+6. Look-ahead stops when `look_ahead()` messages are waiting. Below that limit, no slot blocks another.
 
-Whole batches are handled by bytes.translate and integers of bits; single messages only when they wait or drain.
+Whole batches are processed with bytes.translate and integer bit sets. Messages are handled individually only when they
+are waiting or their slot is draining.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -43,47 +50,50 @@ from magnetar.wire.slots import SLOTS
 
 LOOK_AHEAD_PER_CONSUMER = 4_000
 LOOK_AHEAD_MAX = 40_000
-"""Waiting messages at which looking ahead stops, so that a blocked slot costs bounded memory."""
+"""The number of waiting messages at which look-ahead stops, which bounds the memory used by a blocked slot."""
 
 LOOK_AHEAD_STEP = 1_000
-"""Messages looked at in one step even at the limit, so that a batch is not split into tiny deliveries."""
+"""The number of messages examined per step even at the limit, so that a batch is not split into tiny deliveries."""
 
 WITHHELD_SPAN_MAX = 4_000_000
-"""Offsets that are looked at beyond the first withheld one: bounds what withheld messages take in memory."""
+"""How many offsets beyond the first withheld message are examined. This bounds the memory used by withheld messages."""
 
 BLOCKED_PARTS_MAX = 40_000
-"""The same while ancestors hold slots back, which may be most of them: each slot takes some 500 bytes for its messages
-among SLOT_PART offsets."""
+"""A further bound on that memory while ancestors block slots, which may be most slots. It counts parts: each slot takes
+about 500 bytes for its messages within a part of SLOT_PART offsets.
+"""
 
 SLOT_PART = 65_536
 
 DELAYED_READ_MAX = 1_000
-"""Delayed messages without a slot that are read before anything is delivered. More of them are of a subscription that
-did not keep the order of keys: all its delays end at once."""
+"""Maximum number of delayed messages with an unknown slot that are read before delivery starts. A larger number comes
+from a subscription that was not key-ordered, and all of its delays then end immediately.
+"""
 
 RELEASED_MAX = 1_000
-"""Messages of a slot that stop being withheld at a time."""
+"""Maximum number of a slot's withheld messages that are released at a time."""
 
 
 class KeyOrderedDispatch(QueueDispatch):
-    """A queue in which two consumers never have messages of one slot at the same time.
+    """A queue dispatcher in which two consumers never hold messages of the same slot at the same time.
 
-    ready           waiting messages of each consumer's slots, without those of draining slots
-    parked          waiting messages of draining slots
-    stuck           pending messages of each consumer whose slots are assigned to another one
-    draining        for each slot with stuck messages: how many are stuck at which consumer
-    delayed         delayed messages of each slot that has some
-    delayed_count   how many they are
-    withheld        messages of each slot that ancestors hold back, or behind a delayed one, or behind others that are
-                    withheld. They do not wait; some may be acknowledged
-    withheld_from   no withheld message is below
-    freed           slots of which withheld messages may have to wait from the next pass on
-    drained         slots that finished draining since the last pass; their messages are still parked
-    waiting_slots   number of waiting messages of each slot
-    blocked         "1" for each slot that drains, is held back, or has waiting, delayed or withheld messages: no new
-                    message of it may be delivered
-    unknown         pending messages whose slot is unknown, because their consumer held them before it attached: until
-                    it is read, nothing is delivered
+    Attributes:
+        ready: For each consumer, the waiting messages of its slots, excluding draining slots.
+        parked: The waiting messages of draining slots.
+        stuck: For each consumer, its pending messages whose slots are now assigned to another consumer.
+        draining: For each slot with stuck messages, the number of stuck messages per consumer.
+        delayed: The delayed messages, by slot.
+        delayed_count: The total number of messages in `delayed`.
+        withheld: By slot, the messages that are blocked by ancestors, or that follow a delayed or withheld message.
+            They do not count as waiting, and some may already be acknowledged.
+        withheld_from: A lower bound on the offsets of all withheld messages.
+        freed: The slots whose withheld messages may become waiting messages in the next pass.
+        drained: The slots that finished draining since the last pass. Their messages are still parked.
+        waiting_slots: The number of waiting messages per slot.
+        blocked: "1" for each slot that is draining, is blocked by ancestors, or has waiting, delayed or withheld
+            messages. No new message of such a slot may be delivered.
+        unknown: The pending messages whose slot is unknown because their consumer held them before it attached. Nothing
+            is delivered until their slots have been read.
     """
 
     look_ahead_step = LOOK_AHEAD_STEP
@@ -128,12 +138,12 @@ class KeyOrderedDispatch(QueueDispatch):
 
     def credit(self, consumer: int, messages: int, size_bytes: int) -> None:
         super().credit(consumer, messages, size_bytes)
-        if consumer not in self.assignment.index:  # It was stopped, and joins again.
+        if consumer not in self.assignment.index:  # The consumer was stopped and is rejoining.
             self.assignment.join(consumer)
             self._rebuild_indices()
 
     def stop(self, consumer: int) -> None:
-        """Others get its slots."""
+        """Stops delivering to the consumer and reassigns its slots."""
         super().stop(consumer)
         self._leave(consumer)
 
@@ -152,7 +162,10 @@ class KeyOrderedDispatch(QueueDispatch):
             self._forget_delayed()
 
     def slots_of(self, offsets: BitMap64) -> bytes:
-        """Empty if any is unknown: then nothing is delivered until these messages were read."""
+        """Returns the packed slots of these messages.
+
+        The result is empty if any slot is unknown. In that case nothing is delivered until the messages have been read.
+        """
         return pack_slots(offsets, {offset: self.slots[offset] for offset in offsets if offset not in self.unknown})
 
     def look_ahead(self) -> int:
@@ -176,7 +189,7 @@ class KeyOrderedDispatch(QueueDispatch):
     # Decisions
 
     def slots_left(self, end_offset: int) -> int | None:
-        """The slots with unacknowledged messages, as bits; None: some messages were not looked at."""
+        """Returns the slots with unacknowledged messages as a bit set, or None if some messages were not examined."""
         is_read = min(self.position, self.cursor.next_unacked(self.position)) >= end_offset
         if not is_read or self.unknown or self._has_delays_without_slot:
             return None
@@ -221,11 +234,11 @@ class KeyOrderedDispatch(QueueDispatch):
             deliveries = self._deliver_new(batch)
             effects.extend(deliveries)
             bytes_max -= len(batch.data) * len(deliveries)
-            if self.delayed:  # It blocks its slot, also for messages before it: they wait now, and are ready.
+            if self.delayed:  # A delay also blocks earlier messages of its slot, which are now waiting and ready.
                 bytes_max = self._deliver_ready(bytes_max, effects)
 
     def _deliver_ready(self, bytes_max: int, effects: list[Effect]) -> int:
-        """Deliver waiting messages, lowest first, within the consumers' allowance; returns how many bytes are left."""
+        """Delivers waiting messages in offset order, within each consumer's allowance. Returns the bytes left."""
         has_suspect: set[int] = set()
         while bytes_max > 0:
             able = [
@@ -263,13 +276,13 @@ class KeyOrderedDispatch(QueueDispatch):
         return bytes_max
 
     def _may_look_ahead(self) -> bool:
-        """Whether a consumer has allowance left and no message waits for it, and no limit is reached."""
+        """Returns whether no limit is reached and some consumer has allowance left but no ready messages."""
         if len(self.waiting) >= self.look_ahead() or self._gets_nothing_new or self._is_too_far():
             return False
         return any(not self.ready[c.id] and self._allowance(c) > 0 for c in self.consumers.values())
 
     def _deliver_new(self, batch: LoadedBatch) -> list[Effect]:
-        """Deliver or withhold the batch's messages from the position on, and advance."""
+        """Delivers or holds back the batch's messages from the position onward, and advances the position."""
         self._record_slots(batch)
         bits = self._unseen(batch)
         if self.held_ahead:
@@ -294,7 +307,7 @@ class KeyOrderedDispatch(QueueDispatch):
         return deliveries
 
     def _record_slots(self, batch: LoadedBatch) -> None:
-        """Record the slots of the batch's messages, and look up their consumers."""
+        """Records the slots of the batch's messages and looks up their consumers."""
         if batch.slots is None:
             header = wire_batch.parse_header(batch.data, check=False)
             batch.slots = wire_batch.slots(batch.data, header)
@@ -370,7 +383,7 @@ class KeyOrderedDispatch(QueueDispatch):
             self._unindex_waiting([*self.ready.values(), self.parked], piece, bits)
 
     def _unindex_waiting(self, sets: Iterable[OffsetSet], start: int, bits: int) -> None:
-        """These are no longer waiting; they were in one of the sets."""
+        """Updates the indices for messages that are no longer waiting. Each of them was in one of `sets`."""
         for offsets in sets:
             offsets.remove(start, bits)
         slots, waiting = self.slots, self.waiting_slots
@@ -384,7 +397,7 @@ class KeyOrderedDispatch(QueueDispatch):
             self._unblock(slot)
 
     def _unblock(self, slot: int) -> None:
-        """One of the reasons why new messages of the slot are withheld is gone."""
+        """Re-evaluates a slot after one of the reasons for blocking its new messages has gone."""
         if slot in self.withheld:
             self.freed.add(slot)
         elif not (
@@ -400,7 +413,7 @@ class KeyOrderedDispatch(QueueDispatch):
         return bool(returned.delays) and len(returned.slots) != len(returned.delayed)
 
     def _load_delayed_slots(self) -> bool:
-        """As `_load_held_slots`, for delayed messages."""
+        """Like `_load_held_slots`, but for delayed messages."""
         returned = self.cursor.returned
         for offset in returned.delayed - BitMap64(returned.slots) if self._has_delays_without_slot else ():
             batch = self.batches.find(offset)
@@ -416,14 +429,14 @@ class KeyOrderedDispatch(QueueDispatch):
         return super()._needed(batch) or self._has_delays_without_slot
 
     def _find_delayed(self) -> None:
-        """From the cursor."""
+        """Rebuilds the index of delayed messages from the cursor."""
         before, self.delayed, self.delayed_count = self.delayed, {}, 0
         for offset, slot in self.cursor.returned.slots.items():
             self._add_delayed(offset, slot)
         self._delays_ended(before)
 
     def _forget_delayed(self) -> None:
-        """Some were acknowledged."""
+        """Removes acknowledged messages from the index of delayed messages."""
         left = self.cursor.returned.delayed
         freed = [slot for slot, offsets in self.delayed.items() if not offsets.issubset(left)]
         for slot in freed:
@@ -439,7 +452,7 @@ class KeyOrderedDispatch(QueueDispatch):
         self.blocked[slot] = SET
 
     def _delays_ended(self, slots: Iterable[int]) -> None:
-        """Some in these slots."""
+        """Re-evaluates slots in which some delays have ended."""
         for slot in slots:
             self._unblock(slot)
 
@@ -456,7 +469,7 @@ class KeyOrderedDispatch(QueueDispatch):
     def _ready_count(self) -> int:
         return len(self.waiting) - len(self.parked)
 
-    # Messages that are held back, or behind delayed ones
+    # Messages that are blocked by ancestors or follow delayed messages
 
     def _is_blocked(self, slot: int) -> bool:
         return bool(self.barred) and self._blocked_slots[slot] == SET
@@ -466,7 +479,8 @@ class KeyOrderedDispatch(QueueDispatch):
         return bool(self.barred) and not self._own_slots & ~self.barred
 
     def _behind(self, start: int, bits: int) -> int:
-        """Those of these messages that are held back, or come after a delayed or withheld one of their slot."""
+        """Returns the given messages that ancestors block or that follow a delayed or withheld message in their
+        slot."""
         found = 0
         for index in indices(bits):
             slot = self.slots[start + index]
@@ -501,7 +515,10 @@ class KeyOrderedDispatch(QueueDispatch):
         return self.position - self.withheld_from >= span_max
 
     def _release_freed(self) -> None:
-        """The first withheld messages of these slots wait, unless others of the slot do, or one before is delayed."""
+        """Moves the first withheld messages of each freed slot to the waiting messages.
+
+        Messages stay withheld if their slot already has waiting messages, or if an earlier message is delayed.
+        """
         freed, self.freed = self.freed, set()
         unacked: list[int] = []
         for slot in freed:
@@ -518,7 +535,7 @@ class KeyOrderedDispatch(QueueDispatch):
         self._let_all_wait(unacked)
 
     def _release_held(self, held: Sequence[tuple[int, int]]) -> None:
-        """A consumer has these."""
+        """Stops withholding messages that an attaching consumer already holds."""
         if self.withheld and held:
             theirs = BitMap64()
             for start, end in held:
@@ -527,7 +544,7 @@ class KeyOrderedDispatch(QueueDispatch):
                 self._let_all_wait(self._release(slot, offsets & theirs))
 
     def _release(self, slot: int, offsets: BitMap64) -> list[int]:
-        """These are no longer withheld. Returns those that are not acknowledged: they have to wait."""
+        """Stops withholding these messages. Returns the unacknowledged ones, which must become waiting messages."""
         self.withheld[slot] -= offsets
         if not self.withheld[slot]:
             del self.withheld[slot]
@@ -540,7 +557,7 @@ class KeyOrderedDispatch(QueueDispatch):
         for start, bits in pieces_of((offset, offset + 1) for offset in offsets):
             self._let_wait(start, bits)
 
-    # Pending messages, and slots that drain
+    # Pending messages and draining slots
 
     def _add_held_ahead(self, start: int, bits: int) -> None:
         super()._add_held_ahead(start, bits)
@@ -563,7 +580,7 @@ class KeyOrderedDispatch(QueueDispatch):
         super()._requeue(state, pieces)
 
     def _unindex_pending(self, state: DispatchConsumer, pieces: Sequence[tuple[int, int]]) -> None:
-        """These are no longer pending there."""
+        """Updates the indices for messages that are no longer pending at this consumer."""
         if self.unknown:
             for start, bits in pieces:
                 self.unknown.remove(start, bits)
@@ -583,7 +600,7 @@ class KeyOrderedDispatch(QueueDispatch):
                     self._unblock(slot)
 
     def _unpark(self) -> None:
-        """Messages of drained slots are ready."""
+        """Moves the parked messages of slots that have finished draining to `ready`."""
         if self.drained and self.parked:
             table = bytearray(b"0" * SLOTS)
             for slot in self.drained:
@@ -596,7 +613,7 @@ class KeyOrderedDispatch(QueueDispatch):
         self.drained.clear()
 
     def _make_ready(self, start: int, bits: int) -> None:
-        """`start` begins a chunk."""
+        """Adds the messages to their consumers' ready sets. `start` must be the first offset of a chunk."""
         owners = self.slots.owners(start, self.assignment.table)
         for consumer, at in self.assignment.index.items():
             theirs = bits & bits_of(owners.translate(ONLY[at]))
@@ -604,7 +621,7 @@ class KeyOrderedDispatch(QueueDispatch):
                 self.ready[consumer].add(start, theirs)
 
     def _rebuild_indices(self) -> None:
-        """The assignment has changed: find out which slots drain, and for which consumer each message waits."""
+        """Recomputes which slots are draining and which consumer each message waits for, after a reassignment."""
         self.stuck = {}
         self.draining = {}
         self.drained.clear()
@@ -628,13 +645,15 @@ class KeyOrderedDispatch(QueueDispatch):
             self._make_ready(start, bits ^ parked)
 
     def _assigned_bits(self, consumer: int, owners: bytes) -> int:
-        """Bits of the messages whose slots are assigned to the consumer, given the byte of each slot. A consumer that
-        stops has none."""
+        """Returns a bit set of the messages whose slots are assigned to the consumer. A stopped consumer has no slots.
+
+        `owners` has the consumer index for the slot of each message.
+        """
         at = self.assignment.index.get(consumer)
         return 0 if at is None else bits_of(owners.translate(ONLY[at]))
 
     def _drain(self, consumer: int, start: int, bits: int) -> None:
-        """These are pending there, and their slots are assigned to another consumer."""
+        """Marks messages as stuck: they are pending at this consumer, but their slots are assigned to another."""
         if not bits:
             return
         self.stuck.setdefault(consumer, OffsetSet()).add(start, bits)

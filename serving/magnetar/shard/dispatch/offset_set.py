@@ -1,7 +1,10 @@
-"""Sets of offsets as bitmaps, for a dispatcher's state of single messages. Pure.
+"""Sets of offsets stored as bitmaps, for a dispatcher's per-message state.
 
-Bits are Python integers, bit i for offset start + i, so that one operation covers a whole batch. A set is a dict of
-chunks of CHUNK offsets each. Empty chunks are absent, so its memory depends on its members, not on their span.
+A bitmap is a Python integer with bit i for offset start + i, so that one operation covers a whole batch. A set is a
+dict of chunks that each cover CHUNK offsets. Empty chunks are not stored, so memory use depends on the members of the
+set and not on their span.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from itertools import compress
 
 CHUNK = 2048
-"""Offsets of a chunk."""
+"""The number of offsets per chunk."""
 
 _SHIFT = CHUNK.bit_length() - 1
 _WITHIN = CHUNK - 1
@@ -56,7 +59,7 @@ def indices(bits: int) -> list[int]:
 
 
 def pieces_of(ranges: Iterable[tuple[int, int]]) -> Iterable[tuple[int, int]]:
-    """The offsets of these ranges as (start, bits), each chunk once: for ranges of a few chunks at most."""
+    """Converts ranges to (start, bits) pairs, one per chunk. Intended for ranges that span at most a few chunks."""
     chunks: dict[int, int] = {}
     for start, end in ranges:
         while start < end:
@@ -76,7 +79,7 @@ class OffsetSet:
     def __init__(self, ranges: Iterable[tuple[int, int]] = ()) -> None:
         self._chunks: dict[int, int] = {}
         self._heap: list[int] = []
-        """The numbers of all chunks. Those of dropped chunks stay until they reach the top."""
+        """A heap of all chunk numbers. The number of a dropped chunk stays in the heap until it reaches the top."""
         self._size = 0
         for start, end in ranges:
             self.add_range(start, end)
@@ -98,7 +101,7 @@ class OffsetSet:
         return len(self._chunks)
 
     def first(self) -> int:
-        """The lowest offset; -1 of an empty set."""
+        """Returns the lowest offset, or -1 if the set is empty."""
         heap = self._heap
         while heap:
             bits = self._chunks.get(heap[0])
@@ -123,7 +126,7 @@ class OffsetSet:
             self.add(start, ones(end - start))
 
     def remove(self, start: int, bits: int) -> int:
-        """Remove these; returns the bits of those that were in the set."""
+        """Removes the given offsets. Returns the bits of the offsets that were in the set."""
         removed, done = 0, 0
         while bits:
             number, within = start >> _SHIFT, start & _WITHIN
@@ -140,7 +143,7 @@ class OffsetSet:
         return removed
 
     def remove_range(self, start: int, end: int) -> int:
-        """Remove start <= offset < end; returns how many were in the set."""
+        """Removes start <= offset < end. Returns how many offsets were in the set."""
         before = self._size
         first, last = start >> _SHIFT, (end - 1) >> _SHIFT
         if last - first >= len(self._chunks):
@@ -159,7 +162,7 @@ class OffsetSet:
         return before - self._size
 
     def take_range(self, start: int, end: int) -> list[tuple[int, int]]:
-        """Remove start <= offset < end; returns those that were in the set as (start, bits), ascending."""
+        """Removes start <= offset < end. Returns the removed offsets as ascending (start, bits) pairs."""
         taken = []
         for piece, bits in self.pieces_between(start, end):
             self.remove(piece, bits)
@@ -186,7 +189,7 @@ class OffsetSet:
         self._size = 0
 
     def check(self) -> None:
-        """Assert the invariants."""
+        """Asserts the invariants."""
         assert self._size == sum(bits.bit_count() for bits in self._chunks.values())
         assert all(0 < bits <= _FULL for bits in self._chunks.values())
         assert set(self._chunks) <= set(self._heap)

@@ -1,4 +1,7 @@
-"""Dispatch of a queue subscription: each message goes to one consumer. Pure."""
+"""Dispatch for a queue subscription, in which each message goes to one consumer.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -28,31 +31,38 @@ RANGE_IN_BITS_MAX = 16 * CHUNK
 """Acknowledged ranges up to this length are joined and handled as bitmaps, longer ones separately as ranges."""
 
 DUE_AT_ONCE_MAX = 10_000
-"""No more delays end while so many messages wait: a scattered one takes far more memory there than in the cursor."""
+"""No further delays end while this many messages are waiting. An isolated offset takes far more memory in the waiting
+set than in the cursor.
+"""
 
 
 class QueueCursor(CursorView, Protocol):
-    """The part that a queue's dispatcher reads. It also ends delays, which no other owner needs to know."""
+    """The part of a cursor that a queue dispatcher uses.
+
+    The dispatcher also ends delays in the cursor, a change that no later owner needs to know about.
+    """
 
     @property
     def returned(self) -> Redeliveries: ...
 
 
 class QueueDispatch(Dispatch):
-    """Consumers with credit take turns, each with an equal share of what waits.
+    """Delivers messages to the consumers that have credit, in rotation, giving each an equal share of the backlog.
 
-    A message that was lost twice with its consumers may have killed them: it is a *suspect*. A consumer gets only one
-    at first, so that the messages that were prefetched beside it are tried without it. Suspects keep their place in the
-    order: what is behind the next one waits, too. While a consumer lives on, it may have more and more of them: else
-    one that collects messages before it acknowledges them would wait forever.
+    If two consumers disconnect while holding a message, the broker treats it as a possible poison message, called a
+    *suspect*. A consumer initially receives only one suspect, so that the messages that were prefetched along with it
+    are tried separately. Suspects keep their place in the delivery order, so the messages behind the next suspect also
+    wait. The longer a consumer survives, the more suspects it may hold. Otherwise a consumer that collects several
+    messages before acknowledging them would wait forever.
 
-    Returned messages go first, lowest offset first. `RoundRobin` has the order of the consumers. No pass looks at
-    all of them: there may be thousands.
+    Redeliveries go first, lowest offset first. `RoundRobin` keeps the order of the consumers. A pass never iterates
+    over all consumers, because there may be thousands.
 
-    waiting         see `dispatcher.py`
-    held_ahead      pending offsets at or above the position: their consumers held them before they attached
-    _changed        consumers whose place among the turns has to be looked at
-    _behind_end     those that may not know that they caught up
+    Attributes:
+        waiting: The offsets in the waiting state. See `dispatcher.py`.
+        held_ahead: Pending offsets at or above the position, which their consumers held before attaching.
+        _changed: The consumers whose place in the rotation must be recomputed.
+        _behind_end: The consumers that may not have been told that they have caught up.
     """
 
     cursor: QueueCursor
@@ -70,7 +80,12 @@ class QueueDispatch(Dispatch):
     # Events
 
     def attach(self, consumer: int, held: Sequence[tuple[int, int]] = ()) -> None:
-        """`held`: offsets delivered to this consumer before; it keeps those that are not pending at another one."""
+        """Attaches a consumer.
+
+        Args:
+            held: The offsets that were delivered to this consumer earlier. It keeps any that are not pending at another
+                consumer.
+        """
         assert consumer not in self.consumers
         state = self.consumers[consumer] = DispatchConsumer(consumer)
         self._had_turn(state)
@@ -95,13 +110,13 @@ class QueueDispatch(Dispatch):
         self._changed.add(consumer)
 
     def lose(self, consumer: int) -> None:
-        """Its connection broke. It gets nothing, and keeps what it has, until `rejoin` or `detach`."""
+        """Marks a consumer as disconnected. It receives nothing but keeps its messages until `rejoin` or `detach`."""
         state = self.consumers[consumer]
         state.is_lost = state.paused = True
         self._changed.add(consumer)
 
     def rejoin(self, consumer: int, held: Sequence[tuple[int, int]]) -> None:
-        """It is back, without credit. What is not among `held` did not reach it, and is delivered again."""
+        """Reconnects a consumer, with no credit. Pending messages not in `held` never arrived and are redelivered."""
         state = self.consumers[consumer]
         state.is_lost = state.paused = state.caught_up = state.at_end = False
         state.credits = Credits()
@@ -116,7 +131,7 @@ class QueueDispatch(Dispatch):
             self._hold(state, start, end)
 
     def detach(self, consumer: int) -> None:
-        """Its pending messages are delivered again, but for those that the cursor delays."""
+        """Removes a consumer. Its pending messages are redelivered, except for the ones that the cursor delays."""
         state = self.consumers[consumer]
         self._requeue(state, state.pending.pieces())
         del self.consumers[consumer]
@@ -125,7 +140,7 @@ class QueueDispatch(Dispatch):
         self._behind_end.pop(consumer, None)
 
     def acked(self, consumer: int | None, ranges: Sequence[tuple[int, int]]) -> None:
-        """The cursor has acknowledged these, wherever they were pending; `consumer` sent the acknowledgement."""
+        """Removes acknowledged messages from whichever consumer holds them. `consumer` sent the acknowledgement."""
         state = self.consumers.get(consumer) if consumer is not None else None
         for start, end in ranges:
             if end - start > RANGE_IN_BITS_MAX:
@@ -147,9 +162,9 @@ class QueueDispatch(Dispatch):
                 self._acked_pending(other, [(start, other.pending.remove(start, bits))])
 
     def nack(self, consumer: int, start: int, end: int) -> int:
-        """What is pending at this consumer in start <= offset < end is delivered again; returns how many that is.
+        """Requeues the consumer's pending messages with start <= offset < end. Returns how many there were.
 
-        Before that, the cursor has counted and delayed them (`pending_among`).
+        The cursor must already have counted and delayed them (see `pending_among`).
         """
         state = self.consumers[consumer]
         before = self.unacked
@@ -167,36 +182,36 @@ class QueueDispatch(Dispatch):
         )
 
     def pending_below(self, offset: int) -> BitMap64:
-        """Which messages below the offset consumers have, also lost ones that may come back."""
+        """Returns the messages below the offset that consumers hold, including disconnected ones that may reconnect."""
         below = BitMap64()
         for consumer in self.consumers:
             below |= self.pending_among(consumer, [(0, offset)])
         return below
 
     def suspects_of(self, consumer: int) -> list[tuple[int, int]]:
-        """What it has that was lost with other consumers before, as ranges."""
+        """Returns the consumer's suspects, as ranges: messages whose earlier consumers disconnected holding them."""
         state = self.consumers[consumer]
         return [(offset, offset + 1) for offset in sorted(state.suspects)] if self._has_suspect(state) else []
 
     def trust(self) -> bool:
-        """Consumers with suspects have lived on for a while, and may have twice as many; returns whether some have."""
+        """Doubles the suspect limit of consumers that have survived with suspects. Returns whether there are any."""
         tried = [state for state in self.consumers.values() if not state.is_lost and self._has_suspect(state)]
         for state in tried:
             state.suspects_max = min(2 * state.suspects_max, CONSUMER_UNACKED_MAX)
         return bool(tried)
 
     def slots_of(self, offsets: BitMap64) -> bytes:
-        """What a new owner must know of these messages to keep the order of keys: see CursorRedelivery."""
+        """Returns what a new owner must know about these messages to keep key order. See CursorRedelivery."""
         return b""
 
     def end_delays(self, now_us: int) -> None:
-        """Messages whose time has come are delivered again, as far as there is room for them."""
+        """Requeues delayed messages that are due, up to DUE_AT_ONCE_MAX waiting messages."""
         capacity = DUE_AT_ONCE_MAX - self._ready_count()
         if capacity > 0:
             self._due(*self.cursor.returned.take_due(now_us, capacity))
 
     def end_delays_of(self, held: Iterable[tuple[int, int]], now_us: int) -> None:
-        """An attaching consumer has these: it got them from the shard's former owner when their time had come."""
+        """Ends the delays of messages that an attaching consumer holds. The former owner delivered them when due."""
         offsets = BitMap64()
         for start, end in held:
             offsets.add_range(start, end)
@@ -272,12 +287,15 @@ class QueueDispatch(Dispatch):
 
     @property
     def _gets_nothing_new(self) -> bool:
-        """Too many messages are delayed. What is before the last of them is not new, but the dispatcher may be."""
+        """Whether new messages are held back because too many messages are delayed.
+
+        Messages before the last delayed one do not count as new, although a new dispatcher has not examined them yet.
+        """
         returned = self.cursor.returned
         return returned.is_full and self.position > returned.delayed.max()
 
     def _withheld_offsets(self) -> Iterable[int]:
-        """Below the position, and not waiting: for `check`."""
+        """Returns the offsets that are below the position but withheld rather than waiting. Used by `check`."""
         return ()
 
     def _restart(self, offset: int) -> None:
@@ -297,7 +315,10 @@ class QueueDispatch(Dispatch):
         return self.position >= end_offset and not self.waiting
 
     def _hold(self, state: DispatchConsumer, start: int, end: int) -> None:
-        """Those of these messages that are not pending anywhere, nor delayed: below the position, they wait."""
+        """Makes the messages in the range pending at this consumer, unless they are already pending or delayed.
+
+        Below the position, that leaves exactly the waiting messages.
+        """
         selection = self.cursor.unacked_selection(start, end - start)
         if selection is None:
             return
@@ -318,11 +339,11 @@ class QueueDispatch(Dispatch):
             state.suspects.update(start + index for index in self.cursor.returned.suspects(start, bits))
 
     def _may_get(self, consumer: DispatchConsumer) -> bool:
-        """Whether it has an allowance, unless all consumers together have too much."""
+        """Returns whether the consumer has an allowance, ignoring the subscription-wide unacknowledged limit."""
         return not consumer.paused and consumer.credits.open and len(consumer.pending) < CONSUMER_UNACKED_MAX
 
     def _allowance(self, consumer: DispatchConsumer) -> int:
-        """How many messages it may get now."""
+        """Returns how many messages the consumer may receive now."""
         if consumer.paused or not consumer.credits.open:
             return 0
         return min(
@@ -374,7 +395,7 @@ class QueueDispatch(Dispatch):
                 if delivery is None:
                     if not self.cursor.returned.lost or self._next_read is not None or self._at_end(end_offset):
                         return
-                    break  # Others may get the suspect that this consumer may not.
+                    break  # Another consumer may be able to take the suspect that this one cannot.
                 effects.append(delivery)
                 left -= delivery.messages
                 bytes_max -= len(delivery.batch.data) + len(delivery.selection)
@@ -384,9 +405,11 @@ class QueueDispatch(Dispatch):
     def _next_delivery(
         self, consumer: DispatchConsumer, left: int, turn: int, allowed: int, end_offset: int
     ) -> Deliver | None:
-        """Deliver the next messages of one batch: those left of its turn, or all if the whole turn has room for them.
+        """Delivers the next messages from one batch, at most `allowed` of them.
 
-        At most as many as allowed. None if nothing is left, or the batch must be read first.
+        The consumer receives the `left` messages that remain in its time slice, or all of the batch's deliverable
+        messages if they fit into a full time slice of `turn` messages. Returns None if nothing is left or the batch
+        must be read first.
         """
         while (offset := self.waiting.first()) >= 0:
             batch = self.batches.find(offset)
@@ -434,7 +457,7 @@ class QueueDispatch(Dispatch):
         return bool(consumer.suspects)
 
     def _within_suspects(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int) -> int:
-        """The first of these messages, until the consumer would have too many suspects."""
+        """Returns the longest prefix of these messages that keeps the consumer within its suspect limit."""
         if not self._has_suspect(consumer):
             consumer.suspects_max = 1
         suspects = self.cursor.returned.suspects(batch.first_offset, bits)
@@ -459,14 +482,14 @@ class QueueDispatch(Dispatch):
         self._advance(self.position)
 
     def _drop_finished(self, batch: LoadedBatch) -> None:
-        """Discard the batch if none of its messages is waiting or not looked at."""
+        """Discards the batch if all its messages have been examined and none is waiting."""
         if batch.end_offset <= self.position and not self.waiting.window(batch.first_offset, batch.count):
             self.batches.discard(batch)
 
-    # Changes of an offset's state. The order of keys keeps its own indices beside them.
+    # State transitions of offsets. KeyOrderedDispatch overrides them to maintain its own indices.
 
     def _acked_pending(self, state: DispatchConsumer, pieces: Sequence[tuple[int, int]]) -> int:
-        """These were acknowledged, and removed from what is pending there; returns how many they are."""
+        """Accounts for acknowledged messages that were removed from the consumer's pending set. Returns their count."""
         acked = 0
         for start, bits in pieces:
             acked += bits.bit_count()
@@ -478,7 +501,7 @@ class QueueDispatch(Dispatch):
         return acked
 
     def _requeue(self, state: DispatchConsumer, pieces: Sequence[tuple[int, int]]) -> None:
-        """These are no longer pending there, and must be delivered again."""
+        """Queues messages for redelivery that are no longer pending at this consumer."""
         self._changed.add(state.id)
         for start, bits in pieces:
             self.unacked -= bits.bit_count()
@@ -489,12 +512,12 @@ class QueueDispatch(Dispatch):
             self._add_waiting(start, bits)
 
     def _due(self, offsets: BitMap64, slots: Mapping[int, int]) -> None:
-        """These are no longer delayed."""
+        """Requeues messages whose delay has ended."""
         for start, bits in pieces_of((offset, offset + 1) for offset in offsets):
             self._add_waiting(start, lowest_below(bits, self.position - start))
 
     def _ready_count(self) -> int:
-        """How many of the waiting messages wait for consumers only."""
+        """Returns how many waiting messages need only an available consumer."""
         return len(self.waiting)
 
     def _add_waiting(self, start: int, bits: int) -> None:

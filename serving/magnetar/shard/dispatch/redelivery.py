@@ -1,4 +1,4 @@
-"""Messages that consumers of a queue give back, or had when they were lost: counted, delayed, and delivered again."""
+"""Counts, delays and redelivers the messages that queue consumers nack, release, or hold when they disconnect."""
 
 from __future__ import annotations
 
@@ -13,13 +13,15 @@ from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.queue import QueueDispatch
 
 SUSPECT_DELAY_US = 10_000_000
-"""Delay of a message that was lost again after others were lost with it: meanwhile those behind it have their turn."""
+"""Redelivery delay for a suspect (a possible poison message) whose consumer disconnected yet again. The messages behind
+it are delivered in the meantime.
+"""
 
 TRUSTED_AFTER_S = 10.0
-"""How long a consumer has to live on with messages that were lost with others before it may have twice as many."""
+"""How long a consumer must survive while holding suspects before its suspect limit is doubled."""
 
 DELAYS_CHECKED_S = (0.1, 1.0)
-"""The least and the most time between two looks at the clock, which may jump, while messages are delayed."""
+"""Minimum and maximum interval between clock checks while messages are delayed. The clock may jump."""
 
 
 class ReturnCause(StrEnum):
@@ -32,7 +34,10 @@ class ReturnCause(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class GivenBack:
-    """Messages that a consumer gives back. `is_counted`: its user got them."""
+    """Messages that a consumer nacks or releases.
+
+    `is_counted` is true if the application received them, so that they count as delivered.
+    """
 
     ranges: Sequence[tuple[int, int]]
     delay_us: int = 0
@@ -40,11 +45,12 @@ class GivenBack:
 
 
 class RedeliveryQueue:
-    """The returned messages of one subscription in one shard.
+    """Manages the redelivery of messages for one subscription in one shard.
 
-    task         delivers them again
-    on_returned  called with the cause and number of messages that count as delivered, and were not acknowledged
-    is_sought    a seek is being stored: what comes back has no effect
+    Args:
+        task: The dispatch task that redelivers the messages.
+        on_returned: Called with a cause and a count when messages that count as delivered come back unacknowledged.
+        is_sought: Returns whether a seek is being stored. Nacks are not counted or delayed during that time.
     """
 
     def __init__(
@@ -67,14 +73,14 @@ class RedeliveryQueue:
         self._delay_timer: asyncio.TimerHandle | None = None
         self._trust_timer: asyncio.TimerHandle | None = None
         self._storing: asyncio.Future[None] | None = None
-        """Done when the last ones are stored."""
+        """Completes when the most recent redelivery state is stored."""
 
     def add(
         self, core: QueueDispatch, consumer: int, given: GivenBack, cause: ReturnCause = ReturnCause.NACK
     ) -> asyncio.Future[None]:
-        """What the consumer has of these messages is counted and delayed in the cursor, and no longer pending there.
+        """Counts and delays in the cursor the given messages that the consumer holds, and takes them from it.
 
-        The shared future is done when that is stored. Raises errors of the log.
+        Returns a shared future that completes when the change is stored. Errors from the log propagate.
         """
         durable = self._store(core, consumer, given, cause)
         for start, end in given.ranges:
@@ -82,7 +88,7 @@ class RedeliveryQueue:
         return durable
 
     def add_lost(self, core: QueueDispatch, consumer: int) -> None:
-        """The consumer does not come back: what it has. Raises errors of the log."""
+        """Releases all messages of a consumer that has not reconnected. Errors from the log propagate."""
         delay_us = SUSPECT_DELAY_US if self._log.stores_returned else 0
         self.add(core, consumer, GivenBack(core.suspects_of(consumer), delay_us), ReturnCause.LOST)
         self.add(core, consumer, GivenBack([(0, self._log.end_offset)]), ReturnCause.LOST)
@@ -106,7 +112,7 @@ class RedeliveryQueue:
         return durable
 
     def end_delays(self) -> None:
-        """Delivers messages again whose time has come, and looks again when the next ones may be due."""
+        """Redelivers the delayed messages that are due, and schedules a check for when the next ones may be due."""
         if self._delay_timer is not None:
             self._delay_timer.cancel()
             self._delay_timer = None
@@ -117,13 +123,13 @@ class RedeliveryQueue:
         core.end_delays(now_us)
         self._task.wake()
         if (first_us := self._cursor.returned.first_us) is not None:
-            # Also for those whose time has come: only so many end at once.
+            # The timer is also set for messages that are already due, because only a limited number end at once.
             least, most = DELAYS_CHECKED_S
             wait_s = min(max((first_us - now_us) / 1e6, least), most)
             self._delay_timer = asyncio.get_running_loop().call_later(wait_s, self.end_delays)
 
     def watch_suspects(self) -> None:
-        """Consumers that live on with messages that were lost with others get more of them."""
+        """Starts the timer that raises the suspect limit of consumers that survive while holding suspects."""
         if self._trust_timer is None and self._cursor.returned.lost:
             self._trust_timer = asyncio.get_running_loop().call_later(TRUSTED_AFTER_S, self._trust_consumers)
 

@@ -1,6 +1,9 @@
-"""In which order the consumers of a queue get messages. Pure.
+"""The order in which the consumers of a queue receive messages.
 
-There may be thousands, and often a message for one of them. So their order is kept, instead of made for each pass.
+There may be thousands of consumers, and often only one message to deliver. The order is therefore maintained
+incrementally rather than computed for each pass.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -8,14 +11,15 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 
 OUTDATED_MIN = 64
-"""Entries that are no longer right are removed when they are more than the others, and more than this."""
+"""Outdated heap entries are purged when they outnumber the valid entries by more than this."""
 
 
 class RoundRobin:
-    """The one with the fewest pending messages is next, of equal ones the one whose last turn was longest ago.
+    """Picks the consumer with the fewest pending messages, breaking ties in favour of the least recently served.
 
-    _places  pending messages and last turn of each consumer that may get messages
-    _order   the same in a heap, with the consumer, and outdated entries
+    Attributes:
+        _places: The pending count and last delivery number of each consumer that may receive messages.
+        _order: A heap of the same values, each with its consumer. It may contain outdated entries.
     """
 
     __slots__ = ("_order", "_places")
@@ -28,7 +32,7 @@ class RoundRobin:
         return len(self._places)
 
     def put(self, consumer: int, pending: int, last_turn: int) -> None:
-        """It may get messages. Call it again when one of these numbers has changed."""
+        """Adds a consumer that may receive messages. Call this again whenever `pending` or `last_turn` changes."""
         if self._places.get(consumer) == (pending, last_turn):
             return
         self._places[consumer] = pending, last_turn
@@ -41,7 +45,7 @@ class RoundRobin:
         self._places.pop(consumer, None)
 
     def take(self) -> int | None:
-        """The next one, which is not among them until it is put back; None: there is none."""
+        """Removes and returns the next consumer, or returns None if there is none. Use `put` to add it back."""
         while self._order:
             pending, last_turn, consumer = heappop(self._order)
             if self._places.get(consumer) == (pending, last_turn):
@@ -50,5 +54,5 @@ class RoundRobin:
         return None
 
     def place(self, consumer: int) -> tuple[int, int] | None:
-        """For tests."""
+        """Returns the consumer's pending count and last delivery number. For tests."""
         return self._places.get(consumer)

@@ -1,4 +1,7 @@
-"""Which consumer of a key-ordered queue gets which slots of a shard, and which slot each message has. Pure."""
+"""Assigns a shard's slots to the consumers of a key-ordered queue, and tracks the slot of each message.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +15,20 @@ from magnetar.shard.dispatch.offset_set import CHUNK
 from magnetar.wire.slots import SLOTS
 
 GROUPS = 1024
-"""Equal groups of the shard's slots. Each is assigned as a whole: that keeps the assignment small, and a consumer that
-joins or leaves moves few of them."""
+"""The number of equal groups into which a shard's slots are divided. Each group is assigned as a whole, which keeps the
+assignment small. Only a few groups move when a consumer joins or leaves.
+"""
 
 CONSUMERS_MAX = 255
-"""Consumers of a key-ordered subscription in one shard: an index must fit into a byte."""
+"""Maximum number of consumers of a key-ordered subscription in one shard. A consumer's index must fit into a byte."""
 
 UNASSIGNED = 255
 
 CLEAR, SET = ord("0"), ord("1")
-"""A set of slots, or of messages, as digits: a byte for each."""
+"""The digits used to represent a set of slots or messages with one byte per member."""
 
 ONLY = [bytes(SET if byte == index else CLEAR for byte in range(256)) for index in range(256)]
-"""For the index of each consumer: translates indices to digits that are set for this consumer."""
+"""One translation table per consumer index. It maps that index to SET and every other index to CLEAR."""
 
 
 def bits_of(digits: bytes | bytearray) -> int:
@@ -38,10 +42,11 @@ def digits_of(slots: int) -> bytes:
 
 
 class Assignment:
-    """Which consumer gets which slots of a shard.
+    """The assignment of a shard's slots to consumers.
 
-    table       a byte for each slot: the index of its consumer, or UNASSIGNED
-    version     grows with each change
+    Attributes:
+        table: One byte per slot, holding the index of the slot's consumer or UNASSIGNED.
+        version: Incremented on each change.
     """
 
     def __init__(self, first_slot: int = 0, last_slot: int = SLOTS - 1) -> None:
@@ -59,7 +64,7 @@ class Assignment:
         self._rebuild()
 
     def join(self, consumer: int) -> None:
-        """It gets its even share from the consumers that have most."""
+        """Adds a consumer, which takes an equal share of groups from the consumers that have the most."""
         at = next(i for i in range(CONSUMERS_MAX) if i not in self.consumer_at)
         self.index[consumer] = at
         self.consumer_at[at] = consumer
@@ -73,7 +78,7 @@ class Assignment:
         self._rebuild()
 
     def leave(self, consumer: int) -> None:
-        """Each of its groups goes to the consumer that has fewest."""
+        """Removes a consumer. Each of its groups goes to the consumer that has the fewest."""
         del self.consumer_at[self.index.pop(consumer)]
         owned = self._owned()
         freed = owned.pop(consumer, [])
@@ -132,18 +137,18 @@ class SlotIndex:
         chunk[offset % CHUNK] = slot
 
     def mask(self, start: int, table: bytes | bytearray) -> int:
-        """Bits of the offsets of the chunk from `start` on whose slot has a "1" in the table."""
+        """Returns a bit set of the offsets in the chunk at `start` whose slot has a "1" in the table."""
         return bits_of(bytes(map(table.__getitem__, self._chunks[start // CHUNK])))
 
     def owners(self, start: int, table: bytes) -> bytes:
-        """For each offset of the chunk from `start` on, the byte of its slot."""
+        """Returns the table's byte for the slot of each offset in the chunk at `start`."""
         return bytes(map(table.__getitem__, self._chunks[start // CHUNK]))
 
     def crowded(self) -> bool:
         return len(self._chunks) > self._purge_at
 
     def keep(self, starts: Iterable[int], position: int) -> None:
-        """Drop all chunks but those of these offsets, and those from the position on."""
+        """Drops all chunks except the ones that contain `starts` and the ones from the position onward."""
         needed = {start // CHUNK for start in starts}
         last = position // CHUNK
         self._chunks = {at: chunk for at, chunk in self._chunks.items() if at in needed or at >= last}

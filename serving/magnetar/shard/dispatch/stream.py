@@ -1,4 +1,7 @@
-"""Dispatch of a stream subscription, and of a reader: one consumer gets every message in order. Pure."""
+"""Dispatch for a stream subscription or a reader, in which one consumer receives every message in order.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +21,18 @@ from magnetar.shard.dispatch.offset_set import OffsetSet
 
 
 class StreamDispatch(Dispatch):
-    """One consumer is active and gets whole batches, in order. The others are on standby.
+    """Delivers whole batches, in order, to one active consumer. The other consumers are on standby.
 
-    The active consumer stays active while it may be served, and until it has released the shard. Then `choose` names
-    its successor among those that may be served, by default the first that attached. It begins at the cursor's floor
-    with a new cursor epoch.
+    The active consumer stays active as long as it is eligible and has not released the shard. After that, `choose`
+    picks a successor among the eligible consumers, by default the one that attached first. The successor starts at the
+    cursor's ack floor with a new cursor epoch.
 
-    A shard that is barred is delivered only to a consumer that has *followed*: it took all ancestors to their ends,
-    under the number of seeks that this shard's cursor has applied.
+    While the shard is blocked by its ancestors, a consumer is eligible only if it has *followed* them: it has read all
+    ancestors to their ends under the same seek count that this shard's cursor has applied.
 
-    is_released   the active consumer gets nothing more, and detaches when it is done with what it has
+    Attributes:
+        is_released: Whether the active consumer was asked to release the shard. It receives nothing more, and detaches
+            when it has finished the messages that it holds.
     """
 
     def __init__(self, cursor: CursorView, choose: Callable[[Sequence[int]], int] = lambda consumers: consumers[0]):
@@ -37,12 +42,14 @@ class StreamDispatch(Dispatch):
         self._choose = choose
         self._followed: dict[int, int] = {}
         self._changes: list[tuple[int, bool]] = []
-        """Consumers that became active, or no longer are, and are not notified yet."""
+        """Consumers that have become active or inactive and have not been notified yet."""
 
     def attach(self, consumer: int, held: Iterable[tuple[int, int]] = (), followed: int | None = None) -> None:
-        """`held`: offsets delivered to this consumer before; they are not delivered to it again.
+        """Attaches a consumer, which becomes active if it is eligible and no other consumer is active.
 
-        `followed`: the number of seeks under which it took all ancestors to their ends; None: it did not.
+        Args:
+            held: The offsets that were delivered to this consumer earlier. They are not delivered to it again.
+            followed: The seek count under which the consumer read all ancestors to their ends, or None if it did not.
         """
         assert consumer not in self.consumers
         state = DispatchConsumer(consumer)
@@ -61,7 +68,7 @@ class StreamDispatch(Dispatch):
             self._elect()
 
     def appoint(self, consumer: int) -> None:
-        """Makes it the active one, if it may be served."""
+        """Makes the consumer the active one, if it is eligible."""
         if consumer != self.active and self._may_serve(consumer):
             self._replace_active(consumer)
 
@@ -71,18 +78,21 @@ class StreamDispatch(Dispatch):
         self.is_released = True
 
     def replace(self) -> None:
-        """It did not do so in time. If no other consumer may be served, it still has to."""
+        """Replaces an active consumer that did not release the shard in time.
+
+        If no other consumer is eligible, the active consumer stays and must still release the shard.
+        """
         others = [consumer for consumer in self.consumers if consumer != self.active and self._may_serve(consumer)]
         if others:
             self._replace_active(self._choose(others))
 
     def bar(self, slots: int) -> None:
-        """All slots or none: any of them holds back the whole shard."""
+        """Sets the slots blocked by ancestors. For a stream, any blocked slot blocks the whole shard."""
         super().bar(slots)
         self._elect()
 
     def acked(self, consumer: int | None, ranges: Sequence[tuple[int, int]]) -> None:
-        """The cursor has acknowledged these."""
+        """Forgets the messages that the cursor has acknowledged."""
         for state in self.consumers.values():
             if state.pending:
                 for start, end in ranges:
