@@ -1,4 +1,4 @@
-"""Limit of bytes of batches that were accepted and are not yet stored."""
+"""A limit on the bytes of batches that have been accepted but not yet stored."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class ByteBudget:
             self._capacity.set()
 
     def join(self) -> None:
-        """One more holder shares this budget."""
+        """Registers another holder that shares this budget."""
         self._holders += 1
 
     def leave(self) -> None:

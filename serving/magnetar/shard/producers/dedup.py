@@ -1,19 +1,23 @@
-"""Decides which batches of a shard's producers are new: one table per shard, rebuilt from the log. Pure.
+"""Deduplication: decides which batches from a shard's producers are new. Each shard has one table, rebuilt from its
+log.
 
 Rules:
 
-1. A producer's batches form a chain: only a batch whose `previous` is the last sequence pushed to the log is appended.
-2. A batch whose last sequence is persisted is a duplicate. One that is pushed and not yet persisted is pending, and
-   answered when it is persisted. Anything else is out of order.
-3. Opening is a barrier. From then on batches of lower epochs and of earlier openings are refused. The opening is ready
-   to be answered when none of the producer's batches is pushed and unpersisted. So its answer is final: no batch sent
-   before can be stored afterwards.
-4. The table at `covered_offset` is a function of the log below it: it is rebuilt from a snapshot and the headers of the
-   batches stored since. So the next owner recognises the same duplicates.
-5. Producers that were idle for long are forgotten, but never while a stream has them open or a batch is in flight. To
-   continue a forgotten chain, a client must open the producer again.
-6. A child of a split or merge begins with what its ancestors stored of each producer (`inherited.py`). Clients get it
-   when they open the producer, and do not send those sequences again. What the child stores itself replaces it.
+1. A producer's batches form a chain. A batch is appended only if its `previous` is the last sequence pushed to the log.
+2. A batch whose last sequence is already persisted is a duplicate. A batch that has been pushed but not yet persisted
+   is pending, and gets its response once it is persisted. Any other batch is out of order.
+3. Opening a producer is a barrier. From then on, batches from lower epochs and from earlier openings are rejected. The
+   broker responds to the opening only when all of the producer's pushed batches are persisted. The response is
+   therefore final: no batch that was sent earlier can be stored afterwards.
+4. The table at `covered_offset` is a function of the log below that offset. It is rebuilt from a snapshot and the
+   headers of the batches stored since, so the next owner recognises the same duplicates.
+5. Producers that have been idle for a long time are forgotten, but never while a stream has them open or a batch is in
+   flight. To continue a forgotten chain, a client must open the producer again.
+6. A shard created by a split or merge starts with the sequences that its ancestors stored for each producer (see
+   `inherited.py`). Clients receive these sequences when they open the producer, and do not resend them. Sequences that
+   the child shard stores itself supersede the inherited ones.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -30,10 +34,11 @@ NO_OFFSET = -1
 PRODUCER_ID_BYTES = 16
 
 BATCHES_REMEMBERED = 16
-"""How many of a producer's last batches the table knows the offsets of."""
+"""The number of most recent batches per producer whose offsets the table remembers."""
 
 PRODUCERS_MAX = 100_000
-"""Producers of one shard. Beyond it those that were idle longest are forgotten early, unnamed ones first."""
+"""Maximum number of producers per shard. Above it, the longest idle ones are forgotten early, unnamed producers first.
+"""
 
 UNNAMED_IDLE_US = 3_600 * 1_000_000
 NAMED_IDLE_US = 7 * 24 * 3_600 * 1_000_000
@@ -41,7 +46,7 @@ NAMED_IDLE_US = 7 * 24 * 3_600 * 1_000_000
 FORGET_INTERVAL_US = 60 * 1_000_000
 """How often the whole table is searched for idle producers, unless it has too many."""
 
-_FIELDS = 3  # of a remembered batch: first sequence, last sequence, first offset
+_FIELDS = 3  # Fields per remembered batch: first sequence, last sequence, first offset.
 
 
 class Verdict(Enum):
@@ -52,8 +57,9 @@ class Verdict(Enum):
     FENCED = "fenced"
     """A higher epoch of this producer was opened."""
     SUPERSEDED = "superseded"
-    """The same epoch was opened again, on another handle or stream. Not final, as FENCED is: an opening that was
-    delayed on a dead stream must not end the producer."""
+    """The same epoch was opened again on another handle or stream. Unlike FENCED, this is not final, because an open
+    request that was delayed on a dead stream must not terminate the producer.
+    """
     MUST_OPEN = "must open"
 
 
@@ -80,7 +86,7 @@ class StoredBatch(NamedTuple):
 
 
 class InheritedSequence(NamedTuple):
-    """In these slots, ancestors of the shard stored a producer's sequences up to this one; it under `stored_epoch`."""
+    """The last sequence that a shard's ancestors stored for a producer in these slots, and that sequence's epoch."""
 
     first_slot: int
     last_slot: int
@@ -89,11 +95,13 @@ class InheritedSequence(NamedTuple):
 
 
 class LastStored(NamedTuple):
-    """What is stored of a producer: the answer to its opening.
+    """What has been stored for a producer. This is the response to opening the producer.
 
-    sequence   the last one stored in this shard, -1 = none; `epoch`: under which it was stored, 0 = none
-    recent     the last batches of this shard, newest last
-    inherited  what ancestors of the shard have stored beyond `sequence`
+    Attributes:
+        sequence: The last sequence stored in this shard, or -1 if there is none.
+        recent: The most recent batches in this shard, newest last.
+        epoch: The epoch under which `sequence` was stored, or 0 if there is none.
+        inherited: The sequences beyond `sequence` that the shard's ancestors stored.
     """
 
     sequence: int
@@ -122,9 +130,9 @@ class ProducerState:
     last_time_us: int
     recent: tuple[StoredBatch, ...]
     stored_epoch: int
-    """The epoch of `last_sequence`; `epoch` may be that of a later opening."""
+    """The epoch under which `last_sequence` was stored. `epoch` may belong to a later opening."""
     inherited: tuple[InheritedSequence, ...] = ()
-    """By slots, ascending. Only what lies beyond `last_sequence`."""
+    """The inherited sequences beyond `last_sequence`, in ascending slot order."""
 
     @property
     def named(self) -> bool:
@@ -133,8 +141,12 @@ class ProducerState:
 
 @dataclass(frozen=True, slots=True)
 class ProducerOpened:
-    """ready       the opening may be answered now; otherwise `persisted` returns it when it may
-    superseded  an earlier opening that waited for its answer and will get none; 0 = none"""
+    """The result of opening a producer.
+
+    Attributes:
+        ready: Whether the broker may respond now. If not, `ProducerTable.persisted` returns the opening once it may.
+        superseded: An earlier opening that was waiting for its response and will not get one, or 0 if there is none.
+    """
 
     ready: bool
     superseded: int = 0
@@ -149,14 +161,18 @@ class StaleOpening(Exception):
 
 
 class _Producer:
-    """opening     the newest opening, 0 = none since this table was built
-    waiting     the newest opening is not answered yet
-    attached    the newest opening's handle is still open
-    pushed      last sequence appended to the log; persisted <= pushed
-    in_flight   batches pushed and not persisted
-    stored_epoch  the epoch of `persisted`
-    recent      flat triples of the last batches persisted, oldest first
-    inherited   as the shard was created; `still_inherited` drops what `persisted` has passed
+    """The table's state for one producer.
+
+    Attributes:
+        opening: The newest opening, or 0 if there has been none since this table was built.
+        waiting: Whether the newest opening is still waiting for its response.
+        attached: Whether the newest opening's handle is still open.
+        pushed: The last sequence appended to the log. `persisted <= pushed` always holds.
+        in_flight: The number of batches that are pushed but not yet persisted.
+        stored_epoch: The epoch under which `persisted` was stored.
+        recent: The most recently persisted batches as a flat array of triples, oldest first.
+        inherited: The sequences inherited when the shard was created. `still_inherited` drops the entries that
+            `persisted` has reached.
     """
 
     __slots__ = (
@@ -212,7 +228,7 @@ def _batches(recent: Sequence[int]) -> Iterator[StoredBatch]:
 
 
 class ProducerTable:
-    """The producers of one shard. See the module's rules."""
+    """The deduplication state of one shard's producers. Implements the rules in the module docstring."""
 
     def __init__(self, covered_offset: int = 0, producers_max: int = PRODUCERS_MAX) -> None:
         self._producers: dict[bytes, _Producer] = {}
@@ -228,9 +244,9 @@ class ProducerTable:
     # --- opening ---
 
     def open(self, producer_id: bytes, epoch: int, opening: int, now_us: int) -> ProducerOpened:
-        """Begins a new chain. `opening` is a number that grows with each Open that the broker received.
+        """Opens a producer and begins a new chain. `opening` increases with each Open request that the broker receives.
 
-        Raises StaleOpening if a higher epoch, or a later opening of this epoch, came first.
+        Raises StaleOpening if a higher epoch, or a later opening of the same epoch, came first.
         """
         self._opened_at_parents.pop(producer_id, None)
         producer = self._producers.get(producer_id)
@@ -247,16 +263,17 @@ class ProducerTable:
         return ProducerOpened(ready=not producer.waiting, superseded=superseded)
 
     def knows(self, producer_id: bytes, epoch: int) -> bool:
-        """True if this very epoch was opened at this table before, or at those that it continues."""
+        """Returns whether this exact epoch was already opened in this table or in a parent table that it continues."""
         producer = self._producers.get(producer_id)
         is_opened = producer is not None and producer.epoch == epoch and producer.opening > 0
         return is_opened or self._opened_at_parents.get(producer_id) == epoch
 
     def continue_from(self, parents: Iterable[ProducerTable]) -> None:
-        """Before the first opening: the owner of these tables has cut their shards, and serves this child.
+        """Takes over the opened epochs from the tables of the parent shards. Must be called before the first opening.
 
-        No other broker had the parents in between. So a newer connection of a name was either opened at these tables,
-        or has yet to open the child, which fences the older one.
+        This applies when the broker that owned the parents has split or merged them and now serves this child. No other
+        broker owned the parents in between. A newer connection for a producer name was therefore either opened in the
+        parent tables, or has yet to open the child, which fences the older connection.
         """
         for parent in parents:
             for producer_id, producer in parent._producers.items():
@@ -264,7 +281,7 @@ class ProducerTable:
                     self._opened_at_parents[producer_id] = producer.epoch
 
     def last_stored(self, producer_id: bytes) -> LastStored:
-        """The answer to an opening that is ready."""
+        """Returns the response to an opening that is ready."""
         producer = self._producers.get(producer_id)
         if producer is None:
             return LastStored(NO_SEQUENCE, [], 0)
@@ -272,7 +289,7 @@ class ProducerTable:
         return LastStored(producer.persisted, list(producer.batches()), producer.stored_epoch, inherited)
 
     def close(self, producer_id: bytes, opening: int) -> None:
-        """The handle of this opening is closed. This does not affect a later opening."""
+        """Records that the handle of this opening is closed. A later opening is not affected."""
         producer = self._producers.get(producer_id)
         if producer is not None and producer.opening == opening:
             producer.attached = False
@@ -281,7 +298,7 @@ class ProducerTable:
     # --- batches ---
 
     def decide(self, header: ChainLink, epoch: int, opening: int) -> Verdict:
-        """The verdict on a batch that was sent through this opening. It changes nothing; `push` does."""
+        """Decides what to do with a batch sent through this opening. Only `push` changes the table."""
         producer = self._producers.get(header.producer_id)
         if producer is None:
             return Verdict.MUST_OPEN
@@ -307,16 +324,16 @@ class ProducerTable:
         return NO_SEQUENCE if producer is None else producer.pushed
 
     def push(self, header: ChainLink) -> None:
-        """The batch is appended to the log. Call this directly after `decide` returned APPEND."""
+        """Records that the batch is appended to the log. Call this directly after `decide` has returned APPEND."""
         producer = self._producers[header.producer_id]
         assert header.previous == producer.pushed < header.last
         producer.pushed = header.last
         producer.in_flight += 1
 
     def persisted(self, batches: Sequence[PersistedBatch], end_offset: int, now_us: int) -> list[int]:
-        """Pushed batches became durable, in the order of the log; it now ends at `end_offset`.
+        """Records that pushed batches, given in log order, are durable and that the log now ends at `end_offset`.
 
-        Returns the openings that may be answered now.
+        Returns the openings to which the broker may now respond.
         """
         ready = []
         producers = self._producers
@@ -333,7 +350,7 @@ class ProducerTable:
         return ready
 
     def first_offset(self, producer_id: bytes, first_sequence: int, last_sequence: int) -> int:
-        """The offset of the first of these stored sequences, if one remembered batch has all of them; else -1."""
+        """Returns the offset of `first_sequence` if one remembered batch contains the whole range, otherwise -1."""
         producer = self._producers.get(producer_id)
         if producer is not None:
             for batch in producer.batches():
@@ -354,14 +371,14 @@ class ProducerTable:
             producer.inherited = state.inherited
 
     def replay(self, batch: PersistedBatch, end_offset: int, time_us: int) -> None:
-        """A batch was found in the log, ending at `end_offset`. One below `covered_offset` changes nothing."""
+        """Applies a batch from the log that ends at `end_offset`. A batch below `covered_offset` is ignored."""
         if batch.first_offset < self.covered_offset:
             return
         producer = self._producers.get(batch.producer_id)
         if producer is None:
             producer = self._producers[batch.producer_id] = _Producer(batch.epoch, time_us)
         if batch.first_sequence <= producer.persisted:
-            del producer.recent[:]  # It was forgotten, and went on at a lower sequence.
+            del producer.recent[:]  # The producer was forgotten and then continued at a lower sequence.
         producer.epoch = max(producer.epoch, batch.epoch)
         producer.stored_epoch = batch.epoch
         producer.remember(batch.first_sequence, batch.last_sequence, batch.first_offset)
@@ -409,7 +426,7 @@ class ProducerTable:
         return producer.last_time_us + (NAMED_IDLE_US if producer.epoch > 0 else UNNAMED_IDLE_US)
 
     def check(self) -> None:
-        """Assert the invariants."""
+        """Asserts the invariants."""
         for producer in self._producers.values():
             assert producer.persisted <= producer.pushed
             assert producer.in_flight >= 0

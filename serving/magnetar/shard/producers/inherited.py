@@ -1,10 +1,13 @@
-"""What a child of a split or merge knows of the producers of its parents. Pure.
+"""The producer state that a shard created by a split or merge inherits from its parents.
 
-1. A child has stored nothing itself. For each producer it has ranges of slots, with the last sequence that ancestors
-   stored there and the epoch under which they did.
-2. In each slot the parent's own last sequence counts, or the one that the parent has inherited: the higher one. The
-   epochs do not matter: an application that starts again sends its old sequences again, under a newer one.
-3. So one answer to an opening covers any number of splits and merges. It is final, because all ancestors are sealed.
+1. A new child shard has stored nothing itself. For each producer it has a list of slot ranges, each with the last
+   sequence that ancestors stored in that range and the epoch under which they stored it.
+2. For each slot, the child takes the higher of the parent's own last sequence and the sequence that the parent
+   inherited. Epochs are not compared, because a restarted application resends its old sequences under a newer epoch.
+3. A single response to opening a producer therefore covers any number of splits and merges. The response is final,
+   because all ancestors are sealed.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,7 +19,8 @@ from magnetar.shard.producers.dedup import NO_SEQUENCE, InheritedSequence, Produ
 
 
 class ParentProducers(NamedTuple):
-    """`states`: as `ProducerTable.states` returns them, once every batch of the parent is persisted."""
+    """A parent's slot range and producers. `states` comes from `ProducerTable.states` once all batches are
+    persisted."""
 
     first_slot: int
     last_slot: int
@@ -24,7 +28,7 @@ class ParentProducers(NamedTuple):
 
 
 def child_producers(parents: Iterable[ParentProducers], first_slot: int, last_slot: int) -> list[ProducerState]:
-    """The producers of a child with these slots; `producer_table.encode_within` stores them."""
+    """Returns the producer states for a child with these slots. `snapshot.encode_within` encodes them for storage."""
     found: dict[bytes, ProducerState] = {}
     for parent in sorted(parents, key=lambda parent: parent.first_slot):
         first, last = max(parent.first_slot, first_slot), min(parent.last_slot, last_slot)
@@ -43,7 +47,7 @@ def child_producers(parents: Iterable[ParentProducers], first_slot: int, last_sl
 
 
 def _stored_in(state: ProducerState, first: int, last: int) -> Iterator[InheritedSequence]:
-    """What a parent and its ancestors stored in these of its slots, ascending."""
+    """Yields the sequences that a parent and its ancestors stored in slots `first` to `last`, in slot order."""
     own = state.last_sequence, state.stored_epoch
     for part in state.inherited:
         begin, end = max(part.first_slot, first), min(part.last_slot, last)
@@ -58,7 +62,7 @@ def _stored_in(state: ProducerState, first: int, last: int) -> Iterator[Inherite
 
 
 def _joined(parts: Iterable[InheritedSequence]) -> tuple[InheritedSequence, ...]:
-    """With equal neighbours as one."""
+    """Merges adjacent ranges that have the same sequence and epoch."""
     joined: list[InheritedSequence] = []
     for part in parts:
         before = joined[-1] if joined else None

@@ -1,7 +1,9 @@
-"""Which slots of a busy shard have its traffic: a sample, so that a split can divide it. Pure.
+"""Samples which slots of a busy shard receive its traffic, so that a split can divide the traffic evenly.
 
-Old traffic weighs less: half after HALF_LIFE_US. Quiet shards are not sampled, since thousands of them must cost
-nothing. Batches without keys do not count: their producers divide them among all shards.
+Older traffic has less weight: its weight halves every HALF_LIFE_US. Quiet shards are not sampled, because thousands of
+them must cost nothing. Batches without keys are not counted, because their producers spread them across all shards.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -14,32 +16,32 @@ from magnetar.catalog.policy import DEFAULT
 
 BUSY_BYTES_PER_S = 1_600_000
 BUSY_BATCHES_PER_S = 350
-"""A shard with one of these is sampled: a tenth of what splits it. With another `split_above` they change in
-proportion, or the split of a shard with less traffic would not know its busy keys."""
+"""A shard is sampled if it reaches either rate, which is a tenth of the rate that triggers a split. Both scale with
+`split_above`. Otherwise a shard that splits at a lower rate would have no sample of its busy keys.
+"""
 
 WINDOW_US = 1_000_000
-"""Over which the traffic is measured."""
+"""The window over which the traffic rate is measured."""
 
 INTERVAL_US = 20_000
 SLOTS_PER_BATCH_MAX = 50
-"""How often a batch is looked at, and how many of its messages: this takes a thousandth of a broker's time."""
+"""How often a batch is sampled, and how many of its messages are used. This takes a thousandth of a broker's time."""
 
 SLOTS_KEPT = 4_096
 HALF_LIFE_US = 60 * 1_000_000
 OBSERVATIONS_MIN = 1_000
-"""With fewer the sample says nothing."""
+"""Minimum number of observations for the sample to be meaningful."""
 
 
 class Division(NamedTuple):
-    """Where to split a shard: the first slots of the second part and those after it, and each part's share of the
-    traffic."""
+    """Where to split a shard: the first slot of every part except the first, and each part's share of the traffic."""
 
     first_slots: list[int]
     shares: list[float]
 
 
 class SlotSample:
-    """The slots that get the traffic of one shard. `split_above`: of the topic's policy."""
+    """A weighted sample of the slots that receive one shard's traffic. `split_above` comes from the topic's policy."""
 
     __slots__ = (
         "_batches",
@@ -59,7 +61,7 @@ class SlotSample:
         self._weights: dict[int, float] = {}
         self._observations = 0
         self._unit_us = 0
-        """When a byte weighed 1."""
+        """The time at which one byte had a weight of 1."""
         self._began_us = 0
         self._bytes = self._batches = self._unsampled_bytes = 0
         self._next_us = 0
@@ -78,7 +80,10 @@ class SlotSample:
         return self._is_busy and now_us >= self._next_us
 
     def add(self, slots: Sequence[int], now_us: int) -> None:
-        """The slots of the messages of one batch: they stand for all bytes since the last one. None: it has no keys."""
+        """Samples the slots of one batch's messages, which represent all bytes stored since the previous sample.
+
+        `slots` is empty if the batch has no keys.
+        """
         self._next_us = now_us + INTERVAL_US
         size_bytes, self._unsampled_bytes = self._unsampled_bytes, 0
         if not slots:
@@ -96,15 +101,16 @@ class SlotSample:
             self._weights = dict(heaviest)
 
     def _fade(self, now_us: int) -> None:
-        """Keeps the numbers small."""
+        """Rescales the weights to the current time, so that the numbers stay small."""
         factor = 2.0 ** (max(-1000.0, (self._unit_us - now_us) / HALF_LIFE_US))
         self._weights = {slot: weight * factor for slot, weight in self._weights.items()}
         self._unit_us = now_us
 
     def division(self, first_slot: int, last_slot: int, parts: int) -> Division | None:
-        """Parts of about equal traffic, at most so many; a slot with half of it gets a part of its own.
+        """Divides the slots into at most `parts` parts with roughly equal traffic.
 
-        None if too little was seen, or if the slots cannot be divided.
+        A slot with at least half of the traffic gets a part of its own. Returns None if the sample is too small or the
+        slots cannot be divided.
         """
         total = sum(self._weights.values())
         if self._observations < OBSERVATIONS_MIN or total <= 0.0 or first_slot == last_slot:
@@ -116,7 +122,7 @@ class SlotSample:
         return Division(bounds, self.shares([first_slot, *bounds, last_slot + 1])) if bounds else None
 
     def shares(self, bounds: Sequence[int]) -> list[float]:
-        """The share of the traffic between each two of these slots; 0 for all if too little was seen."""
+        """Returns the share of the traffic between consecutive bounds, or all zeros if the sample is too small."""
         total = sum(self._weights.values())
         if self._observations < OBSERVATIONS_MIN or total <= 0.0:
             return [0.0] * (len(bounds) - 1)
@@ -126,7 +132,7 @@ class SlotSample:
         ]
 
     def _equal_parts(self, total: float, parts: int) -> list[int]:
-        """The slot nearest to each of the bounds: before or after the slot in which it lies."""
+        """Returns the slot boundaries that best divide the traffic equally, rounding each to the nearer slot edge."""
         bounds: list[int] = []
         below = 0.0
         for slot, weight in sorted(self._weights.items()):

@@ -12,7 +12,7 @@ from magnetar.v1 import cursor_pb2
 CHUNK_BYTES_MAX = 64 * 1024
 
 UNNAMED_KEPT_US = 600 * 1_000_000
-"""Unnamed producers that were idle for so long are left out of a child's table if it would be too large."""
+"""Unnamed producers that have been idle this long may be omitted from a child's table if it would be too large."""
 
 
 class DamagedProducerTable(ValueError):
@@ -20,7 +20,7 @@ class DamagedProducerTable(ValueError):
 
 
 class TooManyProducers(Exception):
-    """They do not fit into a child's table. `fitting`: about how many would."""
+    """The producers do not fit into a child shard's table. `fitting` is roughly how many would fit."""
 
     def __init__(self, producers: int, fitting: int) -> None:
         super().__init__(f"too many producers producers=`{producers}` fitting=`{fitting}`")
@@ -29,9 +29,10 @@ class TooManyProducers(Exception):
 
 
 def encode_within(states: Sequence[ProducerState], bytes_max: int, now_us: int) -> list[bytes]:
-    """As `encode_states`, in at most `bytes_max`: if need be without idle unnamed producers, the longest idle first.
+    """Like `encode_states`, but limits the result to `bytes_max`.
 
-    What these send again after so long may be stored twice. Raises TooManyProducers.
+    If necessary, idle unnamed producers are omitted, longest idle first. Batches that such a producer resends later may
+    be stored twice. Raises TooManyProducers.
     """
     chunks = encode_states(states)
     size = sum(map(len, chunks))
@@ -51,12 +52,12 @@ def encode_within(states: Sequence[ProducerState], bytes_max: int, now_us: int) 
 
 
 def encode_states(states: Iterable[ProducerState]) -> list[bytes]:
-    """All states in chunks of at most CHUNK_BYTES_MAX each. No states, no chunks."""
+    """Encodes the states in chunks of at most CHUNK_BYTES_MAX each. Returns no chunks if there are no states."""
     return list(encoded_chunks(states))
 
 
 def encoded_chunks(states: Iterable[ProducerState]) -> Iterator[bytes]:
-    """As `encode_states`. A chunk takes milliseconds: let others run between two."""
+    """Like `encode_states`, but lazy. Each chunk takes milliseconds, so callers should yield between chunks."""
     chunk = cursor_pb2.ProducerTableChunk()
     size = 0
     for state in states:
