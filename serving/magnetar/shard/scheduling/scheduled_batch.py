@@ -1,4 +1,7 @@
-"""Messages of a schedule, as they are stored there: with their due time as a property. Pure."""
+"""The stored form of messages in a schedule topic, where each message carries its due time as a property.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +17,10 @@ from magnetar.wire.entry import EntryBatch
 from magnetar.wire.names import DUE_PROPERTY
 
 BODY_BYTES_MAX = 16 << 20
-"""Clients send 1 MiB, or one message of up to 4 MiB."""
+"""Maximum size of a batch body. Clients send batches of 1 MiB, or a single message of up to 4 MiB."""
 
 DUE_MAX_US = 250_000_000_000_000_000
-"""In the year 9892. Later times would not fit everywhere."""
+"""The latest due time, in the year 9892. Later times would not fit into every representation."""
 
 NO_SLOT = -1
 
@@ -25,7 +28,10 @@ ValueT = TypeVar("ValueT")
 
 
 class ScheduledBatch:
-    """The messages with these offsets. Raises MalformedBatch, also if it is larger than BODY_BYTES_MAX."""
+    """The messages with the given offsets in a stored batch.
+
+    Raises MalformedBatch if the batch is malformed or its body is larger than BODY_BYTES_MAX.
+    """
 
     def __init__(self, batch: EntryBatch, offsets: BitMap64) -> None:
         self._data = batch.batch
@@ -64,14 +70,14 @@ class ScheduledBatch:
 
 
 def due_time_in(batch: bytes, index: int) -> int:
-    """The due time of one message of a schedule's batch, 0 = it has none. Raises MalformedBatch."""
+    """Returns the due time of one message in a scheduled batch, or 0 if it has none. Raises MalformedBatch."""
     header = parse_header(batch, check=False)
     body = BatchBody(batch, header, selection=selection.from_indices(header.count, [index]))
     return _due_time((body.properties or [None])[0] or {})
 
 
 def still_scheduled(message: ScheduledMessage) -> ScheduledMessage:
-    """The message as it is stored in a schedule."""
+    """Returns the message as it is stored in a schedule topic, with its due time as a property."""
     return message._replace(properties={**(message.properties or {}), DUE_PROPERTY: str(message.due_us)})
 
 
@@ -96,7 +102,7 @@ def _at(column: list[ValueT | None] | None, at: int) -> ValueT | None:
 
 
 def _due_time(properties: Mapping[str, str]) -> int:
-    """0 = at once: the message was not sent with a due time."""
+    """Returns the due time, or 0 (due immediately) if the message was sent without one."""
     text = properties.get(DUE_PROPERTY, "")
     if not (text.isascii() and text.isdigit()):
         return 0

@@ -1,24 +1,27 @@
-"""Which messages of a schedule are published next, and when the others are looked at. Pure.
+"""Decides which messages of a schedule topic are published next, and when the other messages are checked again.
 
-Each message of the shard that is not acknowledged is in one place:
+Each unacknowledged message of the shard is in exactly one of these states:
 
-    delayed   by the cursor, until it is due or must be looked at again
-    listed    in the cursor's list, and being published
-    due       its delay is over, and it must be read to be published
-    early     as due, but it must only be looked at again
-    new       it must be read because it came a moment ago, or because a new owner does not know it
-    ready     it was read, is due, and waits for the next list
+- delayed: The cursor holds it until it is due or must be checked again.
+- listed: It is in the cursor's outgoing list and is being published.
+- due: Its delay is over, and it must be read in order to be published.
+- early: Its delay is over, but it only has to be checked again.
+- new: It must be read because it has just arrived, or because a new owner does not know it yet.
+- ready: It has been read, is due, and is waiting for the next outgoing list.
 
 Rules:
 
-1. What is due soon is delayed until exactly then, and read once more to be published. What is due later is delayed for
-   most of the time that is left (`look_at`). So a cursor has few different times, and thus little to remember, and a
-   message that is due in a month is read about five times.
-2. A time at which messages must be looked at again is well before any of them is due. So it does no harm that what is
-   due is read first, then what is new, and then what is early.
-3. What is due is read by offset. So messages with the same due time become ready in the order in which they were sent.
-   What becomes due meanwhile has its turn after that: else it could keep the end of a long log waiting.
-4. A list is sorted by slots, so that each shard of the topic gets its part in one batch.
+1. A message that is due soon is delayed until exactly its due time, and then read once more to be published. A message
+   that is due later is delayed for most of the remaining time (see `look_at`). A cursor therefore has few distinct
+   times to remember, and a message that is due in a month is read about five times.
+2. Messages are always rechecked well before any of them is due. It is therefore safe to read due messages first, then
+   new messages, and then early messages.
+3. Due messages are read in offset order, so messages with the same due time become ready in the order in which they
+   were sent. Messages that become due during a scan wait for the next scan. Otherwise they could starve the end of a
+   long log.
+4. An outgoing list is sorted by slot, so that each shard of the target topic receives its part in one batch.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -36,17 +39,17 @@ EXACT_US = 600 * 1_000_000
 """Messages that are due within this time are delayed until exactly then."""
 
 LOOKS_PER_TIME = 32
-"""A message is looked at again when between 1/64 and 1/16 of its remaining time is left."""
+"""Sets the recheck granularity: a message is checked again when between 1/64 and 1/16 of its remaining time is left."""
 
 PUT_OFF_US = 3600 * 1_000_000
-"""For a message that its topic has refused."""
+"""Retry delay for a message that its target topic has rejected."""
 
 NEAR_MESSAGES = 1_000
-"""If no other wanted message is so near, only the entry of the first one is read: reading on costs more."""
+"""If no other needed message is within this many offsets, only one entry is read, because reading ahead costs more."""
 
 
 class ScheduledMessage(NamedTuple):
-    """A message that was read. `size_bytes`: of payload, key and properties."""
+    """A scheduled message that has been read. `size_bytes` is the total size of its payload, key and properties."""
 
     offset: int
     due_us: int
@@ -59,7 +62,7 @@ class ScheduledMessage(NamedTuple):
 
 
 class ReadAt(NamedTuple):
-    """Read messages from this offset on. `alone`: no other is wanted near it."""
+    """Step: read messages from this offset. `alone` is true if no other needed message is nearby."""
 
     offset: int
     alone: bool
@@ -72,7 +75,10 @@ class PublishNext(NamedTuple):
 
 
 class ScheduleCursor(Protocol):
-    """The part of a cursor that the scheduler reads. It also ends delays, which no other owner needs to know."""
+    """The part of a cursor that the scheduler uses.
+
+    The scheduler also ends delays in the cursor, a change that no later owner needs to know about.
+    """
 
     @property
     def floor(self) -> int: ...
@@ -86,9 +92,10 @@ class ScheduleCursor(Protocol):
 
 
 def look_at(now_us: int, due_us: int) -> int:
-    """When to read a message again that is not due: its due time, rounded up, or before that.
+    """Returns when to reread a message that is not due yet: its due time rounded up, or an earlier time.
 
-    A time before that has the binary logarithm of its distance to the first due time, in steps, as its last digits.
+    An earlier time encodes, in its last digits, the base-2 logarithm of its distance to the earliest possible due time,
+    measured in steps of DUE_STEP_US.
     """
     if due_us - now_us < EXACT_US:
         return -(-due_us // DUE_STEP_US) * DUE_STEP_US
@@ -98,13 +105,13 @@ def look_at(now_us: int, due_us: int) -> int:
 
 
 def first_due(looked_at_us: int) -> int:
-    """Messages that are looked at again at this time are not due before the result."""
+    """Returns the earliest possible due time of the messages that are rechecked at this time."""
     doublings = looked_at_us % DUE_STEP_US
     return looked_at_us if doublings == 0 else looked_at_us - doublings + (DUE_STEP_US << doublings)
 
 
 def within(offsets: BitMap64, first_offset: int, end_offset: int) -> BitMap64:
-    """The offsets from the first one on, below the end."""
+    """Returns the offsets with first_offset <= offset < end_offset."""
     among = BitMap64()
     if offsets.range_cardinality(first_offset, end_offset):
         among.add_range(max(first_offset, offsets.min()), min(end_offset, offsets.max() + 1))
@@ -118,12 +125,13 @@ def _read_first(offsets: BitMap64) -> ReadAt:
 
 
 class Scheduler:
-    """See the module.
+    """Tracks the state of each scheduled message in one shard, and decides what to read or publish next.
 
-    _due         what is being read
-    _due_next    what is read after that
-    _due_since   when the first of each was due, about
-    _early       by a time before which none of the messages is due
+    Attributes:
+        _due: The due messages that are currently being read.
+        _due_next: The due messages to read after `_due`.
+        _due_since: Roughly when the first message of `_due` became due. `_next_since` is the same for `_due_next`.
+        _early: The messages to recheck, keyed by a time before which none of them is due.
     """
 
     def __init__(self, cursor: ScheduleCursor, end_offset: int) -> None:
@@ -142,13 +150,16 @@ class Scheduler:
     # --- events ---
 
     def extend(self, end_offset: int) -> None:
-        """The log ends here now."""
+        """Records the new end of the log."""
         if end_offset > self._end_offset:
             self._new.add_range(self._end_offset, end_offset)
             self._end_offset = end_offset
 
     def take(self, first_offset: int, end_offset: int) -> BitMap64:
-        """Those of these messages that must be read. Pass them to `read`, or acknowledge them."""
+        """Removes and returns the offsets in this range that must be read.
+
+        The caller must then delay them, pass them to `ready`, or acknowledge them.
+        """
         taken = BitMap64()
         for group in (self._due, self._new, *self._early.values()):
             if among := within(group, first_offset, end_offset):
@@ -160,7 +171,7 @@ class Scheduler:
         return taken - self._cursor.acked
 
     def delays(self, due_times: Mapping[int, int], now_us: int) -> dict[int, BitMap64]:
-        """For messages with these due times that are not due, the time at which each must be looked at again."""
+        """Groups the messages that are not due yet by the time at which they must be checked again."""
         groups: dict[int, list[int]] = {}
         for offset, due_us in due_times.items():
             if due_us > now_us:
@@ -168,14 +179,14 @@ class Scheduler:
         return {time_us: BitMap64(offsets) for time_us, offsets in groups.items()}
 
     def ready(self, messages: Sequence[ScheduledMessage]) -> None:
-        """These were read, and are due."""
+        """Adds messages that have been read and are due."""
         self._ready += messages
         self._ready_bytes += sum(message.size_bytes for message in messages)
 
     # --- decisions ---
 
     def next_step(self, now_us: int) -> ReadAt | PublishNext | None:
-        """What to do now; None: nothing until the log grows, or until `wakes_at`."""
+        """Returns the next step, or None if there is nothing to do until the log grows or until `wakes_at`."""
         self._wake(now_us)
         if not self._due:
             self._due, self._due_next, self._due_since = self._due_next, BitMap64(), self._next_since
@@ -213,11 +224,11 @@ class Scheduler:
     # --- facts ---
 
     def wakes_at(self) -> int | None:
-        """When a delay ends, if there is one."""
+        """Returns when the next delay ends, or None if no message is delayed."""
         return self._cursor.returned.first_us
 
     def first_due_us(self) -> int | None:
-        """About when the first message was due that was not listed in time; None: all were."""
+        """Returns the approximate due time of the oldest due message that is not listed yet, or None if none is."""
         due = [message.due_us for message in self._ready]
         due += [since for offsets, since in self._turns if offsets]
         return min(due, default=None)
@@ -227,7 +238,7 @@ class Scheduler:
         return (self._due, self._due_since), (self._due_next, self._next_since)
 
     def is_busy(self, now_us: int, within_us: int) -> bool:
-        """It has something to do now, or within this time."""
+        """Returns whether the scheduler has work to do now or within `within_us`."""
         wakes_at = self.wakes_at()
         return bool(
             self._ready

@@ -1,7 +1,8 @@
-"""Runs the scheduler of one shard of a schedule: reads its log, and publishes what is due.
+"""Runs the scheduler for one shard of a schedule topic: reads its log and publishes the messages that are due.
 
-A message is acknowledged when its topic has stored it. The owner that is replaced may publish its list beside the new
-one: both have the same numbers, so that the topic stores each message once. The old owner can store no further list.
+A message is acknowledged once its target topic has stored it. An owner that is being replaced may publish its outgoing
+list at the same time as the new owner. Both use the same sequence numbers, so the target topic stores each message only
+once. The old owner cannot store any further list.
 """
 
 from __future__ import annotations
@@ -38,20 +39,22 @@ from magnetar.wire.entry import EntryBatch
 
 READ_BYTES_MAX = 1 << 20
 CLOCK_CHECKED_S = 1.0
-"""The most time between two looks at the clock, which may jump."""
+"""Maximum interval between clock checks. The clock may jump."""
 
 STORING_S = 0.01
-"""Until a delay whose time has come is looked at again, because it was not stored yet."""
+"""How long to wait before rechecking a delay that is due but has not been stored yet."""
 
 RETRY_S = 1.0
 REFUSED_MAX = 1_000
 SCHEDULED_MAX = 1_000_000
-"""Messages of one shard. Beyond it, the shard refuses more."""
+"""Maximum number of scheduled messages per shard. At this limit, the shard rejects new messages."""
 
 SPARSE = 10
 SPARSE_BYTES_MIN = 1 << 30
-"""If the log has more bytes from the first scheduled message on, and SPARSE times as many messages as are scheduled,
-the oldest of them move to its end. They get other ids, and those due at the same time may change their order."""
+"""Compaction thresholds. If the log from the first scheduled message onward exceeds SPARSE_BYTES_MIN and has more than
+SPARSE times as many messages as are still scheduled, the oldest scheduled messages are moved to its end. They get new
+IDs, and messages with the same due time may change order.
+"""
 
 EVER_US = 1 << 63
 AWAKE_US = 600 * 1_000_000
@@ -61,33 +64,40 @@ log = structlog.get_logger("magnetar.schedule")
 
 
 class PublisherReplaced(Exception):
-    """A newer producer has the name: probably, another broker owns the shard."""
+    """A newer producer has taken the producer name, probably because another broker now owns the shard."""
 
 
 class ScheduleTarget(Protocol):
-    """Publishes to the topics of schedules."""
+    """Publishes due messages to their target topics."""
 
     async def publish(
         self, topic: str, producer: str, messages: Sequence[tuple[int, ScheduledMessage]]
     ) -> tuple[int, str] | None:
-        """Returns when the topic has stored each message under its number, or with the first one that it refuses for
-        good, and the reason.
+        """Publishes each message under its sequence number.
 
-        Then everything before this message is stored, and nothing behind it in the same shard. Repeats what fails for
-        another reason, until it is cancelled. Raises PublisherReplaced.
+        Failures other than a permanent rejection are retried until the call is cancelled.
+
+        Returns:
+            None once the topic has stored every message. Otherwise the number of the first message that the topic
+            rejected permanently, and the reason. In that case all earlier messages are stored, and no later message in
+            the same shard is stored.
+
+        Raises:
+            PublisherReplaced: A newer producer has taken the name.
         """
 
     def end(self, producer: str) -> None:
-        """The producer is not needed for now."""
+        """Releases a producer that is not needed for now."""
 
     async def close(self) -> None:
-        """Nothing more is published."""
+        """Stops publishing."""
 
 
 class SchedulerTask:
-    """See the module.
+    """A background task that publishes the due messages of one shard of a schedule topic.
 
-    source   the topic that gets the messages
+    Attributes:
+        source: The topic to which the messages are published.
     """
 
     def __init__(self, shard_log: ManagedLog, source: str, target: ScheduleTarget, now_us: Callable[[], int]) -> None:
@@ -102,14 +112,14 @@ class SchedulerTask:
         self._woken = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    # --- life ---
+    # --- lifecycle ---
 
     def start(self) -> None:
         self._log.on_end.append(self._woken.set)
         self._task = asyncio.create_task(self._run(), name=f"schedule shard {self._log.shard_id}")
 
     def stop(self) -> None:
-        """The shard is released. Its next owner goes on."""
+        """Stops the task when the shard is released. The next owner continues the work."""
         if self._task is not None:
             self._log.on_end.remove(self._woken.set)
             self._task.cancel()
@@ -124,24 +134,24 @@ class SchedulerTask:
                 return
             except Exception:
                 log.exception("scheduling failed", shard=self._log.shard_id)
-            # The state in memory may be wrong. That of the cursor is not.
+            # The in-memory state may be wrong, so it is rebuilt from the cursor, which is reliable.
             await asyncio.sleep(RETRY_S)
 
     # --- facts ---
 
     @property
     def is_needed(self) -> bool:
-        """Something is due soon."""
+        """Whether a message is due soon."""
         return self._core is None or self._core.is_busy(self._now_us(), AWAKE_US)
 
     @property
     def wakes_at(self) -> int:
-        """When the shard must be open again; 0 = nothing is scheduled."""
+        """The time at which the shard must be open again, or 0 if nothing is scheduled."""
         return (self._core.wakes_at() or 0) if self._core is not None else self._now_us()
 
     @property
     def messages(self) -> int:
-        """That are scheduled."""
+        """The number of scheduled messages."""
         cursor = self._log.cursors.get(SCHEDULE_SUBSCRIPTION)
         return 0 if cursor is None else cursor.backlog(self._log.end_offset)
 
@@ -160,9 +170,9 @@ class SchedulerTask:
         return {o: why for o, why in self._refused.items() if cursor is not None and not cursor.is_acked(o)}
 
     def why_full(self, producer_id: bytes) -> str:
-        """Why this producer cannot schedule more messages here, with the remedy; "" if it can.
+        """Returns why this producer cannot schedule more messages here and how to fix that, or "" if it can.
 
-        The scheduler itself always can, as it moves messages.
+        The scheduler's own producer is never limited, because it only moves existing messages.
         """
         topic, messages = self._log.record.topic, self.messages
         cursor = self._log.cursors.get(SCHEDULE_SUBSCRIPTION)
@@ -209,7 +219,7 @@ class SchedulerTask:
             return
 
     async def _read(self, core: Scheduler, offset: int, *, alone: bool) -> None:
-        """Reads messages from the offset on: delays those that are not due."""
+        """Reads messages from the offset onward, delays the ones that are not due, and marks the rest as ready."""
         now_us = self._now_us()
         for batch in await self._batches(offset, alone=alone):
             wanted = core.take(batch.first_offset, batch.first_offset + batch.count)
@@ -228,7 +238,10 @@ class SchedulerTask:
             core.ready(scheduled.messages(now_us))
 
     async def _batches(self, offset: int, *, alone: bool = False) -> list[EntryBatch]:
-        """Stored batches from this offset on, or of its entry `alone`. Those that were lost or trimmed have no data."""
+        """Returns the stored batches from this offset onward, or with `alone` only the batches of its entry.
+
+        Batches that were lost or trimmed have no data.
+        """
         while True:
             try:
                 if alone:
@@ -246,16 +259,16 @@ class SchedulerTask:
                 EntryBatch(entry.first_offset, entry.end_offset - entry.first_offset, b"", b"") for entry in lost
             ]
 
-    # --- the space of what was published ---
+    # --- reclaiming the space of published messages ---
 
     def _wastes_space(self) -> bool:
-        """The log is large, and few of its messages are still scheduled: the oldest of them keeps all others."""
+        """Returns whether the log is large but sparse, so that its oldest scheduled message prevents much trimming."""
         floor = self._log.cursors[SCHEDULE_SUBSCRIPTION].floor
         is_sparse = 0 < self.messages * SPARSE < self._log.end_offset - floor
         return is_sparse and self._log.backlog_bytes(floor) > SPARSE_BYTES_MIN
 
     async def _oldest(self) -> list[ScheduledMessage]:
-        """The first messages that are still scheduled, about as many as a list may have."""
+        """Returns the oldest messages that are still scheduled, about as many as fit into one outgoing list."""
         cursor, scheduled = self._log.cursors[SCHEDULE_SUBSCRIPTION], BitMap64()
         scheduled.add_range(cursor.floor, self._log.end_offset)
         scheduled -= cursor.acked
@@ -263,7 +276,7 @@ class SchedulerTask:
         return [found[offset] for offset in sorted(found)]
 
     async def _find(self, offsets: BitMap64, bytes_max: int) -> dict[int, ScheduledMessage]:
-        """Those of these messages that can be read, the lowest offsets first, until they have so many bytes."""
+        """Returns the readable messages among `offsets`, lowest first, stopping once they reach `bytes_max`."""
         found: dict[int, ScheduledMessage] = {}
         while offsets and bytes_max > 0:
             for batch in await self._batches(offsets.min()):
@@ -279,7 +292,10 @@ class SchedulerTask:
     # --- publishing ---
 
     async def _publish(self, messages: Sequence[ScheduledMessage], *, to_itself: bool = False) -> None:
-        """Stores the list, then publishes it. `to_itself`: at the end of the schedule, where it waits on."""
+        """Stores the outgoing list and then publishes it.
+
+        With `to_itself`, the messages are appended to the schedule topic itself, where they continue to wait.
+        """
         cursor = self._log.cursors[SCHEDULE_SUBSCRIPTION]
         offsets = [message.offset for message in messages]
         outgoing = cursor.outgoing.followed_by(offsets, self._now_us(), to_itself=to_itself)
@@ -289,7 +305,7 @@ class SchedulerTask:
             await self._publish_stored(outgoing, messages)
 
     async def _publish_again(self, outgoing: OutgoingList) -> None:
-        """The former owner has stored this list, and may have published some of it."""
+        """Republishes a list that the former owner stored and may have partly published."""
         cursor = self._log.cursors[SCHEDULE_SUBSCRIPTION]
         left = BitMap64(offset for offset in outgoing.offsets if not cursor.is_acked(offset))
         found = await self._find(left, EVER_US)
@@ -307,8 +323,8 @@ class SchedulerTask:
         while left and (refused := await self._send(topic, list(left.items()))) is not None:
             number, problem = refused
             self._put_off(BitMap64([left[number].offset]), problem)
-            # The list goes on when this is stored. Else a new owner would send the refused message again under a number
-            # below that of a later one, and it would count as stored.
+            # Publishing continues only after this is stored. Otherwise a new owner would resend the rejected message
+            # with a number below the number of a later message, and it would count as already stored.
             outgoing = outgoing.behind(number)
             await asyncio.shield(self._published([m for n, m in left.items() if n < number], outgoing))
             left = {n: m for n, m in left.items() if n > number}
@@ -330,7 +346,7 @@ class SchedulerTask:
                 await self._check_owned()
 
     async def _check_owned(self) -> None:
-        """Raises LogReleased."""
+        """Checks ownership, retrying while the metadata store is unavailable. Raises LogReleased."""
         while True:
             try:
                 return await self._log.check_owned()
@@ -338,17 +354,17 @@ class SchedulerTask:
                 await asyncio.sleep(RETRY_S)
 
     def _put_off(self, offsets: BitMap64, problem: str) -> None:
-        """They cannot be published. Another attempt follows, as an operator may have removed the cause."""
+        """Delays messages that cannot be published. They are retried later, since an operator may fix the cause."""
         log.warning("scheduled messages are refused", shard=self._log.shard_id, first=offsets.min(), problem=problem)
         now_us = self._now_us()
         self._log.redeliver(
             SCHEDULE_SUBSCRIPTION, CursorRedelivery(offsets, due_us=look_at(now_us, now_us + PUT_OFF_US))
         )
         if len(self._refused) >= REFUSED_MAX:
-            self._refused = self.refused()  # Without those that were taken back since.
+            self._refused = self.refused()  # Drop the entries of messages that were cancelled since.
         if len(self._refused) < REFUSED_MAX:
             self._refused[offsets.min()] = problem
 
     def _acknowledge(self, offsets: Iterable[int]) -> None:
-        """They are lost, and block nothing."""
+        """Acknowledges lost messages so that they block nothing."""
         self._log.ack(SCHEDULE_SUBSCRIPTION, ranges=[(offset, offset + 1) for offset in offsets])
