@@ -1,7 +1,7 @@
-"""Administration of access: grants, tokens and the mode in which brokers apply them.
+"""Admin handlers for access control: grants, tokens, and the mode in which brokers apply them.
 
-Every change is one compare-and-set. It is answered when it is durable and this broker applies it; the others follow
-within a second.
+Every change is a single compare-and-set. The broker responds once the change is durable and applied on this broker. The
+other brokers apply it within a second.
 """
 
 from __future__ import annotations
@@ -72,13 +72,13 @@ _RULE_OF = {
 }
 
 LISTED_AFTER_END_US = 30 * 86_400_000_000
-"""How long a token is stored after its end, so that operators see which one a program still uses."""
+"""How long an expired token is kept, so that operators can see which token a program is still using."""
 FORGOTTEN_AT_ONCE = 50
-"""When a token is created. So there are never many more than are in use."""
+"""Maximum number of long-expired tokens deleted whenever a token is created, so that they do not accumulate."""
 
 
 class AccessAdmin:
-    """Answers the calls of AccessService."""
+    """Implements the methods of AccessService."""
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace, view: AccessView, now_us: Callable[[], int]) -> None:
         self._store = store
@@ -123,7 +123,7 @@ class AccessAdmin:
         return pb.ChangeGrantResponse(grants=map(grant_to_message, shown)).SerializeToString()
 
     async def _stored(self, principal: str) -> list[GrantRecord]:
-        """Read from the store: what another broker has just granted must be revoked, too."""
+        """Reads the principal's grants from the store, so that a revocation covers what another broker just granted."""
         prefix = self._keyspace.grants_prefix(_encoded(principal))
         return [decode_grant(item.value) async for item in listing.items(self._store, prefix)]
 
@@ -138,7 +138,7 @@ class AccessAdmin:
         *,
         dry_run: bool,
     ) -> GrantRecord | None:
-        """What is stored afterwards. Raises Refused, MetadataUnavailable."""
+        """Applies `change` to the stored grant and returns the result. Raises Refused or MetadataUnavailable."""
         key = self._key(grant)
         for _ in range(CAS_ATTEMPTS):
             found = await self._store.get(key)
@@ -151,7 +151,7 @@ class AccessAdmin:
             try:
                 result = await self._store.txn([still, *compares], [write])
             except MetadataUnavailable:
-                continue  # It may have taken effect: the grant is read again.
+                continue  # The write may have taken effect, so read the grant again.
             if result.succeeded:
                 await self._view.applied(result.revision)
                 return after
@@ -178,7 +178,7 @@ class AccessAdmin:
         ).SerializeToString()
 
     async def check(self, data: bytes, context: Context) -> bytes:
-        """Decides by grants alone, in every mode: so an operator tries them before they are enforced."""
+        """Checks access against the grants, in any mode, so that an operator can test them before enforcing them."""
         request = parse(pb.CheckAccessRequest, data)
         principal = request.principal or context.caller.principal
         try:
@@ -222,7 +222,7 @@ class AccessAdmin:
         return pb.ConfigureAccessResponse(mode=mode_to_message(mode), obstacles=obstacles).SerializeToString()
 
     async def _obstacles(self, mode: AccessMode) -> list[str]:
-        """Why the mode is not possible yet, each with its remedy."""
+        """Returns the reasons why the mode cannot be set yet, each with its remedy."""
         if mode is AccessMode.OFF:
             return []
         obstacle = await feature_blocker(self._store, self._keyspace, ACCESS)
@@ -238,11 +238,14 @@ class AccessAdmin:
         return obstacles
 
     async def _check_operated(self, principal: str, revoked: Iterable[str]) -> list[Compare]:
-        """Checks a revocation of these records. Raises Refused if access is enforced, and no one could administer the
-        cluster afterwards.
+        """Checks that revoking these records leaves someone who can administer the cluster.
 
-        Returns what the revocation has to compare: the records of one operator who stays. Otherwise two operators
-        could revoke each other's rights at the same time.
+        Returns:
+            The comparisons that the revocation must include, which cover the records of one remaining operator. Without
+            them, two operators could revoke each other's permissions at the same time.
+
+        Raises:
+            Refused: Access is enforced, and no one could administer the cluster afterwards.
         """
         may_operate = any(Action.OPERATE in grant.actions for grant in self._view.grants_of(principal))
         if not self._view.is_enforced or not may_operate or not is_locked_out([], brokers := await self._brokers()):
@@ -264,7 +267,7 @@ class AccessAdmin:
         return []
 
     def _records_of_operators(self, stored: Collection[KeyValue]) -> dict[str, list[KeyValue]]:
-        """For each operator a grant that makes it one, and a valid token if it needs one."""
+        """Returns the records that each operator depends on: an `operate` grant and, if needed, a valid token."""
         grants_prefix, tokens_prefix = self._keyspace.grants_prefix(), self._keyspace.tokens_prefix()
         grants = {decode_known_permissions(item.value): item for item in stored if item.key.startswith(grants_prefix)}
         tokens = {decode_token(item.value): item for item in stored if item.key.startswith(tokens_prefix)}
@@ -283,7 +286,7 @@ class AccessAdmin:
     def _operators(
         self, grants: Iterable[GrantRecord], tokens: Iterable[TokenRecord]
     ) -> list[tuple[GrantRecord, TokenRecord | None]]:
-        """The grants of operate that can be used, each with a valid token if its principal needs one."""
+        """Returns the usable `operate` grants, each with a valid token if its principal needs one."""
         valid = {token.principal: token for token in tokens if token.expires_us > self._now_us()}
         return [
             (grant, valid.get(grant.principal))
@@ -357,7 +360,10 @@ def _checked(message: pb.Grant, *, is_revoked: bool) -> GrantRecord:
 
 
 def _check_may_give(grant: GrantRecord, context: Context) -> None:
-    """Only `operate` opens topics to callers without a token: else a tenant's administrator could do it."""
+    """Checks that the caller may give this grant.
+
+    Granting to callers without a token requires `operate`, so that a tenant's administrator cannot do it.
+    """
     if grant.principal == ANONYMOUS or OF_THE_CLUSTER & grant.actions:
         context.check(Rule.OPERATE, Resource())
     else:
@@ -369,16 +375,16 @@ def _may_manage(grant: GrantRecord, context: Context) -> bool:
 
 
 def _encoded(principal: str) -> str:
-    """As a part of a key."""
+    """Encodes the principal for use in a metadata key."""
     return quote(principal, safe=":@")
 
 
 def _named(
     message: pb.Grant, wanted: GrantRecord, stored: Iterable[GrantRecord], context: Context
 ) -> list[GrantRecord]:
-    """The grants that a request to revoke names. Raises Refused if the caller may not change them.
+    """Returns the grants that a revoke request names. Raises Refused if the caller may not change them.
 
-    Only `operate` takes `operate` and `view` away: else who administers all topics could keep operators out.
+    Revoking `operate` or `view` requires `operate`. Otherwise an administrator of all topics could lock operators out.
     """
     if message.topics:
         context.check(Rule.GRANTS, Resource(wanted.topics))
@@ -393,7 +399,7 @@ def _named(
     if any(OF_THE_CLUSTER & grant.actions & taken for grant in named):
         context.check(Rule.OPERATE, Resource())
     if message.topics and all(grant.actions.isdisjoint(taken) for grant in named):
-        # One for more topics may still allow it: it must not look as if that were revoked.
+        # A broader grant may still allow the action, so the response must not suggest that it was revoked.
         raise operation_refused(
             "there is no such grant: name the topics and subscriptions as `magnetar access list "
             f"{wanted.principal}` shows them topics=`{wanted.topics}`"
@@ -416,7 +422,7 @@ def _with(wanted: GrantRecord, granted_by: str, granted_us: int) -> Callable[[Gr
 
 
 def _without(actions: Iterable[Action]) -> Callable[[GrantRecord | None], GrantRecord | None]:
-    """Without actions: all of them."""
+    """Returns a change that removes these actions from a grant, or all actions if none are given."""
     taken = frozenset(actions) or frozenset(Action)
 
     def change(before: GrantRecord | None) -> GrantRecord | None:

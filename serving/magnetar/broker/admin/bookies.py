@@ -1,7 +1,7 @@
-"""Administration of bookies: list them, drain one, end a drain, remove one from the cluster.
+"""Admin handlers for bookies: list, drain, undrain and decommission.
 
-A drain is a record in the metadata store, which the auditor and the owners of shards follow: any broker can write it,
-and it survives them all.
+A drain is a record in the metadata store, which the auditor and the shard owners watch. Any broker can write the
+record, and it does not depend on any broker staying alive.
 """
 
 from __future__ import annotations
@@ -22,9 +22,12 @@ from magnetar.v1 import admin_pb2, repair_pb2
 
 
 class BookieAdmin:
-    """write_quorum    so many bookies must remain for new ledgers
-    ensemble_size   a ledger is spread over at most so many racks
-    open_bytes      returns what each bookie stores in open ledgers
+    """Handles admin requests for bookies.
+
+    Args:
+        write_quorum: The number of bookies that must remain available for new ledgers.
+        ensemble_size: The maximum number of racks that a ledger is spread over.
+        open_bytes: Returns the bytes that each bookie stores in open ledgers.
     """
 
     def __init__(
@@ -72,7 +75,7 @@ class BookieAdmin:
         return response.SerializeToString()
 
     async def _add_drains_and_copies(self, response: admin_pb2.ListBookiesResponse) -> None:
-        """Which bookies are drained, and how many replicas of each still have to be copied to others."""
+        """Adds whether each bookie is drained, and how many of its replicas still have to be copied elsewhere."""
         drained = await self._drained()
         copies = Counter(
             [self._keyspace.parse_copy(i.key)[1] async for i in self._records.under(self._keyspace.copies_prefix())]
@@ -82,10 +85,10 @@ class BookieAdmin:
             bookie.copies = copies[bookie.bookie_id]
 
     async def drain(self, data: bytes, _context: Context) -> bytes:
-        """Refused unless enough others accept new ledgers, or the bookie is drained already.
+        """Drains a bookie. Fails unless enough other bookies accept new ledgers or the bookie is already drained.
 
-        The transaction compares that these others still do: of two simultaneous drains that would leave too few, one
-        fails.
+        The transaction verifies that those other bookies are still available. If two simultaneous drains would leave
+        too few bookies, one of them fails.
         """
         request = parse(repair_pb2.DrainBookieRequest, data)
         bookie, key = request.bookie_id, self._drain_key(request.bookie_id)
@@ -119,10 +122,10 @@ class BookieAdmin:
         return repair_pb2.UndrainBookieResponse(changed=found is not None, ledgers=ledgers).SerializeToString()
 
     async def decommission(self, data: bytes, _context: Context) -> bytes:
-        """Deletes the bookie's cookie, and the records of its drain and loss.
+        """Deletes the bookie's cookie, and its drain and loss records.
 
-        A broker that has not seen the end of the bookie's session may place a new ledger on it meanwhile. The auditor
-        treats the bookie as lost then, because it has no cookie.
+        A broker that has not yet seen the bookie's session end may place a new ledger on it meanwhile. The auditor then
+        treats the bookie as lost, because it has no cookie.
         """
         request = parse(repair_pb2.DecommissionBookieRequest, data)
         bookie, keys = request.bookie_id, self._keyspace
@@ -144,7 +147,7 @@ class BookieAdmin:
         return repair_pb2.DecommissionBookieResponse().SerializeToString()
 
     async def forget_disk(self, data: bytes, _context: Context) -> bytes:
-        """Abandons the directory of a bookie that is not running: the next empty one replaces it, once."""
+        """Abandons the data directory of a stopped bookie, allowing it to start once with an empty directory."""
         request = parse(repair_pb2.ForgetDiskRequest, data)
         bookie, keys = request.bookie_id, self._keyspace
         self._drain_key(bookie)
@@ -165,7 +168,7 @@ class BookieAdmin:
             raise invalid_argument(f"invalid bookie id: see `magnetar bookies list` bookie=`{bookie}`") from None
 
     async def _check_known(self, bookie: str) -> int:
-        """The revision of its cookie."""
+        """Returns the revision of the bookie's cookie. Raises Refused if there is no such bookie."""
         found = await self._store.get(self._keyspace.cookie(bookie))
         if found is None:
             raise operation_refused(f"there is no such bookie: see `magnetar bookies list` bookie=`{bookie}`")

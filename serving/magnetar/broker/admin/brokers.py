@@ -1,7 +1,7 @@
-"""Administration of brokers: list them, drain one, end a drain.
+"""Admin handlers for brokers: list, drain and undrain.
 
-A drain is a record in the metadata store, which the broker follows (`placement/transfer/drainer.py`): any broker can
-write it.
+A drain is a record in the metadata store, which the drained broker watches (`placement/transfer/drainer.py`). Any
+broker can write the record.
 """
 
 from __future__ import annotations
@@ -55,7 +55,11 @@ class BrokerAdmin:
         return response.SerializeToString()
 
     async def drain(self, data: bytes, _context: Context) -> bytes:
-        """The transaction compares that another broker stays: of two simultaneous drains of the last two, one fails."""
+        """Drains a broker.
+
+        The transaction verifies that another broker remains. If the last two brokers are drained simultaneously, one
+        request fails.
+        """
         request = parse(pb.DrainBrokerRequest, data)
         brokers, drained = await self._brokers(), await self._drained()
         owner = _known(brokers, request.broker_id)

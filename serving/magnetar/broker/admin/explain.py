@@ -1,5 +1,7 @@
-"""Why messages of a topic are not delivered, or not stored: `shard/subscriptions/explain.py` decides from what the
-owners report."""
+"""Admin handler that explains why a topic's messages are not being delivered or stored.
+
+`shard/subscriptions/explain.py` derives the explanation from the reports of the shard owners.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +24,11 @@ from magnetar.v1 import admin_pb2 as pb
 from magnetar.wire.names import REDRIVE, schedule_of
 
 Responses = Mapping[int, pb.DescribeShardResponse | None]
-"""Answers by shard; None: no owner answers."""
+"""The response for each shard, or None if no owner responded."""
 
 
 _NO_RIGHT = Explanation("no-right", "the grants of this caller are for other subscriptions")
-"""Without a cause, a subscription would seem to get its messages."""
+"""The cause shown for subscriptions that the caller may not use. With no cause, they would appear to be healthy."""
 
 
 class ExplainAdmin:
@@ -75,7 +77,7 @@ class ExplainAdmin:
         return response.SerializeToString()
 
     async def _of_schedule(self, topic: str, open_only: bool) -> list[Explanation]:
-        """Messages that wait for their time before they enter the topic."""
+        """Explains the scheduled messages that are waiting until they are due to enter the topic."""
         found = await self._topics.find(schedule_of(topic))
         if found is None or found.record.source != topic:
             return []
@@ -121,7 +123,12 @@ def _of_publishing(topic: str, responses: Responses, *, is_subscribed: bool) -> 
 def _of_subscription(
     record: SubscriptionRecord, number: int, responses: Responses, *, keeps_letters: bool
 ) -> list[Explanation]:
-    """`number`: its place in the answers. `keeps_letters`: it has no consumer but `magnetar topics redrive`."""
+    """Explains why one subscription is not receiving messages.
+
+    Args:
+        number: The subscription's index in the responses.
+        keeps_letters: Whether it retains dead letters, so that its only consumer is `magnetar topics redrive`.
+    """
     known = {
         shard_id: response.subscriptions[number] for shard_id, response in responses.items() if response is not None
     }
@@ -138,7 +145,7 @@ def _of_subscription(
 
 
 def _reported(shard_id: int, described: pb.SubscriptionDescription) -> Iterator[Blocker]:
-    """A broker of an older version reports words only."""
+    """Yields the blockers that an owner reported. A broker of an older version reports only text."""
     if described.causes:
         yield from map(decode_blocker, described.causes)
     else:

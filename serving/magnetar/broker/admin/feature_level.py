@@ -1,4 +1,4 @@
-"""Administration of the cluster's level: what its brokers may use of newer versions."""
+"""Admin handler for the cluster's feature level, which determines the newer features that brokers may use."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class LevelAdmin:
         return {"ClusterLevel": self.cluster_level}
 
     async def cluster_level(self, data: bytes, context: Context) -> bytes:
-        """Every client may ask what is enabled: it must know that before it schedules messages."""
+        """Reports or raises the feature level. Any client may read it, as it must before it schedules messages."""
         request = parse(pb.ClusterLevelRequest, data)
         if request.raise_it:
             context.check(Rule.OPERATE, Resource())

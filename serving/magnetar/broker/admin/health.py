@@ -1,5 +1,4 @@
-"""Administration: the health of the cluster, judged by all of its records and what brokers report
-(`health/checks.py`)."""
+"""Admin handler for cluster health, which is derived from all records and the brokers' reports (`health/checks.py`)."""
 
 from __future__ import annotations
 
@@ -25,13 +24,16 @@ from magnetar.node.wording import number_of
 from magnetar.v1 import admin_pb2 as pb
 
 READINGS_MAX = 2
-"""How often all records are read, if bookies start meanwhile."""
+"""Maximum number of passes over all records. A pass is repeated if bookies started during it."""
 
 
 class HealthAdmin:
-    """ensemble_size   so many writable bookies a new ledger needs
-    is_enforced     whether access is
-    unattended      returns this broker's own report of subscriptions without a consumer
+    """Handles the ClusterHealth request.
+
+    Args:
+        ensemble_size: The number of writable bookies that a new ledger needs.
+        unattended: Returns this broker's own report of subscriptions without a consumer.
+        is_enforced: Returns whether access control is enforced.
     """
 
     def __init__(
@@ -66,7 +68,7 @@ class HealthAdmin:
         for _ in range(READINGS_MAX):
             findings = await self._read()
             if findings.lost_bookies.keys().isdisjoint(bookie.bookie_id for bookie in self._bookies.registered()):
-                break  # Else records name a bookie that has started since.
+                break  # Otherwise a bookie that was counted as lost has started since.
         await asyncio.gather(self._add_unattended(findings), self._storage.add_to(findings))
         problems, notices = findings.problems(self._ensemble_size), findings.notices()
         return pb.ClusterHealthResponse(
@@ -81,12 +83,12 @@ class HealthAdmin:
         ).SerializeToString()
 
     async def _read(self) -> Findings:
-        """What the records say."""
+        """Returns the findings that follow from the records."""
         brokers = await self._brokers()
         bookies = {bookie.bookie_id: bookie for bookie in self._bookies.registered()}
         versions = await read_versions(self._store, self._keyspace)
         findings = Findings(bookies, brokers.keys(), (await self._records.repair()).enabled, versions)
-        # A cluster without TLS is not a mistake. One that is half encrypted is.
+        # A cluster without TLS is not reported, but a partly encrypted cluster is.
         if any(one.internal_address for one in brokers.values()) or any(b.internal_address for b in bookies.values()):
             findings.plain_links = plain_links(brokers.values(), bookies.values())
             if self._is_enforced():
@@ -103,7 +105,7 @@ class HealthAdmin:
             else:
                 findings.ledger(record)
         if findings.orphans:
-            for joined in await self._brokers():  # While the shards were read.
+            for joined in await self._brokers():  # Brokers may have joined while the shards were read.
                 findings.orphans.pop(joined, None)
         async for ledger in self._records.closed_ledgers():
             findings.ledger(ledger.record)

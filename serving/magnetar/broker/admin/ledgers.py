@@ -17,9 +17,9 @@ from magnetar.repair.verification import Verification, verify
 from magnetar.v1 import admin_pb2, common_pb2, rebalance_pb2
 
 VERIFY_S = 4.0
-"""Time limit of one call. The caller continues at the entry where the answer ends."""
+"""Time limit for one verify call. The caller continues from the entry at which the response ends."""
 VERIFY_ATTEMPTS = 3
-"""A copy that is moved during a verification is missing at its old bookie: the ledger is verified again."""
+"""Maximum attempts. A copy that moves during verification appears to be missing, so the ledger is verified again."""
 
 
 class LedgerAdmin:

@@ -1,7 +1,8 @@
-"""Where a message is: its topic, and its state in each subscription that the caller may use.
+"""Admin handler that locates a message: its topic, and its state in each subscription that the caller may use.
 
-1. The record of the shard names the topic. Without a right to read there, the answer is that of a shard that never was.
-2. The owner of the shard knows the states.
+1. The shard's record names the topic. A caller without permission to read the topic gets the same response as for a
+   shard that does not exist.
+2. The shard's owner provides the states.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def _no_such_shard(shard_id: int) -> RpcError:
     )
 
 
-# --- answering as the owner of the shard ---
+# --- responding as the owner of the shard ---
 
 
 async def _located(shard: ServedShard, request: pb.LocateMessageRequest) -> pb.LocateMessageResponse:

@@ -1,4 +1,4 @@
-"""Administration: ledgers that wait for entries which are lost for good (`ledger/loss_task.py`)."""
+"""Admin handler that recovers ledgers that are blocked on permanently lost entries (`ledger/loss_task.py`)."""
 
 from __future__ import annotations
 
@@ -73,12 +73,12 @@ class LossAdmin:
         return found
 
     async def _state(self, ledger_id: int) -> LedgerState:
-        """A recovered ledger without messages is deleted."""
+        """Returns the ledger's state. A missing ledger counts as closed, because recovery deletes empty ledgers."""
         found = await self._records.ledger(ledger_id)
         return LedgerState.CLOSED if found is None else found[0].state
 
     async def _look(self, record: LedgerRecord, topic: str) -> pb.RecoverLedgerResponse:
-        """What would be lost. Changes nothing."""
+        """Reports what would be lost, without changing anything."""
         holdings, silent = await take_stock(record, self._bookies, joined=await self._joined())
         lost = holdings.lost()
         # The state of a ledger from a backup is known only once a recovery has decided it.
@@ -103,8 +103,10 @@ class LossAdmin:
         return response
 
     async def _count_beyond(self, holdings: Holdings, topic: str) -> int | None:
-        """The messages after the last entry that a bookie returns. Only a broker that has the log open knows their
-        number: None without one."""
+        """Counts the messages after the last entry that any bookie returns.
+
+        Only a broker that has the log open knows this number. Returns None if there is no such broker.
+        """
         record = holdings.record
         segment = await self._segment(record)
         if segment is None:
@@ -148,7 +150,7 @@ class LossAdmin:
             await accept_loss(found.record, self._bookies, substitute, check, await self._joined())
 
     async def _joined(self) -> set[str]:
-        """All bookies that were not decommissioned. One that is down has no session, and may have the entries."""
+        """Returns all bookies that were not decommissioned. A bookie without a session may still have the entries."""
         prefix = self._keyspace.cookies_prefix()
         return {self._keyspace.parse_cookie(item.key) async for item in self._records.under(prefix)}
 
@@ -161,7 +163,7 @@ class LossAdmin:
 
 
 def _check_answered(response: pb.RecoverLedgerResponse) -> None:
-    """Raises Refused while a bookie may have the entries."""
+    """Raises Refused while an unresponsive bookie may have the entries."""
     if response.waits_for:
         names = ", ".join(sorted(response.waits_for))
         first = min(response.waits_for)

@@ -1,6 +1,6 @@
-"""Administration of the messages that a subscription has before it: look at them, and skip some.
+"""Admin handlers that peek at and skip the unacknowledged messages of a subscription.
 
-A request is divided among the shards of the topic, and each part is answered by the owner of its shard.
+A request is divided among the topic's shards, and each part is handled by the owner of its shard.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from magnetar.v1 import admin_pb2 as pb
 
 PEEKED_MAX = 1_000
 PEEKED_BYTES_MAX = 4 << 20
-"""Bytes of batches after which an answer ends; the last one may exceed it."""
+"""Total size of batches after which a response ends. The last batch may exceed the limit."""
 
 LOOKED_AT_ONCE = 100
-"""Groups of messages after which other work of the broker has its turn."""
+"""Number of message groups examined before yielding to the broker's other tasks."""
 
 STATES = {
     DeliveryState.WAITING: pb.DELIVERY_STATE_WAITING,
@@ -104,7 +104,11 @@ class MessageAdmin:
         return response.SerializeToString()
 
     async def _skip_in(self, part: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
-        """Finds the messages first: a request that names them can be repeated at the next owner of the shard."""
+        """Skips messages in one shard.
+
+        The offsets are resolved first, because a request that names them can safely be repeated at the shard's next
+        owner.
+        """
         found = part if part.ranges else None
         if found is None:
             plan = pb.SkipMessagesRequest()
@@ -129,7 +133,7 @@ class MessageAdmin:
         )
 
     async def _parts(self, topic: str, name: str, request: pb.SkipMessagesRequest) -> list[pb.SkipMessagesRequest]:
-        """The request for each shard that it concerns."""
+        """Splits the request into one request for each affected shard."""
         shards = [shard.shard_id for shard in (await self._topics.get(topic)).shards]
 
         def part(shard_id: int) -> pb.SkipMessagesRequest:
@@ -188,7 +192,7 @@ def _check_shards(topic: str, wanted: Iterable[int], shards: Iterable[int]) -> N
             )
 
 
-# --- answering as the owner of a shard ---
+# --- responding as the owner of a shard ---
 
 
 async def _peek(
@@ -206,7 +210,7 @@ async def _peek(
                 break
             peeked, end = await _batch(shard, one.offset)
             size_bytes += len(peeked.batch)
-            if peeked.batch:  # Else no bookie has these messages.
+            if peeked.batch:  # Otherwise no bookie has these messages.
                 response.batches.append(peeked)
                 peeked = response.batches[-1]
         index = one.offset - peeked.first_offset
@@ -237,7 +241,7 @@ async def _batch(shard: ServedShard, offset: int) -> tuple[pb.PeekedBatch, int]:
 async def find_unacknowledged(
     shard: ServedShard, name: str, first: int, state: DeliveryState | None, limit: int
 ) -> list[Located]:
-    """From this offset on; `state`: only those in it."""
+    """Returns up to `limit` unacknowledged messages from offset `first`, restricted to `state` if it is given."""
     cursor, subscription = shard.log.cursors.get(name), shard.subscriptions.get(name)
     found: list[Located] = []
     if cursor is None:
@@ -277,14 +281,14 @@ async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) 
 
 
 def _needs_end(request: pb.SkipMessagesRequest, end: int) -> bool:
-    """Whether the answer depends on there being no later messages. A broker that was replaced does not know that."""
+    """Returns whether the result depends on there being no later messages, which a replaced broker cannot know."""
     if request.ranges:
         return any(found.end_offset > end for found in request.ranges)
     return request.WhichOneof("what") != "offset" or request.offset >= end
 
 
 def _without(excluded: Iterable[int], first: int, end: int) -> Iterator[tuple[int, int]]:
-    """The parts of first <= offset < end between these offsets."""
+    """Yields the ranges of first <= offset < end that lie between the excluded offsets."""
     for offset in sorted(excluded):
         if first <= offset < end:
             if first < offset:

@@ -1,4 +1,4 @@
-"""Administration of policies: of a topic, a namespace, or the cluster."""
+"""Admin handler for the policy of a topic, a namespace or the cluster."""
 
 from __future__ import annotations
 
@@ -66,12 +66,12 @@ class PolicyAdmin:
         ).SerializeToString()
 
     async def _check_level(self) -> None:
-        """Older brokers would drop these fields, and then messages, too early."""
+        """Checks the feature level. Older brokers would drop the retention fields and then delete messages early."""
         if obstacle := await feature_blocker(self._store, self._keyspace, DELIVERY):
             raise operation_refused(f"it cannot be set yet what topics keep: {obstacle}")
 
     async def _scopes(self, record: TopicRecord | None, namespace: str) -> dict[str, Policy]:
-        """The narrowest first: the one that the request names."""
+        """Returns the policy of each applicable scope, starting with the narrowest, which the request names."""
         scopes = {} if record is None else {"topic": record.policy}
         if namespace:
             scopes["namespace"] = await self._policies.read(namespace)

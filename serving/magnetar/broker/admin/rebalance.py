@@ -1,7 +1,8 @@
-"""Administration of rebalancing: plan, apply, show, change and roll back.
+"""Admin handlers for rebalancing: plan, apply, show, change and roll back.
 
-Any broker answers: it makes plans from the metadata store, and records operations there. The elected auditor moves
-ledgers between bookies, the elected balancer shards between brokers. Nothing here waits for them.
+Any broker can handle these requests: it builds plans from the metadata store and records operations there. The elected
+auditor moves ledgers between bookies, and the elected balancer moves shards between brokers. The handlers do not wait
+for either.
 """
 
 from __future__ import annotations
@@ -186,7 +187,7 @@ def _check_move(move: pb.RebalanceMove, has_its_id: bool, rule: str) -> None:
         raise invalid_argument(f"a plan with the goal {rule} {ids}")
 
 
-# Answers.
+# Responses.
 
 
 def _plan(plan: Plan) -> pb.PlanRebalanceResponse:

@@ -1,4 +1,4 @@
-"""Administration of repair: its settings, and which copies it still has to make."""
+"""Admin handler for repair: its settings, and the copies that it still has to make."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class RepairAdmin:
         return response.SerializeToString()
 
     async def _add_copies(self, response: pb.ConfigureRepairResponse) -> None:
-        """Copies that still have to be made, by reason; why some of them are stalled."""
+        """Adds the number of pending copies for each reason, and why some of them are stalled."""
         waiting: Counter[int] = Counter()
         stalled: Counter[int] = Counter()
         async for item in self._records.under(self._keyspace.copies_prefix()):

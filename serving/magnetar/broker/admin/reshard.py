@@ -1,7 +1,7 @@
-"""Administration of a topic's shards: split and merge them. Any broker takes the request, and the owner carries it out.
+"""Admin handlers that split and merge shards. Any broker accepts the request, and the shard's owner executes it.
 
-A request has a random mark. It is tried again while the shard changes hands, and is carried out once: the topic's
-record has the marks of the last cuts.
+Each request has a random mark as its idempotency key. The request is retried while the shard changes owners, but is
+executed only once, because the topic's record contains the marks of the latest reshards.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from magnetar.v1 import admin_pb2 as pb
 from magnetar.wire.slots import slot_of
 
 RESHARD_S = 30.0
-"""How long a cut is tried again while shards change hands."""
+"""How long a request is retried while shards change owners."""
 
 OPERATOR = "an operator asked"
 PARTS = 2
@@ -39,7 +39,7 @@ UNKNOWN_TRAFFIC = "too few messages with keys were seen to know the traffic of e
 
 
 class ReshardAdmin:
-    """See the module."""
+    """Validates split and merge requests and routes them to the owner of the shard."""
 
     def __init__(
         self,
@@ -72,14 +72,14 @@ class ReshardAdmin:
         return pb.SplitShardResponse(cut=await self.cut(request)).SerializeToString()
 
     async def merge(self, data: bytes, _context: Context) -> bytes:
-        """The owner of the shard with the lowest id merges, after the others were handed off to it."""
+        """Merges shards. The owner of the shard with the lowest id does so after the others are handed off to it."""
         request = parse(pb.MergeShardsRequest, data)
         if not request.shard_ids:
             raise invalid_argument("the request must name the shards to merge: set shard_ids")
         return pb.MergeShardsResponse(cut=await self.cut(request)).SerializeToString()
 
     async def cut(self, request: CutRequest) -> pb.CutDescription:
-        """The shard's owner cuts it. Tries again for RESHARD_S while the shard changes hands."""
+        """Has the shard's owner execute the split or merge, retrying for up to RESHARD_S while the owner changes."""
         order = _order(request)
         if request.passed_on:
             await self._owners.find_here(order.topic, order.shard_id)
@@ -110,7 +110,10 @@ class ReshardAdmin:
         return await self._reshard_at_owner(order, request)
 
     async def _check_at_other_owners(self, order: ReshardRequest, request: pb.MergeShardsRequest) -> None:
-        """A dry run moves no shard, and only the owner of a shard knows its producers. Raises as a dry run."""
+        """Runs a merge's dry run at the owners of the other shards, and raises the errors that they report.
+
+        This is needed because a dry run moves no shards, and only a shard's owner knows its producers.
+        """
         for shard_id in set(request.shard_ids) - {order.shard_id}:
             asked = deepcopy(request)
             asked.checked_shard_id = shard_id
@@ -130,7 +133,7 @@ class ReshardAdmin:
         return _described(await self._reshard_task.cut(order))
 
     async def _busiest(self, topic: str) -> int:
-        """The open shard with the most traffic; without any, the one with the most slots."""
+        """Returns the open shard with the most traffic or, if there is no traffic, with the most slots."""
         record = (await self._topics.read(topic)).record
         brokers = await measured_loads(self._view, self._peers)
         loads = {load.shard_id: load.bytes_per_s for broker in brokers for load in broker.shards}
@@ -141,7 +144,7 @@ class ReshardAdmin:
 def _order(request: CutRequest) -> ReshardRequest:
     topic, reason = topic_name(request.topic), request.reason or OPERATOR
     if isinstance(request, pb.SplitShardRequest):
-        # Only brokers limit the parts, and only they have a reason for a merge.
+        # Only automatic requests set `parts_max` on a split, or give a reason for a merge.
         by_brokers = request.parts_max > 0
         return ReshardRequest(
             topic, request.shard_id, lambda *known: _split(request, *known), request.mark, reason, by_brokers
@@ -169,7 +172,7 @@ def _split(request: pb.SplitShardRequest, record: TopicRecord, sample: SlotSampl
 
 
 def _allowed(division: Division, parts_max: int) -> list[int]:
-    """Its slots; if they make too many parts, the one that divides the traffic best."""
+    """Returns the division's split slots or, if that makes too many parts, the slot that best halves the traffic."""
     first_slots, shares = division
     if not parts_max or len(shares) <= parts_max:
         return first_slots

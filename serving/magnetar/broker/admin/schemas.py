@@ -1,4 +1,4 @@
-"""Answers native clients: the calls of SchemaService."""
+"""Implements SchemaService for native clients."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from magnetar.v1 import common_pb2
 from magnetar.v1 import schemas_pb2 as pb
 
 READ_MAX = 100
-"""Schemas in one call."""
+"""Maximum number of schemas read in one call."""
 
 
 class SchemaCalls:
@@ -53,7 +53,7 @@ class SchemaCalls:
         return pb.CheckSchemaResponse(problems=problems).SerializeToString()
 
     async def read(self, data: bytes, context: Context) -> bytes:
-        """Without those that do not exist."""
+        """Returns schemas by id, omitting any that do not exist."""
         response = pb.ReadSchemasResponse()
         for schema_id in parse(pb.ReadSchemasRequest, data).schema_ids[:READ_MAX]:
             try:

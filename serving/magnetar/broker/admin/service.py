@@ -1,7 +1,7 @@
-"""The admin service of a broker: a part for each noun of the `magnetar` command (`topics.py`, ...).
+"""The admin service of a broker, with one component for each command group of `magnetar` (`topics.py` and so on).
 
-Any broker answers for the whole cluster. What the records in the metadata store do not contain, it asks the owner of a
-shard (`stats/shard_owners.py`).
+Any broker can respond for the whole cluster. It asks a shard's owner for anything that the records in the metadata
+store do not contain (`stats/shard_owners.py`).
 """
 
 from __future__ import annotations

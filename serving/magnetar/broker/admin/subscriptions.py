@@ -20,13 +20,17 @@ from magnetar.v1 import admin_pb2 as pb
 from magnetar.wire.names import is_name
 
 MARK_BYTES = 16
-"""The length of the mark for a request from an older client, which has none."""
+"""Length of the mark that the broker generates when a request from an older client has none."""
 
 MARK_BYTES_MAX = 64
 
 
 class SubscriptionAdmin:
-    """`follows_records`: every broker applies a seek that is stored in the subscription's record."""
+    """Handles admin requests for subscriptions.
+
+    Args:
+        follows_records: Returns whether every broker applies a seek that is stored in the subscription's record.
+    """
 
     def __init__(
         self, topics: TopicCatalog, owners: ShardOwners, groups: GroupReports, follows_records: Callable[[], bool]
@@ -53,13 +57,13 @@ class SubscriptionAdmin:
             raise invalid_argument("create a subscription at the earliest or latest message or at a time, then seek it")
         start = start_position_from_message(request.start)
         await self._topics.subscriptions.create(topic, name, kind, start, _checked_mark(request.mark))
-        # On return every shard keeps the messages that the subscription has not seen. The owners' watches would notify
-        # them as well, but only after the answer.
+        # Once this returns, every shard retains the messages that the subscription has not seen. The owners' watches
+        # would also notify them, but only after the response.
         await self._update_cursors(topic, name)
         return pb.CreateSubscriptionResponse().SerializeToString()
 
     async def _update_cursors(self, topic: str, name: str) -> None:
-        """Returns when all open shards have applied the subscription's record. A sealed one may do so later."""
+        """Waits until all open shards have applied the subscription's record. A sealed shard may do so later."""
         layout = await self._topics.get(topic)
         await for_each_shard(
             self._try_update_cursor(topic, shard.shard_id, name)
@@ -96,7 +100,7 @@ class SubscriptionAdmin:
         return pb.DescribeSubscriptionResponse(subscription=described).SerializeToString()
 
     async def seek(self, data: bytes, _context: Context) -> bytes:
-        """Moves the cursors of all shards, or of one. An owner that is asked by another broker moves its own alone."""
+        """Moves the cursors of all shards, or of one. For a forwarded request, an owner moves only its own cursor."""
         request = parse(pb.SeekSubscriptionRequest, data)
         topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
         if request.position.WhichOneof("position") is None:
@@ -118,7 +122,8 @@ class SubscriptionAdmin:
             shard = await self._owners.find_here(topic, request.shard_id)
             return (await _seek(shard, record, position, request)).SerializeToString()
         wanted = [request.shard_id] if request.shard_id else [shard.shard_id for shard in layout.shards]
-        # A shard without an owner refuses before any cursor moves. A seek that fails later can be repeated.
+        # Find all owners first, so that an ownerless shard fails the seek before any cursor moves. A seek that fails
+        # later can be repeated.
         owners = await for_each_shard(self._owners.find(topic, shard_id) for shard_id in wanted)
         response = pb.SeekSubscriptionResponse()
         for shard_id, owner in zip(wanted, owners, strict=True):
@@ -135,9 +140,9 @@ class SubscriptionAdmin:
     async def _seek_whole(
         self, topic: str, name: str, position: StartPosition, mark: bytes
     ) -> pb.SeekSubscriptionResponse:
-        """Each shard follows the record, also one that a cut creates meanwhile.
+        """Stores the seek in the subscription's record, which all shards apply, even shards created meanwhile.
 
-        The record numbers its seeks. So acknowledgements that consumers have sent before they hear of this one do not
+        The record numbers its seeks, so acknowledgements that consumers sent before they learned of this seek do not
         undo it.
         """
         record = await self._topics.subscriptions.seek(topic, name, position, mark)
@@ -156,7 +161,7 @@ class SubscriptionAdmin:
         return pb.DeleteSubscriptionResponse(backlog_messages=described.backlog_messages).SerializeToString()
 
     async def _try_update_cursor(self, topic: str, shard_id: int, name: str) -> None:
-        """Returns even if the shard's owner does not answer: it updates the cursor when it sees the record changed."""
+        """Asks the owner to update the cursor. An unresponsive owner does so later, when it sees the changed record."""
         try:
             await self._owners.update_cursor(topic, shard_id, name)
         except RpcError as refused:
@@ -173,7 +178,7 @@ class SubscriptionAdmin:
     async def _describe(
         self, topic: str, records: Sequence[SubscriptionRecord], *, ages: bool = False, open_only: bool = False
     ) -> list[pb.SubscriptionDescription]:
-        """Each subscription in all shards of the topic."""
+        """Describes each subscription across all shards of the topic."""
         layout = await self._topics.get(topic)
         names = [record.name for record in records]
         shards = await for_each_shard(
@@ -209,7 +214,7 @@ async def _seek(
 
 
 def _merge(description: pb.SubscriptionDescription, known: pb.SubscriptionDescription) -> None:
-    """Adds the description of the subscription in one more shard."""
+    """Adds the subscription's state in one more shard to the description."""
     description.backlog_messages += sum(cursor.backlog_messages for cursor in known.shards)
     description.backlog_bytes += sum(cursor.backlog_bytes for cursor in known.shards)
     description.oldest_age_s = max(description.oldest_age_s, known.oldest_age_s)
@@ -220,7 +225,7 @@ def _merge(description: pb.SubscriptionDescription, known: pb.SubscriptionDescri
 
 
 def _checked_mark(mark: bytes) -> bytes:
-    """It is stored in the subscription's record."""
+    """Checks the length of a mark, which is stored in the subscription's record."""
     if len(mark) > MARK_BYTES_MAX:
         raise invalid_argument(f"the mark of a request has at most {MARK_BYTES_MAX} bytes bytes=`{len(mark)}`")
     return mark

@@ -25,13 +25,16 @@ T = TypeVar("T")
 Creation = Callable[[str, int], Awaitable[T]]
 
 LOOKS_MAX = 3
-"""At a topic that is split or merged each time while it is being described."""
+"""Maximum number of attempts to describe a topic that is split or merged during each attempt."""
 
 
 class TopicAdmin:
-    """`delete_topic` returns when nothing is left of a topic.
+    """Handles admin requests for topics.
 
-    `seen_namespace` returns the `tenant/namespace`, or `tenant`, that has all topics which a caller may see; or "".
+    Args:
+        delete_topic: Deletes a topic, and returns when nothing is left of it.
+        seen_namespace: Returns the `tenant/namespace` or `tenant` that contains all topics that a caller may see, or ""
+            if there is none.
     """
 
     def __init__(
@@ -82,7 +85,7 @@ class TopicAdmin:
         return pb.CreateTopicResponse(topic=await self._description(record)).SerializeToString()
 
     async def _or_unused(self, create: Creation[T], create_unused: Creation[T], topic: str, shards: int) -> T:
-        """The second one if the topic exists."""
+        """Calls `create`, and falls back to `create_unused` if the topic already exists."""
         try:
             return await create(topic, shards)
         except RpcError as refused:
@@ -99,7 +102,7 @@ class TopicAdmin:
             page, more = await self._topics.page(prefix, after, read)
             names = [name for name in page if context.allows(Rule.DESCRIBE, Resource(name))]
             after = page[-1] if page else after
-            read = PAGE_MAX  # Those whom a caller may not see cost no read each.
+            read = PAGE_MAX  # Use full pages, so that hidden topics do not cost one read each.
         return pb.ListTopicsResponse(topics=names[:size], more=more or len(names) > size).SerializeToString()
 
     async def describe(self, data: bytes, _context: Context) -> bytes:
@@ -111,14 +114,15 @@ class TopicAdmin:
             described = await self._description(record, open_only=request.open_only)
             if not _was_cut(record, described):
                 break
-            epoch = record.layout_epoch + 1  # The cache may not have the cut yet.
+            epoch = record.layout_epoch + 1  # The cache may not have the reshard yet.
         else:
-            if not await self._topics.is_current(record):  # Else no cut explains it, and nothing would change.
+            # If it is current, no reshard happened and a retry is useless.
+            if not await self._topics.is_current(record):
                 raise unavailable(f"the topic's shards are being split or merged: try again topic=`{topic}`")
         return pb.DescribeTopicResponse(topic=described).SerializeToString()
 
     async def delete(self, data: bytes, _context: Context) -> bytes:
-        """Counts what the topic has, then deletes it. Of a topic whose deletion was begun, the records are counted."""
+        """Counts the topic's contents and deletes it. If deletion already started, the counts come from records."""
         request = parse(pb.DeleteTopicRequest, data)
         topic = topic_name(request.topic)
         if (marked := await self._topics.marked(topic)) is not None:
@@ -165,7 +169,7 @@ class TopicAdmin:
 
 
 def _was_cut(record: TopicRecord, described: pb.TopicDescription) -> bool:
-    """The topic was split or merged between the reading of this record and of its shards: the new ones are missing."""
+    """Returns whether the topic was resharded between reading its record and its shards, so shards are missing."""
     open_before = {shard.shard_id for shard in record.shards if shard.state is ShardState.OPEN}
     # A shard that was sealed may be gone already.
     unsealed = {shard.shard_id for shard in described.shards if shard.state != metadata_pb2.SHARD_STATE_SEALED}

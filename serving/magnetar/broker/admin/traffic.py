@@ -1,6 +1,6 @@
-"""The traffic of the cluster: its busiest topics, and the subscriptions that keep most.
+"""Admin handler for cluster traffic: the busiest topics, and the subscriptions with the largest backlogs.
 
-Every broker reports what it measures anyway, from memory. No shard is opened, and no record is read.
+Every broker reports from memory what it already measures. No shard is opened, and no record is read.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Unattended = Callable[[], Awaitable[pb.ReportUnattendedResponse]]
 
 
 class TrafficAdmin:
-    """own_loads, unattended: this broker's own reports."""
+    """Handles the DescribeTraffic request. `own_loads` and `unattended` return this broker's own reports."""
 
     def __init__(self, reports: BrokerReports, own_loads: Loads, unattended: Unattended) -> None:
         self._reports = reports
@@ -49,14 +49,14 @@ class TrafficAdmin:
 def traffic_of(
     loads: Iterable[pb.ShardLoad], lags: Iterable[pb.SubscriptionBehind], limit: int
 ) -> pb.DescribeTrafficResponse:
-    """Adds up the shards of each topic and subscription. At most `limit` of each, the largest first."""
+    """Sums the shards of each topic and subscription, and returns at most `limit` of each, largest first."""
     response = pb.DescribeTrafficResponse()
     topics: dict[str, pb.TopicTraffic] = {}
     for load in loads:
         if is_internal(load.topic):
             continue
         sums = [response.total]
-        if load.topic:  # Brokers of an older version report none.
+        if load.topic:  # Brokers of an older version report no topic.
             sums.append(topics.setdefault(load.topic, pb.TopicTraffic(topic=load.topic)))
         for sum_ in sums:
             sum_.messages_per_s += load.messages_per_s

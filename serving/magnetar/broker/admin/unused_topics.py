@@ -1,13 +1,14 @@
-"""`topics create` for a topic that a program has used first, and that never had a message.
+"""Handles `topics create` for a topic that was created automatically on first use and has never had a message.
 
-A consumer may start before the deployment creates its topic, and then the topic has one shard. It gets the shards that
-the request asks for by splits, while consumers and producers are connected:
+A consumer may start before the deployment creates its topic, in which case the topic has one shard. The topic is then
+split into the requested number of shards while consumers and producers stay connected:
 
-1. Unless it appeared by use, has no message and at most so many shards, the request is refused as for every topic that
-   exists.
-2. Its shards are split where those of a new topic begin, in as many steps as it takes. After a failure the next request
-   continues.
-3. Then a person has chosen its number of shards, and its record says so. So only one of two requests succeeds.
+1. The topic must have been created by use, have no messages, and have at most the requested number of shards. Otherwise
+   the request is rejected as it is for any existing topic.
+2. Its shards are split at the boundaries that a new topic would have, in as many steps as needed. After a failure, the
+   next request continues the work.
+3. The topic's record is updated to say that its shard count was chosen explicitly, so only one of two requests
+   succeeds.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ REASON = "the topic was created after its first use"
 
 
 class UnusedTopics:
-    """`split` carries a split out."""
+    """Splits an automatically created, empty topic into the requested shards. `split` executes one split."""
 
     def __init__(
         self,
@@ -46,7 +47,7 @@ class UnusedTopics:
         self._split = split
 
     async def check(self, topic: str, shards: int) -> None:
-        """Raises Refused(ALREADY_EXISTS) if the topic has to stay as it is, UNAVAILABLE if that is not known."""
+        """Raises Refused with ALREADY_EXISTS if the topic must stay as it is, or UNAVAILABLE if that is unknown."""
         record = (await self._topics.read(topic)).record
         if not record.by_use or record.purpose is not None or record.partitions or len(open_shards(record)) > shards:
             raise already_exists("topic", topic)
@@ -55,7 +56,7 @@ class UnusedTopics:
                 raise already_exists("topic", topic)
 
     async def divide(self, topic: str, shards: int) -> TopicRecord:
-        """Returns the topic's record with this number of open shards. Raises as `check`."""
+        """Splits the topic into `shards` open shards and returns its record. Raises the same errors as `check`."""
         await self.check(topic, shards)
         while splits := splits_towards((await self._topics.read(topic)).record, shards):
             for shard_id, first_slots in splits:
@@ -73,7 +74,7 @@ class UnusedTopics:
         return await self._topics.chosen(topic)
 
     async def _is_empty(self, topic: str, shard_id: int) -> bool:
-        """It never had a message. Raises Refused(UNAVAILABLE)."""
+        """Returns whether the shard has never had a message. Raises Refused(UNAVAILABLE)."""
         metadata = await self._records.shard(shard_id)
         if metadata is None:
             return True  # It has left the layout meanwhile.
