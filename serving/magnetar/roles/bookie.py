@@ -26,10 +26,14 @@ from magnetar.roles.process import Ready, RoleError, join, run_role, start_http
 
 
 def run_bookie(settings: BookieSettings, on_ready: Callable[[Ready], None], repair_bookie: str | None = None) -> None:
-    """Runs until SIGINT or SIGTERM.
+    """Runs a bookie until SIGINT or SIGTERM.
 
-    repair_bookie   the id of this bookie if its directory was lost: it may start empty, because others have its data
-    Raises RoleError, with everything stopped, when it cannot start.
+    Args:
+        repair_bookie: This bookie's id, if its directory was lost. The bookie may then start empty, because other
+            bookies have its data.
+
+    Raises:
+        RoleError: The bookie cannot start. Everything has been stopped.
     """
 
     async def start(parts: Stack) -> Ready:
@@ -103,7 +107,7 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
 def repair_workers(
     bookie: Bookie, directory: BookieDirectory, store: MetadataStore, keyspace: Keyspace, registry: CollectorRegistry
 ) -> RepairWorkers:
-    """The repair workers of a registered bookie. Start them."""
+    """Creates the repair workers of a registered bookie. The caller must start them."""
     return RepairWorkers(
         bookie.id,
         bookie.local(),
@@ -119,7 +123,7 @@ def repair_workers(
 
 
 async def _authorizer(cluster: str, mode: FollowedMode, parts: Stack) -> Authorizer:
-    """While access is enforced, only servers with a certificate get in."""
+    """Returns an authorizer that admits only servers with a certificate while access control is enforced."""
     authorizer = certificates_only(cluster, lambda: mode.is_enforced)
     mode.changed = authorizer.check_streams
     await mode.start()

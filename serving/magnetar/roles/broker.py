@@ -1,4 +1,4 @@
-"""The broker role: a server of topics in a process of its own, with its bookies in others."""
+"""The broker role: a broker in its own process, which uses bookies in other processes."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ HOST_NAME = re.compile(r"(\*\.)?[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
 
 
 class CertificatesError(Exception):
-    """The message is one line with cause and remedy."""
+    """A certificate operation failed. The message is one line that gives the cause and the remedy."""
 
 
 def create_authority(folder: Path, cluster: str, days: int) -> dict[str, str]:
@@ -32,7 +32,7 @@ def create_authority(folder: Path, cluster: str, days: int) -> dict[str, str]:
 
 
 def issue_certificate(folder: Path, role: str, hosts: Sequence[str], days: int, cluster: str) -> dict[str, str]:
-    """Writes the directory of a server or operator, or replaces what it has. Raises CertificatesError."""
+    """Issues a certificate into a server's or operator's directory, replacing its files. Raises CertificatesError."""
     identity = f"spiffe://{cluster}/{role}"
     if not re.fullmatch(r"[\w./-]+", role) or ".." in role or not principal_of_certificate(identity, cluster):
         raise CertificatesError(f"a certificate is for broker, bookie, metadata or operator/NAME: got=`{role}`")
@@ -64,7 +64,7 @@ def _is_host(text: str) -> bool:
 
 
 def certificates_in(folder: Path) -> list[dict[str, Any]]:
-    """What each certificate says. Raises CertificatesError if there is none."""
+    """Describes each certificate under the folder. Raises CertificatesError if there is none."""
     found = []
     for file in sorted(folder.rglob("*.crt")):
         try:
@@ -92,9 +92,9 @@ def _time(moment: Any) -> str:
 
 
 def write_files(folder: Path, files: dict[str, bytes]) -> None:
-    """Each file is replaced whole, in this order. Keys and tokens are readable for this user only, from the beginning.
+    """Replaces each file atomically, in the given order. Keys and tokens are created readable only by this user.
 
-    Raises CertificatesError. With a full disk, no file has changed.
+    Raises CertificatesError. If the disk is full, no file is changed.
     """
     written = {folder / f".{name}.new": folder / name for name in files}
     try:
@@ -105,7 +105,7 @@ def write_files(folder: Path, files: dict[str, bytes]) -> None:
             with os.fdopen(descriptor, "wb") as opened:
                 opened.write(content)
                 opened.flush()
-                os.fsync(descriptor)  # Else a file may be empty after a power failure.
+                os.fsync(descriptor)  # Otherwise a file may be empty after a power failure.
         for new, file in written.items():
             new.replace(file)
     except OSError as error:

@@ -1,6 +1,6 @@
-"""Magnetar's processes that another one starts: they end with it, and only through it does Ctrl-C reach them.
+"""Child processes of Magnetar, which exit with their parent and receive Ctrl-C only through it.
 
-`workers.py` starts brokers this way. The command starts the cluster of `magnetar bench --local`, and calls
+`workers.py` starts brokers this way. The CLI starts the cluster of `magnetar bench --local` this way, and calls
 `end_with_parent` in each server process.
 """
 
@@ -17,19 +17,19 @@ PARENT = "MAGNETAR_PARENT"
 """The environment variable with the process id of a child's parent."""
 
 PR_SET_PDEATHSIG = 1
-"""From Linux's prctl.h: the signal a process gets when its parent has ended."""
+"""The option, from Linux's prctl.h, that sets the signal a process receives when its parent exits."""
 
 
 def child_environment(**defaults: str) -> dict[str, str]:
-    """The environment for a process that ends with this one."""
+    """Returns the environment for a child process that must exit with this process."""
     return {**defaults, **os.environ, PARENT: str(os.getpid())}
 
 
 def end_with_parent() -> None:
-    """Has the kernel send SIGTERM to this process when its parent has ended, however that happens.
+    """Asks the kernel to send SIGTERM to this process when its parent exits for any reason.
 
-    A child calls it first of all. Its parent could do so between fork and exec, but that code would run in a copy of a
-    process with gRPC's threads.
+    A child calls this before anything else. The parent could do it between fork and exec, but that code would run in a
+    copy of a process that has gRPC threads.
     """
     parent = os.environ.pop(PARENT, "")
     if parent:

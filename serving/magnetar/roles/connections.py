@@ -21,9 +21,10 @@ from magnetar.runtime.tasks import TaskSet
 async def bookie_directory(
     cluster: str, store: MetadataStore, keyspace: Keyspace, parts: Stack, tls: Callable[[], ChannelTls] | None = None
 ) -> BookieDirectory:
-    """The directory of the cluster's bookies, with connections to them. It is closed with `parts`.
+    """Returns the directory of the cluster's bookies, with connections to them. It is closed with `parts`.
 
-    tls   returns the newest certificate of this process; None: its connections are plain text
+    Args:
+        tls: Returns this process's newest certificate. If None, connections are unencrypted.
     """
     connections = Connections(cluster, tls)
     parts.push("connections", connections.close)
@@ -52,5 +53,5 @@ class Connections:
         self._endings.spawn(connection.close(), name=f"end connection to {connection.bookie_id}")
 
     async def close(self) -> None:
-        """Returns when all disconnected ones are closed."""
+        """Waits until all connections passed to `disconnect` are closed."""
         await asyncio.gather(*self._endings)

@@ -15,13 +15,14 @@ from magnetar.runtime.clock import wall_clock_us
 
 
 async def identity_provider(settings: BrokerSettings, registry: CollectorRegistry, parts: Stack) -> Authenticate | None:
-    """Its keys are kept new until `parts` are closed. Raises RoleError if there is no file with keys.
+    """Returns the configured identity provider, or None. Its keys are refreshed until `parts` is closed.
 
-    A broker starts without keys that come by https: the provider may be away.
+    Raises RoleError if the key file cannot be read. Keys that are fetched over HTTPS are not required at startup,
+    because the provider may be unavailable.
     """
     if not settings.jwt_issuer:
         return None
-    # Imported here: other brokers need neither its libraries nor the memory for them.
+    # Imported here so that brokers without an identity provider need neither its libraries nor their memory.
     from magnetar.node.tokens import JwtRules
     from magnetar.node.tokens_task import JwtTokens, KeysUnreadable
 

@@ -1,4 +1,4 @@
-"""The port of a broker for Kafka clients, if its settings have one."""
+"""Creates a broker's Kafka server, if the settings configure a Kafka port."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def kafka_server(
 ) -> KafkaServer | None:
     if not settings.kafka_listen:
         return None
-    # Imported here: other brokers need no memory for it.
+    # Imported here to save memory in brokers that have no Kafka port.
     from magnetar.kafka.server import KafkaServer
 
     return KafkaServer(store, keyspace, registry, None if certificate is None else certificate.context)

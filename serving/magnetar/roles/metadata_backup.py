@@ -1,4 +1,4 @@
-"""What `magnetar cluster backup` and `restore` do: they talk to the metadata store itself, not to a broker."""
+"""Implements `magnetar cluster backup` and `restore`, which connect to the metadata store rather than to a broker."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ __all__ = ["Backup", "BackupFailed", "back_up", "check", "restore"]
 
 
 class BackupFailed(Exception):
-    """The message is one line with cause and remedy."""
+    """A backup or restore failed. The message is one line that gives the cause and the remedy."""
 
 
 def back_up(file: Path, url: str, tls_dir: str, cluster: str) -> Backup:
-    """Copies the records of a cluster; "" = the only one in the store. Raises BackupFailed."""
+    """Backs up a cluster's records. An empty `cluster` selects the only one in the store. Raises BackupFailed."""
 
     async def work(store: EtcdMetadata) -> Backup:
         name = cluster or await backup_task.only_cluster(store)
@@ -37,13 +37,13 @@ def back_up(file: Path, url: str, tls_dir: str, cluster: str) -> Backup:
 
 
 def check(file: Path) -> Backup:
-    """Reads a whole backup. Raises BackupFailed."""
+    """Verifies a backup by reading all of it. Raises BackupFailed."""
     with _refusals():
         return backup_task.check_backup(file)
 
 
 def restore(file: Path, url: str, tls_dir: str, joined: Collection[str], *, dry_run: bool) -> Backup:
-    """Fills an empty store. `joined`: bookies that joined after the backup. Raises BackupFailed."""
+    """Restores a backup into an empty store. `joined` lists the bookies that joined since. Raises BackupFailed."""
 
     async def work(store: EtcdMetadata) -> Backup:
         return await backup_task.restore(store, file, now_us=wall_clock_us(), joined=joined, dry_run=dry_run)
@@ -51,7 +51,7 @@ def restore(file: Path, url: str, tls_dir: str, joined: Collection[str], *, dry_
     for name in joined:
         if not re.fullmatch(NAME_PATTERN, name):
             raise BackupFailed(f"this is not the id of a bookie; separate ids with commas: id=`{name}`")
-    check(file)  # Before it waits for the store.
+    check(file)  # Check the file before waiting for the store.
     return _run(url, tls_dir, work)
 
 

@@ -1,4 +1,4 @@
-"""The certificate of a role process: it is checked at the start, and its files are followed while the process runs."""
+"""The certificate of a role process. It is checked at startup, and its files are watched while the process runs."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 async def own_certificate(
     role: str, settings: Listening, registry: CollectorRegistry, parts: Stack
 ) -> ServerCertificate | None:
-    """None without `tls_dir`. Raises RoleError if clients or other servers would refuse it."""
+    """Loads the certificate, or returns None without `tls_dir`. Raises RoleError if peers would reject it."""
     if not settings.tls_dir:
         return None
-    # Imported here: other processes need neither its library nor the memory for it.
+    # Imported here so that processes without TLS need neither the library nor its memory.
     from magnetar.node.tls import ServerCertificate, TlsError
 
     try:

@@ -56,12 +56,15 @@ T = TypeVar("T")
 
 
 class RoleError(Exception):
-    """The role cannot start, or did not end cleanly; the message is one line with cause and remedy."""
+    """The role cannot start or did not exit cleanly. The message is one line that gives the cause and the remedy."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The addresses of a role that has started; printed once. `is_enforced`: it refuses what no grant allows."""
+    """The addresses of a role that has started, which are printed once.
+
+    `is_enforced` is whether the role rejects requests that no grant allows.
+    """
 
     role: str
     id: str
@@ -74,7 +77,7 @@ class Ready:
 
 
 async def never() -> str:
-    """For a role that only a signal ends."""
+    """Never returns. This is the default `until_broken`, for a role that stops only on a signal."""
     await asyncio.get_running_loop().create_future()
     raise AssertionError("the future has no result")
 
@@ -91,10 +94,14 @@ def run_role(
     refusals: tuple[type[Exception], ...] = (),
     until_broken: Callable[[], Coroutine[Any, Any, str]] = never,
 ) -> None:
-    """Runs until SIGINT or SIGTERM, also during the start; a second signal ends the process at once.
+    """Runs a role until SIGINT or SIGTERM, which also interrupt startup. A second signal exits immediately.
 
-    until_broken   returns why the started role cannot continue; the process ends then, and its supervisor restarts it
-    Raises RoleError, with everything stopped, when the role cannot start or cannot continue.
+    Args:
+        until_broken: Waits until the started role cannot continue, and returns the reason. The process then exits, and
+            its supervisor restarts it.
+
+    Raises:
+        RoleError: The role cannot start or cannot continue. Everything has been stopped.
     """
     configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
     _check_reachable(settings)
@@ -162,11 +169,13 @@ def start_http(
     api: HttpApi | None = None,
     rollout_problems: Callable[[], list[str]] | None = None,
 ) -> str:
-    """Serves /metrics, /livez and /readyz, and returns the address for others. Raises ListenError.
+    """Serves /metrics, /livez and /readyz, and returns the address to advertise. Raises ListenError.
 
-    is_enforced   whether access is: then metrics are not sent in plain text
-    api           answers further paths
-    rollout_problems   why the next process must not be restarted yet; None: as `problems`
+    Args:
+        is_enforced: Returns whether access control is enforced, in which case metrics are not sent in plaintext.
+        api: Handles additional paths.
+        rollout_problems: Returns why the next process of a rolling restart must not be restarted yet. Defaults to
+            `problems`.
     """
     token_file = Path(settings.metrics_token_file) if settings.metrics_token_file else None
     http = HttpServer(registry, problems, tls, Scrapes(token_file, is_enforced), api, rollout_problems)
@@ -176,7 +185,7 @@ def start_http(
 
 
 def http_for_others(settings: Listening, port: int) -> str:
-    """The address for HTTP that other hosts can use: never "every interface"."""
+    """Returns the HTTP address that other hosts can use, which is never a wildcard address."""
     host = split_address(settings.http_address)[0]
     if is_every_interface(host):
         host = split_address(settings.advertised_address or settings.service_listen)[0]
@@ -186,9 +195,10 @@ def http_for_others(settings: Listening, port: int) -> str:
 async def join(
     settings: Joining, parts: lifecycle.Stack, tls: Callable[[], ChannelTls] | None = None
 ) -> tuple[MetadataStore, Keyspace]:
-    """Connects to the metadata store; returns it and the keyspace of this cluster. `tls`: for `etcds://`.
+    """Connects to the metadata store, and returns the store and this cluster's keyspace.
 
-    Raises RoleError when the store does not answer in time, MetadataError when it holds another cluster.
+    `tls` is used for `etcds://` addresses. Raises RoleError if the store does not respond in time, or MetadataError if
+    it holds another cluster.
     """
     keyspace = Keyspace(settings.cluster)
     try:

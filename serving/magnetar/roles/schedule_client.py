@@ -1,7 +1,7 @@
-"""Publishes scheduled messages that are due, with the client library.
+"""Publishes scheduled messages that are due, using the client library.
 
-Each shard of a schedule has a producer with a name, so that its newest owner ends those of the owners before, and
-messages that are sent again under their numbers are stored once.
+Each shard of a schedule has a named producer. The shard's newest owner therefore fences the producers of earlier
+owners, and messages that are resent with the same sequence numbers are stored only once.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from magnetar.shard.scheduling.scheduler_task import PublisherReplaced
 
 TIMEOUT_S = 10.0
 CLOSE_S = 1.0
-"""What is not confirmed by then is published again by the shard's next owner."""
+"""Timeout for closing a producer. The shard's next owner republishes any message not confirmed by then."""
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -39,7 +39,7 @@ log = structlog.get_logger("magnetar.schedule")
 
 
 class ScheduleClient:
-    """A ScheduleTarget. It connects with the first message."""
+    """A ScheduleTarget that connects when it publishes its first message."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -60,7 +60,7 @@ class ScheduleClient:
                     await self._end(topic, producer)
                     if not together:
                         return next(iter(left)), str(error)
-                    # Others may be in the same batch. Alone, each message gets its own answer.
+                    # Other messages may share the failed batch. Sent alone, each gets its own response.
                     together = False
             except ProducerFenced as error:
                 await self._end(topic, producer)
@@ -103,7 +103,10 @@ class ScheduleClient:
                 return
 
     async def _send_all(self, producer: Producer, left: dict[int, ScheduledMessage]) -> None:
-        """Removes what is stored. Raises a failure; one of a message rather than one of the cluster."""
+        """Sends all messages at once, and removes the stored ones from `left`.
+
+        If any fail, raises one of the errors, preferring an error about a message to an error about the cluster.
+        """
         receipts = {number: _send(producer, number, message) for number, message in left.items()}
         failure: MagnetarError | None = None
         for number, receipt in receipts.items():
@@ -117,7 +120,7 @@ class ScheduleClient:
             raise failure
 
     async def _send_each(self, producer: Producer, left: dict[int, ScheduledMessage]) -> None:
-        """Removes what is stored. Raises the first failure, which is that of the first message left."""
+        """Sends the messages one by one, removing each from `left` once stored. Raises at the first failure."""
         for number, message in list(left.items()):
             await _send(producer, number, message)
             del left[number]
@@ -139,15 +142,18 @@ def _send(producer: Producer, number: int, message: ScheduledMessage) -> Receipt
 
 
 class OwnBrokerRpc(GrpcRpc):
-    """Connects as the broker in this process does."""
+    """A client transport that connects to brokers in the same way as the broker in this process."""
 
     def __init__(self, links: BrokerLinks) -> None:
         super().__init__()
         self._links = links
 
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
-        """Addresses are those of registered brokers: if none answers there, one is being restarted, perhaps with other
-        ports. An error for good would hold the message back for an hour."""
+        """Makes a call, treating "no broker at this address" as a retryable error.
+
+        The addresses belong to registered brokers, so if none responds, that broker is restarting, possibly with
+        different ports. A permanent error would delay the message for an hour.
+        """
         try:
             return await super().call(address, method, request, timeout_s)
         except BrokerError as refused:
@@ -163,5 +169,5 @@ class OwnBrokerRpc(GrpcRpc):
 
 
 def schedule_client(links: BrokerLinks) -> ScheduleClient:
-    """For the broker in this process."""
+    """Creates the schedule client for the broker in this process."""
     return ScheduleClient(Client(links.here, timeout=TIMEOUT_S, rpc=lambda: OwnBrokerRpc(links)))

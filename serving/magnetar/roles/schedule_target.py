@@ -1,6 +1,6 @@
-"""Connects a broker with the client library (`schedule_client.py`) when it has scheduled messages to publish.
+"""Connects a broker to the client library (`schedule_client.py`) when it first has scheduled messages to publish.
 
-The library is imported only then, and in a thread: brokers start faster without it, and never stand still for it.
+The library is imported only then, and in a thread, so that brokers start faster and never block on the import.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from magnetar.shard.scheduling.scheduler_task import ScheduleTarget
 
 
 class LateScheduleTarget:
-    """For the broker in this process."""
+    """A ScheduleTarget for the broker in this process that loads the client library on first use."""
 
     def __init__(self, links: BrokerLinks) -> None:
         self._links = links

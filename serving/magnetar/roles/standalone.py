@@ -1,4 +1,4 @@
-"""The standalone: a metadata store, bookies and a broker in one process."""
+"""The standalone server: a metadata store, bookies and a broker in one process."""
 
 from __future__ import annotations
 
@@ -52,8 +52,9 @@ BOOKIES_MAX = 9
 STANDALONE_LEASE_S = 5.0
 BOOKIE_MEMORY_BYTES = 64 * MIB
 PENDING_BYTES = 12 * MIB
-"""Limit of bytes that producers have in flight. A bookie queues up to a quarter of its memory, so this much always fits
-into its queue, and the bookie never refuses an add as BUSY."""
+"""Limit on the bytes that producers have in flight. A bookie queues up to a quarter of its memory, so this amount
+always fits into its queue and the bookie never rejects an add as BUSY.
+"""
 
 REFUSALS = (BookieStartError, MetadataError, DamagedRecord, ListenError, IdInUse, SettingsError)
 """Errors with which a role refuses to start; each message is one line with cause and remedy."""
@@ -63,14 +64,15 @@ log = structlog.get_logger("magnetar.roles")
 
 @dataclass(frozen=True, slots=True)
 class Standalone:
-    """What to start.
+    """The options of a standalone server.
 
-    bookies         None = those of the data directory, or one
-    repair_bookie   a bookie whose directory was lost: it may start empty, because others have its data
-    advertise       host:port for clients; empty = the address that it listens on, or if that is every interface, the
-                    one by which each client came. Kafka clients use its host
-    kafka_port      for Kafka clients; None = they cannot connect
-    secure          clients need TLS and a token. Once started so, a data directory stays secure
+    Attributes:
+        bookies: The number of bookies. None means as many as the data directory has, or one.
+        repair_bookie: A bookie whose directory was lost. It may start empty, because other bookies have its data.
+        advertise: The host:port advertised to clients. If empty, this is the listen address or, when listening on all
+            interfaces, the address that each client connected to. Kafka clients use its host.
+        kafka_port: The port for Kafka clients, or None to disable them.
+        secure: Whether clients need TLS and a token. A data directory stays secure once it was started this way.
     """
 
     data_dir: Path
@@ -86,7 +88,10 @@ class Standalone:
 
 @dataclass(frozen=True, slots=True)
 class ReadyStandalone:
-    """The addresses of a standalone that has started; printed once. context: the file for clients of a secure one."""
+    """The addresses of a standalone server that has started, which are printed once.
+
+    `context` is the path of the client context file, if the server is secure.
+    """
 
     server: str
     http: str
@@ -99,11 +104,14 @@ class ReadyStandalone:
 def run_standalone(
     standalone: Standalone, on_ready: Callable[[ReadyStandalone], None], before_stop: Callable[[], None] = lambda: None
 ) -> None:
-    """Runs until SIGINT or SIGTERM, also during the start.
+    """Runs a standalone server until SIGINT or SIGTERM, which also interrupt startup.
 
-    before_stop   called in a thread when a standalone that was ready begins to stop
-    Raises StandaloneError, with everything stopped, when it cannot start, or when its metadata database failed and
-    must be opened again.
+    Args:
+        before_stop: Called in a thread when a server that was ready begins to stop.
+
+    Raises:
+        StandaloneError: The server cannot start, or its metadata database failed and must be reopened. Everything has
+            been stopped.
     """
     configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
 
@@ -138,7 +146,7 @@ async def _open_and_start(standalone: Standalone, parts: lifecycle.Stack) -> tup
 
 
 def keep_private(data_dir: Path) -> None:
-    """Other users of this machine could read messages from its files, also from those that this process will create."""
+    """Makes existing and future data files private, so that other users of this machine cannot read messages."""
     os.umask(0o077)
     for path in data_dir.glob("*"):
         if path.name.startswith(("bookie", "metadata.sqlite")) and path.stat().st_mode & 0o077:
@@ -147,7 +155,7 @@ def keep_private(data_dir: Path) -> None:
 
 async def _open_store(data_dir: Path, parts: lifecycle.Stack) -> SqliteStore:
     data_dir.mkdir(parents=True, exist_ok=True)  # noqa: ASYNC240  # before anything else runs
-    # The lock on the metadata file keeps a second process out, so every lease in it belonged to a dead one.
+    # The lock on the metadata file excludes a second process, so every lease in it belongs to a dead process.
     store = await SqliteStore.open(data_dir / "metadata.sqlite", drop_leases=True)
     parts.push("metadata", store.close)
     return store
@@ -227,7 +235,7 @@ async def _security(
     registry: CollectorRegistry,
     parts: lifecycle.Stack,
 ) -> StandaloneSecurity | None:
-    """None if the data directory was never started with --secure. Raises StandaloneError."""
+    """Starts security, or returns None if the directory was never used with --secure. Raises StandaloneError."""
     folder = standalone.data_dir / SECURITY_FOLDER
     if not standalone.secure and not folder.exists():
         return None
@@ -239,7 +247,7 @@ async def _security(
             f"a secure server at --host {standalone.host} needs --advertise HOST:PORT: its certificate has to name the "
             "host by which clients connect"
         )
-    # Imported here: others need neither its libraries nor the memory for them.
+    # Imported here so that servers without security need neither its libraries nor their memory.
     from magnetar.roles.standalone_security import StandaloneSecurity
 
     security = StandaloneSecurity(folder, hosts, store, keyspace)
@@ -310,9 +318,10 @@ async def _start_bookies(
 
 
 def bookie_count(data_dir: Path, requested: int | None, stamped: Iterable[str] = ()) -> int:
-    """How many bookies to start. Raises StandaloneError when `requested` is less than the number that have data.
+    """Returns how many bookies to start. Raises StandaloneError if `requested` is less than the number with data.
 
-    stamped   ids of all bookies in the metadata store: one whose directory was lost still counts
+    Args:
+        stamped: The ids of all bookies in the metadata store. A bookie whose directory was lost still counts.
     """
     names = {*(path.name for path in data_dir.iterdir()), *stamped}
     present = 1 + max((int(name[6:]) for name in names if re.fullmatch(r"bookie\d{1,3}", name)), default=-1)

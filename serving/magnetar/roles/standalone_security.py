@@ -1,12 +1,12 @@
-"""What makes a standalone secure, in the folder `security` of its data directory.
+"""Manages the credentials of a secure standalone server, in the `security` folder of its data directory.
 
-    ca.crt, ca.key    the CA of this cluster alone
-    broker/           the certificate, which names all hosts by which clients connect
-    admin.token       the token of `token:admin`, who may do everything
+    ca.crt, ca.key    the CA, which is used only for this cluster
+    broker/           the certificate, which names all hosts that clients connect to
+    admin.token       the token of `token:admin`, which has all permissions
     client.toml       a context for clients on this host
 
-The standalone renews certificate and token itself, long before they end. The token is written last: without its file,
-the next start grants its rights again.
+The server renews the certificate and the token itself, long before they expire. The token is written last. If its file
+is missing, the next start grants the administrator's permissions again.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ log = structlog.get_logger("magnetar.security")
 
 
 class StandaloneSecurity:
-    """`hosts`: by which clients on other hosts connect."""
+    """Creates and renews the credentials. `hosts` are the names that clients on other hosts connect to."""
 
     certificate: ServerCertificate
 
@@ -67,9 +67,13 @@ class StandaloneSecurity:
         self._keyspace = keyspace
 
     async def start(self, registry: CollectorRegistry, parts: Stack, *, reset: bool) -> None:
-        """Makes what is missing, and keeps it valid until `parts` are closed. Raises StandaloneError, MetadataError.
+        """Creates any missing credentials, and keeps them valid until `parts` is closed.
 
-        reset   access is enforced and the administrator has all rights, whatever was changed since the first start
+        Args:
+            reset: Whether to enforce access control and give the administrator all permissions, regardless of changes
+                made since the first start.
+
+        Raises StandaloneError or MetadataError.
         """
         try:
             self._renew_certificate()
@@ -91,7 +95,7 @@ class StandaloneSecurity:
             raise CertificatesError(f"cannot create `{self._folder}`: {(error.strerror or '').lower()}") from None
         if not (self._folder / CA_FILE).exists():
             if not self.tls_dir.exists():
-                # The first start was killed between the two files. This key has signed nothing.
+                # The first start was killed between writing the two files. This key has signed nothing.
                 (self._folder / CA_KEY_FILE).unlink(missing_ok=True)
             create_authority(self._folder, self._keyspace.cluster, CA_DAYS)
         if not self._has_certificate():
@@ -112,7 +116,7 @@ class StandaloneSecurity:
         await self._store.txn([], [Put(key, encode_grant(grant)), mode])
 
     async def _renew_token(self) -> None:
-        """Writes a new one if that in the file ends soon, or was revoked. The old one stays valid until it ends."""
+        """Writes a new token if the current one expires soon or was revoked. The old token is not revoked."""
         if await self._has_token():
             return
         now_us = wall_clock_us()
@@ -133,7 +137,7 @@ class StandaloneSecurity:
         return given.is_that_of(token) and not ends_soon
 
     def write_context(self, server: str) -> Path:
-        """The file for clients of this server. Raises StandaloneError."""
+        """Writes the context file for clients of this server, and returns its path. Raises StandaloneError."""
         text = f'server = "{server}"\nca = "{CA_FILE}"\ntoken_file = "{TOKEN_FILE}"\n'
         try:
             write_files(self._folder, {CONTEXT_FILE: text.encode()})

@@ -1,4 +1,4 @@
-"""What this version can serve."""
+"""Checks whether this version supports a cluster's feature level."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from magnetar.metadata.model.levels import NEWEST_LEVEL
 
 
 def level_blocker(level: int) -> list[str]:
-    """Why servers of this version must not run in a cluster of this level; empty: they may."""
+    """Returns the reasons why this version must not run at this feature level, or an empty list if it may."""
     if level <= NEWEST_LEVEL:
         return []
     return [

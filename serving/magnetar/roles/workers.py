@@ -1,14 +1,15 @@
-"""Several brokers on one host, one process each: they are started, restarted and stopped together.
+"""Runs several brokers on one host, one per process, and starts, restarts and stops them together.
 
-1. Worker i is the broker `<id>-<i>` at port + 2i, with HTTP at that port + 1, and at Kafka's port + i. With port 0 each
-   uses free ports.
-2. If a worker ends before it has served, all are stopped, and the command ends with that worker's message.
-3. A worker that has served and ends is restarted after a growing pause, at most RESTARTS_MAX times in RESTART_WINDOW_S
-   seconds. After that all are stopped.
-4. SIGINT and SIGTERM stop every worker as they stop a single broker. A second signal is passed on to them, too.
+1. Worker i is the broker `<id>-<i>`. It listens on port + 2i, serves HTTP on that port + 1, and serves Kafka clients on
+   the Kafka port + i. With port 0, each worker uses free ports.
+2. If a worker exits before it has started serving, all workers are stopped, and the command exits with that worker's
+   error message.
+3. A worker that exits after it has started serving is restarted after an increasing delay, at most RESTARTS_MAX times
+   in RESTART_WINDOW_S seconds. After that, all workers are stopped.
+4. SIGINT and SIGTERM stop every worker in the same way as a single broker. A second signal is also forwarded.
 
-Workers are new processes, since a fork after gRPC has started does not work. Each has a session of its own (setsid), so
-Ctrl-C reaches only the supervisor. Workers end when the supervisor is killed.
+Workers are newly executed processes, because forking does not work once gRPC has started. Each has its own session
+(setsid), so Ctrl-C reaches only the supervisor. Workers exit when the supervisor is killed.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ PAUSE_MAX_S = 10.0
 PORTS_PER_WORKER = 2
 LINE_BYTES_MAX = 1 << 16
 LINE_START = b"magnetar: "
-"""Begins a line for people. If such a line is the last one of a process, it is the reason why it did not start."""
+"""The prefix of a human-readable message. If a process prints such a line last, it says why startup failed."""
 
 log = structlog.get_logger("magnetar.workers")
 
@@ -67,12 +68,12 @@ def _shifted(address: str, number: int, ports: int = PORTS_PER_WORKER) -> str:
 
 
 def run_workers(settings: BrokerSettings, workers: int, arguments: Sequence[str]) -> None:
-    """Runs until SIGINT or SIGTERM. `arguments` are those of `magnetar broker`, for each worker.
+    """Runs the workers until SIGINT or SIGTERM. Each worker gets `arguments` as its `magnetar broker` arguments.
 
-    Raises RoleError, with all stopped, when a worker does not start, keeps ending, or does not stop cleanly.
+    Raises RoleError, with all workers stopped, if a worker fails to start, keeps exiting, or does not stop cleanly.
     """
     configure_logging(os.environ.get("MAGNETAR_LOG", "warning"))
-    # A worker's own values come last: they override the others, and the environment.
+    # A worker's own settings come last, so they override the other arguments and the environment.
     commands = [[*MAGNETAR, "broker", *arguments, *_options(worker_assignments(settings, i))] for i in range(workers)]
     asyncio.run(_supervise([Worker(f"{settings.id}-{i}", command) for i, command in enumerate(commands)]))
 
@@ -102,13 +103,13 @@ async def _supervise(workers: Sequence[Worker]) -> None:
         if isinstance(end, BaseException):
             raise end
     if len(received) > 1:
-        # A single broker ends by the second signal, too.
+        # Exit by the second signal, as a single broker does.
         loop.remove_signal_handler(received[-1])
         signal.raise_signal(received[-1])
 
 
 class Worker:
-    """Runs one worker process after another. Call `run` once; `stop` may be called at any time."""
+    """Runs and restarts one worker process. Call `run` once; `stop` may be called at any time."""
 
     def __init__(self, id: str, command: Sequence[str]) -> None:
         self.id = id
@@ -117,7 +118,7 @@ class Worker:
         self._stopping = asyncio.Event()
         self._served = False
         self._refusal = b""
-        """The last message of a worker that has not served yet: its reason, if it ends now."""
+        """The last message of a worker that is not serving yet. If the worker exits now, this is the reason."""
         self._ends: deque[float] = deque(maxlen=RESTARTS_MAX + 1)
 
     def stop(self) -> None:
@@ -186,13 +187,13 @@ class Worker:
                 _write(sys.stderr, line)
 
     def _held_back(self) -> bytes:
-        """The held back message: it was not the reason of an end, because the worker printed more."""
+        """Takes the withheld message. It was not the reason for an exit, because the worker printed more."""
         line, self._refusal = self._refusal, b""
         return line
 
 
 async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
-    """A line that is longer than LINE_BYTES_MAX comes in pieces."""
+    """Yields the stream's lines. A line longer than LINE_BYTES_MAX is yielded in pieces."""
     while True:
         try:
             line = await stream.readuntil()
