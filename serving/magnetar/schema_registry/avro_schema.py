@@ -1,7 +1,9 @@
-"""Avro schemas: whether a text is one, and whether data of one can be read with another. Pure.
+"""Validates Avro schemas, and checks whether data written with one schema can be read with another.
 
-The rules are those of Avro for schema resolution. The library's own comparison takes minutes for a record with many
-fields, and names a field by its number.
+The checks follow Avro's schema resolution rules. The Avro library's own comparison is not used, because it takes
+minutes for a record with many fields and identifies fields by number.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,22 +22,22 @@ _READ_AS = {
     "string": ("bytes",),
     "bytes": ("string",),
 }
-"""What is written as the one type can be read as these."""
+"""Maps each writer type to the other reader types that can read it."""
 _NAMED = ("record", "enum", "fixed")
 UNION_MAX = 250
-"""Types in a union. The library compares each with all others."""
+"""Maximum number of types in a union. The library compares each type with all the others."""
 SHOWN_MAX = 5
 PROBLEMS_MAX = 10
 
 
 def canonical_avro(schema: SchemaText) -> str:
-    """The text to store. Raises InvalidSchema."""
+    """Returns the canonical text to store. Raises InvalidSchema."""
     _parsed(schema)
     return compact_json(SchemaType.AVRO, parsed_json(SchemaType.AVRO, schema.text))
 
 
 def avro_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
-    """Why the reader's schema cannot read all that is written with the writer's; empty if it can."""
+    """Returns why the reader's schema cannot read everything written with the writer's, or an empty list."""
     try:
         found = list(_Resolution().problems(_parsed(reader), _parsed(writer), ""))
     except RecursionError:
@@ -44,7 +46,7 @@ def avro_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
 
 
 def _parsed(schema: SchemaText) -> Any:
-    # Imported here: brokers without schemas need no memory for it.
+    # Imported here to save memory in brokers that have no schemas.
     from avro.errors import AvroException, AvroWarning
     from avro.name import Names
     from avro.schema import make_avsc_object
@@ -77,7 +79,7 @@ def _check_unions(schema: Any) -> None:
 
 
 class _Resolution:
-    """Each pair of schemas is compared once: a record may contain itself."""
+    """Applies the schema resolution rules. Each pair of schemas is compared once, as records may be recursive."""
 
     def __init__(self) -> None:
         self._compared: set[tuple[int, int]] = set()
@@ -135,7 +137,7 @@ class _Resolution:
 
 
 def _branch_for(branches: Iterable[Any], writer: Any) -> Any:
-    """The one that reads the writer's type; None: there is none."""
+    """Returns the union branch that reads the writer's type, or None if there is none."""
     readable = None
     for branch in branches:
         if branch.type == writer.type and (branch.type not in _NAMED or _has_name(branch, writer)):

@@ -1,4 +1,4 @@
-"""Which earlier versions a new schema has to fit, and whether it does."""
+"""Determines which earlier versions a new schema must be compatible with, and whether it is."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ DEFAULT = Compatibility.BACKWARD
 
 PROBLEMS_MAX = 10
 PROBLEM_CHARACTERS_MAX = 200
-"""Errors travel in the metadata of calls, which have 8 KiB."""
+"""Maximum length of one problem. Errors are sent in call metadata, which is limited to 8 KiB."""
 
 _TRANSITIVE = frozenset(
     {Compatibility.BACKWARD_TRANSITIVE, Compatibility.FORWARD_TRANSITIVE, Compatibility.FULL_TRANSITIVE}
@@ -21,9 +21,9 @@ _TRANSITIVE = frozenset(
 
 
 def canonical(schema: SchemaText) -> tuple[str, str]:
-    """The text to store, and the same one for all texts that only look different. Raises InvalidSchema."""
+    """Returns the text to store, and a normalized text that ignores formatting. Raises InvalidSchema."""
     if schema.type is SchemaType.PROTOBUF:
-        # Imported here: brokers without such schemas need no memory for it.
+        # Imported here to save memory in brokers that have no Protobuf schemas.
         from magnetar.schema_registry.protobuf_schema import canonical_protobuf
 
         return canonical_protobuf(schema)
@@ -32,14 +32,14 @@ def canonical(schema: SchemaText) -> tuple[str, str]:
 
 
 def compared_versions(compatibility: Compatibility, versions: Sequence[int]) -> Sequence[int]:
-    """The versions that a new schema has to fit, of all in ascending order."""
+    """Returns the versions that a new schema must be compatible with. `versions` must be in ascending order."""
     if compatibility is Compatibility.NONE:
         return ()
     return versions if compatibility in _TRANSITIVE else versions[-1:]
 
 
 def problems(compatibility: Compatibility, new: SchemaText, old: SchemaText) -> list[str]:
-    """Why the new schema does not fit the old one; empty if it does. Raises InvalidSchema."""
+    """Returns why the new schema is incompatible with the old one, or an empty list. Raises InvalidSchema."""
     if new.type is not old.type:
         return [f"the schema was {old.type.value}, and is {new.type.value} now"]
     name = compatibility.value

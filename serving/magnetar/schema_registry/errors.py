@@ -1,4 +1,7 @@
-"""Why the registry refuses something, by the codes that Kafka's serialisers know. Pure."""
+"""The errors of the schema registry, with the codes that Kafka's serialisers expect.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from enum import IntEnum
 
 
 class RegistryCode(IntEnum):
-    """The first three digits are the status of the answer by HTTP."""
+    """A registry error code. Its first three digits are the HTTP status of the response."""
 
     NO_PATH = 404
     NO_SUBJECT = 40401
@@ -30,7 +33,7 @@ class RegistryCode(IntEnum):
 
 
 class SchemaProblem(Exception):
-    """The message is one line with cause and remedy."""
+    """A registry request failed. The message is one line that gives the cause and the remedy."""
 
     def __init__(self, code: RegistryCode, message: str) -> None:
         super().__init__(message)

@@ -1,12 +1,15 @@
-"""JSON Schema: whether a text is one, and whether all that one allows is allowed by another. Pure.
+"""Validates JSON Schemas, and checks whether one schema allows everything that another allows.
 
-The comparison is careful: what it cannot decide counts as a problem. Two things are decided in favour of users:
+The comparison is conservative: anything that it cannot decide counts as a problem. It makes two assumptions in the
+user's favour:
 
-1. Documents have only the properties that their schema names. Else no optional property could ever be added.
-2. The branches of `oneOf` exclude each other.
+1. Documents have only the properties that their schema names. Otherwise no optional property could ever be added.
+2. The branches of `oneOf` are mutually exclusive.
 
-A reference to another document is never fetched: it has to be one that is registered with the schema, or the same text
-in both schemas.
+A reference to another document is never fetched. Either that document must be registered with the schema, or the
+reference must be identical in both schemas.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from magnetar.schema_registry.schema_text import SchemaText, compact_json, inval
 
 STEPS_MAX = 50_000
 REFERENCES_MAX = 100
-"""One after another, until something is defined."""
+"""Maximum length of a chain of references before it reaches a definition."""
 PROBLEMS_MAX = 10
 
 _TYPES = {"null", "boolean", "object", "array", "number", "string", "integer"}
@@ -32,18 +35,18 @@ _SAME = (
     "patternProperties", "propertyNames", "dependentRequired", "dependentSchemas", "dependencies", "contains",
     "unevaluatedItems", "unevaluatedProperties", "additionalItems", "$dynamicRef", "$recursiveRef",
 )  # fmt: skip
-"""They have to be the same in both schemas, or absent in the reader's."""
+"""Keywords that must be identical in both schemas, or absent from the reader's schema."""
 _COMPARED = {"type", "enum", "const", "properties", "required", "additionalProperties", "items", "prefixItems"}
 _CONSTRAINTS = {*_LOWEST, *_HIGHEST, *_SAME, *_COMPARED, "anyOf", "oneOf", "$ref"}
-"""All other keywords only describe."""
+"""The keywords that constrain values. All other keywords are annotations."""
 
 
 _ANYTHING: list[Any] = [{}]
-"""The only alternative of `true`."""
+"""The alternatives of the schema `true`: a single schema that allows anything."""
 
 
 class Node(NamedTuple):
-    """A schema within a document, in which its references begin."""
+    """A schema, together with the document against which its references are resolved."""
 
     schema: Any
     document: Any
@@ -54,7 +57,7 @@ class _TooComplex(Exception):
 
 
 def canonical_json_schema(schema: SchemaText) -> str:
-    """The text to store. Raises InvalidSchema."""
+    """Returns the canonical text to store. Raises InvalidSchema."""
     parsed = parsed_json(SchemaType.JSON, schema.text)
     try:
         _check(parsed, "")
@@ -64,7 +67,7 @@ def canonical_json_schema(schema: SchemaText) -> str:
 
 
 def json_schema_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
-    """Why something that the writer's schema allows may not fit the reader's; empty if all does."""
+    """Returns why a value that the writer's schema allows may fail the reader's schema, or an empty list."""
     reading, writing = (parsed_json(SchemaType.JSON, one.text) for one in (reader, writer))
     try:
         found = _Comparison(reader, writer).problems(Node(reading, reading), Node(writing, writing), "")
@@ -73,11 +76,11 @@ def json_schema_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
     return list(dict.fromkeys(found))[:PROBLEMS_MAX]
 
 
-# --- is it a schema? ---
+# --- validation ---
 
 
 def _check(schema: Any, place: str) -> None:
-    """Keywords of the wrong type. Raises InvalidSchema."""
+    """Raises InvalidSchema if a keyword has a value of the wrong type."""
     if isinstance(schema, bool):
         return
     if not isinstance(schema, dict):
@@ -91,7 +94,7 @@ def _check(schema: Any, place: str) -> None:
 
 
 def _parts(keyword: str, value: Any) -> Iterable[tuple[str, Any]]:
-    """The schemas within the value of a keyword, and how they are reached."""
+    """Returns the subschemas in a keyword's value, each with its relative path."""
     if keyword in ("properties", "patternProperties", "$defs", "definitions", "dependentSchemas"):
         return [(f"/{name}", part) for name, part in value.items()]
     if keyword in ("anyOf", "oneOf", "allOf", "prefixItems") or (keyword == "items" and isinstance(value, list)):
@@ -131,12 +134,15 @@ _SHAPES: Mapping[str, Callable[[Any], bool]] = {
 }
 
 
-# --- does one allow all that another allows? ---
+# --- compatibility ---
 
 
 class _Comparison:
-    """Compares a reader's schema with a writer's. `failed`: pairs with a problem. `open`: pairs being compared,
-    which count as fitting: a schema may contain itself."""
+    """Compares a reader's schema with a writer's schema.
+
+    `_failed` holds the pairs that have a problem. `_open` holds the pairs that are being compared, which count as
+    compatible because a schema may be recursive.
+    """
 
     def __init__(self, reader: SchemaText, writer: SchemaText) -> None:
         self._named = [
@@ -144,7 +150,7 @@ class _Comparison:
         ]
         self._branches: dict[int, list[Any]] = {}
         self._own: dict[tuple[int, int], tuple[str, list[str]]] = {}
-        """The results of pairs: a large one may be referred to very often."""
+        """Cached results for each pair, because a large schema may be referenced many times."""
         self._failed: dict[tuple[int, int], list[str]] = {}
         self._open: set[tuple[int, int]] = set()
         self._steps = 0
@@ -190,7 +196,7 @@ class _Comparison:
         return found
 
     def _split(self, schema: Any) -> list[Any]:
-        """The alternatives of a schema; itself if it has none. The same objects each time."""
+        """Returns a schema's alternatives, or the schema itself if it has none. Always returns the same objects."""
         if not isinstance(schema, dict):
             return _ANYTHING
         known = self._branches.get(id(schema))
@@ -201,7 +207,7 @@ class _Comparison:
     # --- references ---
 
     def _resolved(self, node: Node, side: int) -> Node:
-        """What a reference refers to. Raises LookupError with one that is unknown."""
+        """Follows references and returns their target. Raises LookupError with a reference that is unknown."""
         for _ in range(REFERENCES_MAX):
             schema = node.schema
             if not isinstance(schema, dict):
@@ -248,7 +254,7 @@ class _Comparison:
         for keyword in ("anyOf", "oneOf"):
             new, old = reader.schema.get(keyword, []), writer.schema.get(keyword)
             for one, before in zip(new, old, strict=True) if new == old else ():
-                # What they refer to may have changed.
+                # The branches are identical, but the targets of their references may have changed.
                 problems += self.problems(Node(one, reader.document), Node(before, writer.document), field)
         problems += self._object(reader, writer, field)
         return problems + self._array(reader, writer, field)
@@ -290,7 +296,7 @@ class _Comparison:
 
 
 def _items(schema: Mapping[str, Any]) -> tuple[list[Any], Any]:
-    """The schemas of the first items, and that of all others."""
+    """Returns the schemas of an array's leading items, and the schema of all remaining items."""
     items = schema.get("items", True)
     if isinstance(items, list):
         return items, schema.get("additionalItems", True)
@@ -309,7 +315,7 @@ def _alternatives(schema: dict[str, Any]) -> list[Any]:
 
 
 def _type_problem(reader: Mapping[str, Any], writer: Mapping[str, Any]) -> str:
-    """Both have one type, or none."""
+    """Returns an incompatibility of types or enumerated values, or "". Each schema has at most one type."""
     values = _values(writer)
     written = {_type_of(value) for value in values} if values is not None else {writer.get("type", "")}
     wanted = reader.get("type")
@@ -346,7 +352,7 @@ def _limit_problems(reader: Mapping[str, Any], writer: Mapping[str, Any]) -> lis
 
 
 def _values(schema: Mapping[str, Any]) -> list[Any] | None:
-    """All that are allowed, if the schema lists them."""
+    """Returns all allowed values if the schema enumerates them, otherwise None."""
     if "const" in schema:
         return [schema["const"]]
     listed = schema.get("enum")
@@ -354,7 +360,7 @@ def _values(schema: Mapping[str, Any]) -> list[Any] | None:
 
 
 def _comparable(value: Any) -> Any:
-    """Equal for equal values, and to be found in a set."""
+    """Returns a hashable form of the value, which is equal for equal values."""
     return (json.dumps(value, sort_keys=True),) if isinstance(value, list | dict | bool) else value
 
 

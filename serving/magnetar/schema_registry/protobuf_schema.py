@@ -1,4 +1,4 @@
-"""Protobuf schemas: whether a text is one, and whether data of one can be read with another."""
+"""Validates Protobuf schemas, and checks whether data written with one schema can be read with another."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ _KINDS = {
     _F.TYPE_MESSAGE: "message",
     _F.TYPE_GROUP: "group",
 }
-"""Types whose bytes can be read as each other."""
+"""Groups the field types that are wire-compatible with each other."""
 
 
 def canonical_protobuf(schema: SchemaText) -> tuple[str, str]:
-    """The text to store, and the same one for all texts with the same meaning. Raises InvalidSchema."""
+    """Returns the text to store, and a normalized text shared by equivalent schemas. Raises InvalidSchema."""
     same = proto_text(_descriptor(schema)[0])
     return (same if decoded_file(schema.text) is not None else schema.text), same
 
 
 def serialized_protobuf(schema: SchemaText) -> str:
-    """As a descriptor in base64. Raises InvalidSchema."""
+    """Returns the schema as a base64-encoded descriptor. Raises InvalidSchema."""
     return base64.b64encode(_descriptor(schema)[0].SerializeToString()).decode()
 
 
 def protobuf_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
-    """Why the reader's schema cannot read all that is written with the writer's; empty if it can."""
+    """Returns why the reader's schema cannot read everything written with the writer's, or an empty list."""
     reading, writing = _descriptor(reader)[1], _descriptor(writer)[1]
     found: list[str] = []
     if reading.package != writing.package:
@@ -84,7 +84,7 @@ def _message_problems(reader: Any, writer: Any, compared: set[tuple[str, str]]) 
 
 
 def _descriptor(schema: SchemaText) -> tuple[FileDescriptorProto, Any]:
-    """With full names of types. Raises InvalidSchema."""
+    """Parses the schema into a descriptor with fully qualified type names. Raises InvalidSchema."""
     try:
         found = file_of(schema.text, schema.named)
     except ProtoSyntaxError as error:

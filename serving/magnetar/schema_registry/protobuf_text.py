@@ -19,7 +19,7 @@ INDENT = "  "
 
 
 def proto_text(file: FileDescriptorProto) -> str:
-    """Names of types are full ones. Comments are not in a descriptor."""
+    """Returns the `.proto` text, with fully qualified type names and no comments, which descriptors lack."""
     return "\n".join(_file(file)) + "\n"
 
 
@@ -90,7 +90,7 @@ def _is_list(field: FieldDescriptorProto) -> bool:
 
 
 def _entry(field: FieldDescriptorProto, entries: Mapping[str, DescriptorProto]) -> DescriptorProto | None:
-    """The type of a map's entries; None: the field is not a map."""
+    """Returns the entry type of a map field, or None if the field is not a map."""
     return entries.get(field.type_name.rpartition(".")[2]) if _is_list(field) else None
 
 
@@ -111,7 +111,7 @@ def _in_brackets(options: Sequence[str]) -> str:
 
 
 def _json_name(name: str) -> str:
-    """What protobuf derives from the name of a field."""
+    """Returns the default JSON name that protobuf derives from a field name."""
     parts = name.split("_")
     return parts[0] + "".join(part[:1].upper() + part[1:] for part in parts[1:])
 
@@ -160,7 +160,7 @@ def _option_lines(options: Any, without: Sequence[str] = ()) -> Iterator[str]:
 
 
 def _options(options: Any) -> Iterator[tuple[str, str]]:
-    """Names and values. Those of other files are left out unless they came as text."""
+    """Yields option names and values. Options defined in other files are omitted unless they came as text."""
     for field, value in options.ListFields():
         if field.name == "uninterpreted_option":
             for option in value:

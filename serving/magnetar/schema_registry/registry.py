@@ -1,9 +1,10 @@
-"""Keeps schemas in the metadata store, and decides who may read and change them.
+"""Stores schemas in the metadata store, and checks who may read and change them.
 
-1. A schema has one id, whatever its subjects. It is stored in the transaction that compares its hash, the counter of
-   ids and the next version of the subject: so two brokers never store it twice, and no version is compared with another
-   one than its predecessor.
-2. An id can always be read: messages with it may be kept for years. Deleting takes away versions of a subject only.
+1. A schema has one id, regardless of its subjects. The transaction that stores it compares its hash, the id counter and
+   the subject's next version. Two brokers therefore never store the same schema twice, and a new version is always
+   checked against its actual predecessor.
+2. A schema can always be read by id, because messages that use it may be retained for years. Deletion removes only
+   versions of a subject.
 """
 
 from __future__ import annotations
@@ -58,13 +59,13 @@ from magnetar.wire.names import InvalidName
 T = TypeVar("T")
 
 VERSIONS_MAX = 1_000
-"""Versions of a subject, with the deleted ones."""
+"""Maximum number of versions of a subject, including deleted versions."""
 REFERENCES_MAX = 100
-"""Schemas that a schema uses, directly or not."""
+"""Maximum number of schemas that a schema references, directly or indirectly."""
 REFERENCED_CHARACTERS_MAX = 2 << 20
-"""Characters of these together."""
+"""Maximum total number of characters in the referenced schemas."""
 CHECKS_MAX = 2
-"""Schemas that are parsed or compared at a time, in threads: a large one takes a while."""
+"""Maximum number of schemas parsed or compared concurrently. This runs in threads, since large schemas are slow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +80,7 @@ class Registered:
 
 @dataclass(frozen=True, slots=True)
 class CheckedSchema:
-    """A schema that was checked: what is stored, what it means, and the name of its hash."""
+    """A validated schema: the record to store, its text with references resolved, and its hash."""
 
     record: SchemaRecord
     text: SchemaText
@@ -87,7 +88,10 @@ class CheckedSchema:
 
 
 class SchemaRegistry:
-    """`namespace`: of Kafka clients. Raises SchemaProblem, Refused, MetadataUnavailable."""
+    """The schema registry. `namespace` is the namespace that Kafka clients use.
+
+    Methods raise SchemaProblem, Refused or MetadataUnavailable.
+    """
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace, namespace: str) -> None:
         self._store = store
@@ -101,7 +105,7 @@ class SchemaRegistry:
     async def register(
         self, context: Context, subject: str, schema: SchemaRecord, *, dry_run: bool = False
     ) -> Registered:
-        """Durable on return. A schema that is a version of the subject already stays that version."""
+        """Durably registers a schema. If the subject already has this schema, returns the existing version."""
         subject = self._subject(context, Rule.PRODUCE, subject)
         prepared = await self._prepared(context, schema)
         await self._check_level()
@@ -142,7 +146,10 @@ class SchemaRegistry:
     async def check(
         self, context: Context, subject: str, schema: SchemaRecord, version: int | None = None
     ) -> list[str]:
-        """Why the schema could not be registered; with a version: why it does not fit that one. 0: the newest."""
+        """Returns the reasons why the schema could not be registered.
+
+        If `version` is given, checks compatibility with only that version, where 0 means the latest.
+        """
         subject = self._subject(context, Rule.PRODUCE, subject)
         prepared = await self._prepared(context, schema)
         versions = await self._versions(subject)
@@ -167,14 +174,14 @@ class SchemaRegistry:
         raise SchemaProblem(RegistryCode.NO_SCHEMA, f"no version of the subject has this schema subject=`{subject}`")
 
     async def _check_level(self) -> None:
-        """Older brokers would not know these records. The level never falls."""
+        """Checks the feature level, since older brokers do not know these records. The level never decreases."""
         if not self._is_allowed:
             if obstacle := await feature_blocker(self._store, self._keyspace, SCHEMAS):
                 raise operation_refused(f"schemas cannot be registered yet: {obstacle}")
             self._is_allowed = True
 
     async def _id_of(self, prepared: CheckedSchema) -> tuple[int, list[Compare]]:
-        """0: it has none yet. And what must still hold when it gets one."""
+        """Returns the schema's id, or 0 if it has none, and the comparisons that must hold to assign one."""
         key = self._keyspace.schema_hash(prepared.digest)
         found = await self._store.get(key)
         return (0, [absent(key)]) if found is None else (decode_counter(found.value), [])
@@ -210,7 +217,7 @@ class SchemaRegistry:
         )
 
     async def _found(self, context: Context, reference: SchemaReference) -> SchemaReference:
-        """Callers need a right on the topic of its subject: they learn whether that exists."""
+        """Resolves a reference. This reveals whether its subject exists, so the caller needs access to that topic."""
         try:
             subject = self._subject(context, Rule.DESCRIBE, reference.subject)
             versions = await self._versions(subject)
@@ -220,10 +227,10 @@ class SchemaRegistry:
         return replace(reference, subject=subject, version=version, schema_id=versions[version].schema_id)
 
     async def _named(self, references: Sequence[SchemaReference]) -> tuple[tuple[str, str], ...]:
-        """The texts of references, and of those that they use themselves, which come first.
+        """Returns the names and texts of the references, each preceded by the schemas that it references in turn.
 
-        Each schema is read once: with two references to the next one in each of a row of schemas, there are very many
-        ways to the last.
+        Each schema is read only once. In a chain where every schema references the next one twice, the number of paths
+        to the last schema is exponential.
         """
         found: dict[str, str] = {}
         records: dict[int, SchemaRecord] = {}
@@ -257,7 +264,7 @@ class SchemaRegistry:
         return []
 
     async def _in_thread(self, work: Callable[..., T], *values: object) -> T:
-        """A thread cannot be stopped: it keeps its place among CHECKS_MAX when the client has given up."""
+        """Runs the work in a thread. Threads cannot be stopped, so it holds its slot even if the client gives up."""
         await self._checks.acquire()
         running = asyncio.create_task(asyncio.to_thread(work, *values))
         running.add_done_callback(self._ended)
@@ -266,7 +273,7 @@ class SchemaRegistry:
     def _ended(self, running: asyncio.Task[Any]) -> None:
         self._checks.release()
         if not running.cancelled():
-            running.exception()  # Its readers may have left.
+            running.exception()  # Mark the exception as retrieved, since the caller may be gone.
 
     # --- reading ---
 
@@ -275,7 +282,7 @@ class SchemaRegistry:
         return await self._record(schema_id)
 
     async def text(self, schema_id: int) -> SchemaText:
-        """With all that it uses."""
+        """Returns a schema's text together with all schemas that it references."""
         record = await self._record(schema_id)
         return SchemaText(record.type, record.text, await self._named(record.references))
 
@@ -286,7 +293,7 @@ class SchemaRegistry:
         return decode_schema(found.value)
 
     async def version(self, context: Context, subject: str, version: int, *, with_deleted: bool = False) -> Registered:
-        """0: the newest."""
+        """Returns a version of the subject, where 0 means the latest."""
         subject = self._subject(context, Rule.DESCRIBE, subject)
         versions = await self._versions(subject)
         number = _chosen(subject, versions, version, with_deleted=with_deleted)
@@ -300,7 +307,7 @@ class SchemaRegistry:
     async def subjects(
         self, context: Context, *, after: str = "", with_deleted: bool = False
     ) -> AsyncIterator[tuple[str, Mapping[int, SubjectVersion]]]:
-        """The subjects after a name that the caller may see, with their versions."""
+        """Yields the subjects after `after` that the caller may see, with their versions."""
         name, versions = "", dict[int, SubjectVersion]()
         prefix = self._keyspace.subject_versions_prefix()
         begin = f"{self._keyspace.subject_versions_prefix(to_key(after))}~" if after else ""
@@ -327,7 +334,10 @@ class SchemaRegistry:
         ]
 
     async def referenced_by(self, context: Context, subject: str, version: int) -> list[int]:
-        """The ids of schemas that use a version, if the caller may see a subject that has them. 0: the newest."""
+        """Returns the ids of the schemas that reference a version, where 0 means the latest.
+
+        Only schemas of subjects that the caller may see are included.
+        """
         subject = self._subject(context, Rule.DESCRIBE, subject)
         number = _chosen(subject, await self._versions(subject), version)
         ids = {known.schema_id async for _, versions in self.subjects(context) for known in versions.values()}
@@ -335,7 +345,7 @@ class SchemaRegistry:
         return [id for id, some in used.items() if any((one.subject, one.version) == (subject, number) for one in some)]
 
     async def _versions(self, subject: str) -> dict[int, SubjectVersion]:
-        """In ascending order, with the deleted ones."""
+        """Returns the subject's versions in ascending order, including deleted versions."""
         prefix = self._keyspace.subject_versions_prefix(to_key(subject))
         return {
             self._keyspace.parse_subject_version(item.key)[1]: decode_subject_version(item.value)
@@ -353,7 +363,10 @@ class SchemaRegistry:
         permanent: bool = False,
         dry_run: bool = False,
     ) -> list[int]:
-        """Versions of a subject: one (0: the newest), or all. Deleted ones are taken away for good by `permanent`."""
+        """Deletes one version of a subject (0 means the latest) or all versions, and returns their numbers.
+
+        With `permanent`, permanently removes versions that were already soft-deleted.
+        """
         subject = self._subject(context, Rule.SCHEMAS, subject)
         versions = await self._versions(subject)
         if version is not None:
@@ -374,13 +387,16 @@ class SchemaRegistry:
                 await self._store.txn([unchanged(key, found.mod_revision)], [change])
             except MetadataUnavailable:
                 if await self._store.get(key) == found:
-                    raise  # Else it took effect: the caller would try again, and find no such version.
+                    raise  # Otherwise it took effect, and a retry by the caller would find no such version.
         return chosen
 
     # --- compatibility ---
 
     async def compatibility(self, context: Context, subject: str, *, or_default: bool = True) -> Compatibility:
-        """The compatibility of a subject, or with "" of the cluster. Without `or_default` only what is set."""
+        """Returns the compatibility level of a subject, or of the cluster if `subject` is "".
+
+        If `or_default` is false, returns only an explicitly set level, and raises SchemaProblem if there is none.
+        """
         if subject:
             subject = self._subject(context, Rule.DESCRIBE, subject)
         else:
@@ -397,9 +413,9 @@ class SchemaRegistry:
     async def configure(
         self, context: Context, subject: str, compatibility: Compatibility | None, *, dry_run: bool = False
     ) -> None:
-        """Sets the compatibility of a subject, or with "" of the cluster. None: as if it had never been set.
+        """Sets the compatibility level of a subject, or of the cluster if `subject` is "". None unsets it.
 
-        A producer may ask for what applies anyway: some clients do so before they register a schema.
+        A producer may request the level that already applies, as some clients do before they register a schema.
         """
         if subject:
             subject = self._subject(context, Rule.PRODUCE, subject)
@@ -422,10 +438,10 @@ class SchemaRegistry:
         found = await self._store.get(self._keyspace.schema_settings(to_key(subject)))
         return None if found is None else decode_subject_settings(found.value)
 
-    # --- rights ---
+    # --- permissions ---
 
     def _subject(self, context: Context, rule: Rule, name: str) -> str:
-        """As it is stored, if the caller has this right."""
+        """Returns the subject's stored name, after checking that the caller has this permission on its topic."""
         try:
             subject, topic = checked_subject(name, self._namespace)
         except InvalidName as error:
@@ -457,7 +473,7 @@ def _living(subject: str, versions: Mapping[int, SubjectVersion], *, with_delete
 
 
 def _chosen(subject: str, versions: Mapping[int, SubjectVersion], version: int, *, with_deleted: bool = False) -> int:
-    """0: the newest."""
+    """Returns the number of an existing version, where 0 selects the latest."""
     living = _living(subject, versions, with_deleted=with_deleted)
     if not version:
         return living[-1]

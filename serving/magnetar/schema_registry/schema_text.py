@@ -1,4 +1,7 @@
-"""Schemas as text: what all languages of schemas have in common. Pure."""
+"""Text handling that is common to all schema languages.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,11 @@ class InvalidSchema(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class SchemaText:
-    """named: the schemas that the text uses, each with its name and after those that it uses itself."""
+    """The text of a schema.
+
+    Attributes:
+        named: The name and text of each referenced schema, listed after the schemas that it references in turn.
+    """
 
     type: SchemaType
     text: str
@@ -27,12 +34,12 @@ class SchemaText:
 
 
 def invalid(type: SchemaType, why: object) -> InvalidSchema:
-    """The reason may repeat the text of a schema: it is cut off."""
+    """Returns an InvalidSchema error. The reason is truncated, because it may quote the schema's text."""
     return InvalidSchema(f"this is not a valid {type.value} schema: {one_line(str(why), REASON_CHARACTERS_MAX)}")
 
 
 def one_line(text: str, characters_max: int) -> str:
-    """The beginning, with escapes for characters that a terminal would obey: names in schemas are texts of users."""
+    """Truncates text to one line and escapes control characters, because names in schemas are user input."""
     line = " ".join(text.split())
     shown = "".join(one if one.isprintable() else ascii(one)[1:-1] for one in line[:characters_max])
     return f"{shown}..." if len(line) > characters_max else shown
@@ -49,7 +56,7 @@ def parsed_json(type: SchemaType, text: str) -> Any:
 
 
 def compact_json(type: SchemaType, value: Any) -> str:
-    """The same text for schemas that differ by white space only. Raises InvalidSchema."""
+    """Returns compact JSON, which is identical for schemas that differ only in whitespace. Raises InvalidSchema."""
     text = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
     try:
         text.encode()

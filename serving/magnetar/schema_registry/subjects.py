@@ -1,7 +1,9 @@
-"""Subjects, under which schemas are registered, and the topics whose rights count for them. Pure.
+"""Maps subjects, under which schemas are registered, to the topics whose permissions apply to them.
 
-A subject is `<topic>-value` or `<topic>-key`, with `<tenant>/<namespace>/` before it unless the topic is in the
-namespace of Kafka clients. One that is named after a record or a file counts as a topic of that name.
+A subject is `<topic>-value` or `<topic>-key`, prefixed with `<tenant>/<namespace>/` unless the topic is in the
+namespace that Kafka clients use. A subject that is named after a record or a file is treated as a topic of that name.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ SUFFIXES = ("-value", "-key")
 
 
 def checked_subject(name: str, namespace: str) -> tuple[str, str]:
-    """The subject as it is stored, and its topic. `namespace`: of Kafka clients. Raises InvalidName."""
+    """Returns the subject's stored name and its topic. `namespace` is the Kafka namespace. Raises InvalidName."""
     subject = name.removeprefix(f"{namespace}/")
     for suffix in SUFFIXES:
         if subject.endswith(suffix) and subject != suffix:
@@ -24,14 +26,14 @@ def checked_subject(name: str, namespace: str) -> tuple[str, str]:
 
 def _topic(text: str, namespace: str) -> str:
     try:
-        # Imported files of Protobuf are named with slashes.
+        # The names of imported Protobuf files contain slashes.
         return str(TopicName.parse(text if text.count("/") == 2 else f"{namespace}/{text.replace('/', '.')}"))
     except InvalidName as error:
         raise InvalidName(f"a subject is named after a topic, such as orders-value: {error}") from None
 
 
 def to_key(subject: str) -> str:
-    """As a part of a key."""
+    """Encodes the subject for use in a metadata key."""
     return quote(subject, safe="")
 
 
