@@ -48,7 +48,7 @@ class Kind(IntEnum):
 
 
 class _Item:
-    """`content` is None once the item was dropped."""
+    """A queued item. `content` is None once the item has been dropped."""
 
     __slots__ = ("content", "handle", "kind", "size_bytes")
 
