@@ -1,6 +1,6 @@
-"""The registry's interface for Kafka's serialisers: paths, fields and error codes are those that they know.
+"""The schema registry's REST API, with the paths, fields and error codes that Kafka's serialisers expect.
 
-Callers prove who they are with a token as Bearer, or as the password of Basic.
+Callers authenticate with a token, sent either as a Bearer token or as the password of Basic authentication.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE = "application/vnd.schemaregistry.v1+json"
 SUBJECTS_MAX = 10_000
-"""In one answer."""
+"""Maximum number of subjects in one response."""
 READ_WRITE = {"mode": "READWRITE"}
 
 _CODES = {
@@ -38,20 +38,20 @@ _CODES = {
     common_pb2.ERROR_REASON_REFUSED: (422, 42205),
     common_pb2.ERROR_REASON_INVALID_ARGUMENT: (422, 42201),
 }
-"""After all others clients try again."""
+"""The HTTP status and error code for each RPC error. All other errors become 503, which clients retry."""
 
 log = structlog.get_logger("magnetar.schemas")
 
 
 class SchemaRest:
-    """See `node.http_api.HttpApi`."""
+    """Serves the schema registry over HTTP. Implements `node.http_api.HttpApi`."""
 
     words = frozenset({"subjects", "schemas", "config", "mode", "compatibility", "contexts"})
     body_bytes_max = 4 * SCHEMA_BYTES_MAX
-    """A schema travels as a string of JSON, in which many characters are escaped."""
+    """A schema is sent as a JSON string, in which many characters are escaped."""
 
     def __init__(self, broker: Callable[[], Broker | None]) -> None:
-        """broker   None: it has not started"""
+        """`broker` returns the broker, or None if it has not started yet."""
         self._started = broker
 
     @property
@@ -75,7 +75,7 @@ class SchemaRest:
         return status, CONTENT_TYPE, response if isinstance(response, bytes) else json.dumps(response).encode()
 
     async def _outcome(self, request: HttpRequest) -> tuple[int, Any]:
-        """Status, and what becomes JSON."""
+        """Returns the HTTP status and the value to encode as JSON."""
         try:
             return 200, await self._response(request)
         except SchemaProblem as problem:
@@ -94,7 +94,7 @@ class SchemaRest:
             case "GET", "schemas", "types":
                 return [type.value for type in SchemaType]
             case ("GET", "contexts"):
-                return ["."]  # The only one.
+                return ["."]  # There is only one context.
             case "GET", "schemas", "ids", schema_id, *rest if len(rest) <= 1:
                 return await self._schema(context, request, _number(schema_id, RegistryCode.NO_SCHEMA), *rest)
             case _, "subjects", *rest:
@@ -145,7 +145,7 @@ class SchemaRest:
         return _shown(schema, text)
 
     async def _text_of(self, request: HttpRequest, schema_id: int, schema: SchemaRecord) -> str:
-        """Clients for Python read descriptors."""
+        """Returns the schema's text or, if requested, the serialized descriptor that Python clients read."""
         if schema.type is SchemaType.PROTOBUF and request.query.get("format") == "serialized":
             from magnetar.schema_registry.protobuf_schema import serialized_protobuf
 
@@ -166,7 +166,7 @@ class SchemaRest:
             case "GET", subject, "versions":
                 return await registry.versions(context, subject, with_deleted=with_deleted)
             case "POST", subject, "versions":
-                # Nothing but the id: clients would keep a text in another form than theirs.
+                # Return only the id, or clients would keep a schema text that is formatted unlike their own.
                 return {"id": (await registry.register(context, subject, _schema(request.body))).schema_id}
             case "GET", subject, "versions", version, *rest if rest in ([], ["schema"]):
                 found = await registry.version(context, subject, _version(version), with_deleted=with_deleted)
@@ -222,7 +222,7 @@ class SchemaRest:
         raise _no_path(request)
 
     def _changed(self, context: Context, request: HttpRequest) -> None:
-        """For the audit log."""
+        """Records a change in the audit log."""
         self._broker.authorizer.administered(context.caller, {"path": "/".join(request.path), **request.query})
 
 
@@ -250,7 +250,7 @@ def _number(text: str, code: RegistryCode) -> int:
 
 
 def _version(text: str) -> int:
-    """0: the newest."""
+    """Parses a version number, returning 0 for the latest version."""
     if text in ("latest", "-1"):
         return 0
     number = _number(text, RegistryCode.INVALID_VERSION)
@@ -288,15 +288,15 @@ def _schema(body: bytes) -> SchemaRecord:
 
 
 def _text(value: object) -> str:
-    """Raises ValueError for half of a surrogate pair, which JSON can have and the store cannot."""
+    """Converts to a string. Raises ValueError for a lone surrogate, which JSON allows but the store does not."""
     return str(value).encode().decode()
 
 
-# --- answers ---
+# --- responses ---
 
 
 def _shown(schema: SchemaRecord, text: str = "") -> dict[str, Any]:
-    """Clients take a schema without a type as Avro, and some know no types."""
+    """Formats a schema. The type is omitted for Avro, which clients assume, as some clients do not know types."""
     shown: dict[str, Any] = {"schema": text or schema.text}
     if schema.type is not SchemaType.AVRO:
         shown["schemaType"] = schema.type.value
