@@ -1,7 +1,7 @@
-"""The door for Kafka clients: its parts put together, and its port.
+"""The Kafka server, which assembles the request handlers and owns the listener.
 
-It is open while the broker serves. Its address is registered with the broker, because every broker names all of them
-to clients.
+The server accepts connections while the broker is serving. Its address is part of the broker's registration, because
+every broker advertises the addresses of all brokers to clients.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ log = structlog.get_logger("magnetar.kafka")
 
 
 class KafkaServer:
-    """Give it to `Broker.start`."""
+    """Serves the Kafka protocol for a broker. Pass an instance to `Broker.start`."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class KafkaServer:
         registry: CollectorRegistry | None = None,
         context: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
-        """`context`: the certificate for a connection that begins; without it there is no TLS."""
+        """Creates the server. `context` returns the TLS context for each new connection; None disables TLS."""
         self._store = store
         self._keyspace = keyspace
         self._context = context
@@ -70,14 +70,17 @@ class KafkaServer:
         self._group_lag: GroupLag | None = None
         self._port: KafkaPort | None = None
         self.address = ""
-        """The one for clients, once it listens."""
+        """The address advertised to clients. It is set by `listen`."""
 
     async def listen(self, broker: Broker) -> tuple[str, int]:
-        """The port is taken, and refuses connections until `serve`. Raises ListenError, MetadataError."""
+        """Binds the port, and returns the advertised address and the node id.
+
+        Connections are refused until `serve` is called. Raises ListenError or MetadataError.
+        """
         settings = broker.settings
         node = await node_number(self._store, self._keyspace, settings.id)
         if obstacle := await feature_blocker(self._store, self._keyspace, KAFKA):
-            # Clients get an error without a reason.
+            # Clients receive an error without a reason, so the reason is logged here.
             log.warning("Kafka clients cannot use topics yet", reason=obstacle)
         self._handlers |= self._parts(broker, node)
 
@@ -90,11 +93,11 @@ class KafkaServer:
 
     @property
     def port(self) -> int:
-        """The one that it listens on; 0 before `listen`."""
+        """The port that the server listens on, or 0 before `listen` is called."""
         return 0 if self._port is None else self._port.number
 
     def _parts(self, broker: Broker, node: int) -> Handlers:
-        """Each part of the door has handlers for some APIs; clients are offered those that are here."""
+        """Collects the handlers of all components. The server advertises exactly these APIs to clients."""
         handlers: Handlers = {}
         cluster = MetadataHandler(broker, self._store, self._keyspace, node, handlers)
         readable = ReadablePartitions(broker)

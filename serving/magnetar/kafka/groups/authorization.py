@@ -1,9 +1,13 @@
-"""Whose consumer groups and their offsets are. Pure.
+"""Decides which clients may access a consumer group and its offsets.
 
-The name of a group says nothing of topics, and most grants are for all subscriptions of some topics. So a group belongs
-to those who may consume one of the topics of its members, and an offset to those who may consume its topic.
+A group's name says nothing about its topics, and most grants cover all subscriptions of some topics. A client may
+therefore access a group if it may consume one of the topics that the members subscribe to, and may access an offset if
+it may consume that offset's topic.
 
-Only the first LOOKED_MAX topics of a group count, because others wait while they are compared with the grants.
+Only the first LOOKED_MAX topics of a group are considered, because other requests wait while the topics are compared
+with the grants.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,11 +23,11 @@ from magnetar.kafka.groups.group import ConsumerGroup
 LOOKED_MAX = 500
 
 MayConsume: TypeAlias = Callable[[str], bool]
-"""Whether a client may consume this topic in the group; the topic as tenant/namespace/topic."""
+"""Returns whether a client may consume a topic, given as tenant/namespace/topic, in the group."""
 
 
 def is_foreign(group: ConsumerGroup, namespace: str, may_consume: MayConsume) -> bool:
-    """Whether the members consume topics, and the client may consume none of these."""
+    """Returns whether the members subscribe to topics and the client may consume none of those topics."""
     has_topics = False
     for topic in islice(_topics(group), LOOKED_MAX):  # Usually the first one is enough.
         if may_consume(f"{namespace}/{topic}"):
@@ -35,7 +39,7 @@ def is_foreign(group: ConsumerGroup, namespace: str, may_consume: MayConsume) ->
 def _topics(group: ConsumerGroup) -> Iterator[str]:
     if group.protocol_type == CONSUMER:
         for member in group.members.values():
-            for _, metadata in member.protocols[:1]:  # The topics are the same in all.
+            for _, metadata in member.protocols[:1]:  # All protocols of a member list the same topics.
                 yield from subscribed_topics(metadata)
 
 

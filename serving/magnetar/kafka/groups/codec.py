@@ -1,10 +1,10 @@
-"""Consumer groups as keys and values of a table (`shard/state_table.py`).
+"""Encodes consumer groups as the keys and values of a state table (`shard/state_table.py`).
 
-    g | group id                        StoredConsumerGroup
-    o | shard id, 8 bytes | group id    StoredGroupOffset
-    t                                   how long the table has been served, microseconds as 8 bytes
+- The key `g | group id` holds a StoredConsumerGroup.
+- The key `o | shard id (8 bytes) | group id` holds a StoredGroupOffset.
+- The key `t` holds the total time for which the table has been served, in microseconds (8 bytes).
 
-An offset belongs to a shard: a topic that was deleted and created again has others, and its groups start over.
+Offsets are keyed by shard. A topic that is deleted and recreated has different shards, so its groups start over.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def offset_key(group: str, shard_id: int) -> bytes:
 
 
 def parse_key(key: bytes) -> tuple[str, int | None]:
-    """The group, and the shard whose offset it is; None: the key is that of the group's record."""
+    """Returns the group id and the shard id of an offset key. The shard id is None for a group record's key."""
     if key[:1] == _GROUP:
         return key[1:].decode(), None
     return key[1 + _SHARD_BYTES :].decode(), int.from_bytes(key[1 : 1 + _SHARD_BYTES], "big")
@@ -57,7 +57,7 @@ def encode_group(record: GroupRecord, time_us: int) -> bytes:
 
 
 def decode_group(data: bytes) -> tuple[GroupRecord, int]:
-    """The record, and its `time_us`."""
+    """Returns the decoded group record and its `time_us`."""
     message = pb.StoredConsumerGroup.FromString(data)
     members = tuple(
         MemberRecord(

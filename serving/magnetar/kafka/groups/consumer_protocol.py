@@ -1,11 +1,13 @@
-"""What consumers tell each other through their group, as far as operators want to see it. Pure.
+"""Parses the subscriptions and assignments that consumers exchange, to the extent needed to show them to operators.
 
-Big-endian; each version only adds fields at the end:
+The format is big-endian, and each version only adds fields at the end:
 
-    metadata     version i16 | topics: count i32, then for each: length i16, name
-    assignment   version i16 | topics: count i32, then for each: length i16, name, partitions: count i32, numbers i32
+- metadata: version i16 | topics: count i32, then for each: length i16, name
+- assignment: version i16 | topics: count i32, then for each: length i16, name, partitions: count i32, numbers i32
 
-Groups of other protocol types, as Kafka Connect's, have formats of their own.
+Groups of other protocol types, such as Kafka Connect groups, have their own formats.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ TOPICS_MAX = 100_000
 
 
 def consumed_topics(record: GroupRecord) -> frozenset[str] | None:
-    """The topics that a member subscribes to; None: the members cannot be read."""
+    """Returns the topics that any member subscribes to, or None if the members' metadata cannot be parsed."""
     if record.members and record.protocol_type != CONSUMER:
         return None
     try:
@@ -31,21 +33,22 @@ def consumed_topics(record: GroupRecord) -> frozenset[str] | None:
 
 
 def subscribed_topics(metadata: bytes) -> Iterator[str]:
-    """The topics of one member, as far as its metadata can be read."""
+    """Yields the topics that one member subscribes to, as far as its metadata can be parsed."""
     with suppress(struct.error, UnicodeDecodeError):
         yield from _Reader(metadata).topics()
 
 
 def wants_the_same(metadata: bytes, before: bytes) -> bool:
-    """Whether a member that has restarted has the topics that it had before.
+    """Returns whether a restarted member subscribes to the same topics as before.
 
-    The rest says which partitions it had, and in which generation: a new process does not know that.
+    The rest of the metadata is ignored. It lists the member's previous partitions and generation, which a new process
+    does not know.
     """
     return metadata == before or {*subscribed_topics(metadata)} == {*subscribed_topics(before)} != set()
 
 
 def assigned_partitions(record: GroupRecord, assignment: bytes) -> Mapping[str, list[int]]:
-    """Partitions by topic; empty if the assignment cannot be read."""
+    """Returns the assigned partitions by topic. The result is empty if the assignment cannot be parsed."""
     if record.protocol_type != CONSUMER or not assignment:
         return {}
     reader = _Reader(assignment)

@@ -1,7 +1,8 @@
-"""Which broker coordinates a consumer group, and the groups that this one does.
+"""Determines which broker coordinates a consumer group, and holds the groups that this broker coordinates.
 
-The coordinator of a group is the owner of the shard of an internal topic that has the slot of the group's id. Only an
-owner that has read the whole shard answers: offsets that are not read yet are not absent.
+The group id is hashed to a slot of an internal topic, and the owner of the shard with that slot is the coordinator. The
+owner responds only after it has loaded the whole shard, so that offsets that are not yet loaded are never reported as
+absent.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
 
 SHARDS = 16
-"""Shards of the internal topic. Their number never changes."""
+"""The number of shards of the internal topic. It never changes."""
 
 LOAD_S = 5.0
-"""How long a request waits for a shard to be opened, and then for its groups to be read."""
+"""How long a request waits for a shard to be opened, and then again for the shard's groups to be loaded."""
 
 
 class GroupsLoading(RpcError):
-    """They are being read: the client asks again."""
+    """The consumer groups are still being loaded. The client should retry."""
 
     def __init__(self, shard_id: int) -> None:
         super().__init__(
@@ -44,7 +45,7 @@ class GroupsLoading(RpcError):
 
 
 class Coordinator:
-    """See the module."""
+    """Maps consumer groups to shards of the internal topic, and loads the shards that this broker owns."""
 
     def __init__(self, broker: Broker, now_us: Callable[[], int] = wall_clock_us) -> None:
         self._broker = broker
@@ -52,19 +53,22 @@ class Coordinator:
         self.now_us = now_us
         self._capacity = MemberBudget()
         self._shards: dict[int, GroupShard] = {}
-        """The shards that this broker owns, as far as clients have used them."""
+        """The shards that this broker owns and that clients have used."""
 
     async def shard_id(self, group: str) -> int:
-        """Whose owner coordinates the group. The topic is created if it is missing. Raises Refused."""
+        """Returns the id of the shard whose owner coordinates the group.
+
+        Creates the internal topic if it does not exist. Raises RpcError.
+        """
         return _shard_of(await self._broker.topics.get_or_create_internal(KAFKA_GROUPS, SHARDS), group)
 
     async def groups(self, group: str) -> GroupShard:
-        """The shard of this group. Raises Refused if another broker has it, GroupsLoading."""
+        """Returns the shard that holds this group. Raises GroupsLoading, or RpcError if another broker owns it."""
         record = await self._broker.topics.get(KAFKA_GROUPS)
         return await self._opened(_shard_of(record, group))
 
     async def all_here(self) -> list[GroupShard]:
-        """Every shard that this broker owns, or would open at the first request."""
+        """Returns every group shard that this broker owns or would open on the first request."""
         try:
             record = await self._broker.topics.get(KAFKA_GROUPS)
         except RpcError:
@@ -80,7 +84,7 @@ class Coordinator:
         return found
 
     def loaded(self) -> list[GroupShard]:
-        """The shards that clients have used here."""
+        """Returns the group shards that clients have used on this broker."""
         return list(self._shards.values())
 
     async def _opened(self, shard_id: int) -> GroupShard:
@@ -89,7 +93,7 @@ class Coordinator:
                 served = await self._broker.shard(KAFKA_GROUPS, shard_id)
         except TimeoutError:
             raise GroupsLoading(shard_id) from None
-        served.check_served()  # After its release, a callback would never be called.
+        served.check_served()  # A callback that is registered after the release would never be called.
         known = self._shards.get(shard_id)
         if known is None:
             served.on_released.append(partial(self._released, shard_id))
@@ -113,7 +117,7 @@ class Coordinator:
         return known
 
     def _released(self, shard_id: int) -> None:
-        """Its next owner has the groups. A table may have hundreds of megabytes."""
+        """Drops a released shard's groups, which now belong to its next owner and can take hundreds of megabytes."""
         self._shards.pop(shard_id).end()
 
     def stop(self) -> None:

@@ -1,4 +1,4 @@
-"""Which shards exist no more: where a consumer group is in them says nothing."""
+"""Finds shards that have been deleted, in which the offsets of consumer groups are meaningless."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from magnetar.metadata.model.records import TopicRecord
 
 
 async def deleted_shards(topics: TopicCatalog, named: Mapping[str, AbstractSet[int]]) -> set[int]:
-    """The deleted ones among these shards, which are named by topic and did exist. Raises MetadataUnavailable.
+    """Returns which of these shards have been deleted. Raises MetadataUnavailable.
 
-    A cached record may be older than a shard, so it proves only that one exists. None counts as deleted if the topic of
-    the groups is missing, too: then metadata was deleted by mistake, and can be restored.
+    `named` maps each topic to shards that once existed. A cached topic record may be older than a shard, so it can only
+    prove that a shard exists. If the internal topic for groups is missing too, no shard is reported as deleted, because
+    the metadata was then deleted by mistake and can be restored.
     """
     deleted: set[int] = set()
     for topic, shard_ids in named.items():

@@ -1,4 +1,7 @@
-"""What a consumer group is asked, answers and stores. Pure."""
+"""The requests, responses and stored records of a consumer group.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ NO_GENERATION = -1
 
 
 class GroupState(Enum):
-    """The values are the names that Kafka's tools show."""
+    """The state of a group. The values are the names that Kafka's tools show."""
 
     EMPTY = "Empty"
     JOINING = "PreparingRebalance"
@@ -20,7 +23,7 @@ class GroupState(Enum):
 
 
 class MemberRecord(NamedTuple):
-    """A member as it is stored. `metadata`: what it sent for the group's protocol."""
+    """The stored form of a member. `metadata` is what the member sent for the group's chosen protocol."""
 
     member_id: str
     instance_id: str | None
@@ -33,7 +36,10 @@ class MemberRecord(NamedTuple):
 
 
 class GroupRecord(NamedTuple):
-    """The last complete rebalance. `protocol_type`: "consumer", "connect" or another one; "" = never had members."""
+    """The result of the last completed rebalance.
+
+    `protocol_type` is "consumer", "connect" or another type, or "" if the group has never had members.
+    """
 
     generation: int = 0
     protocol_type: str = ""
@@ -43,7 +49,10 @@ class GroupRecord(NamedTuple):
 
 
 class GroupOffset(NamedTuple):
-    """Where a group goes on in a shard. `topic`: full name; `metadata`: what the client added."""
+    """A group's committed offset in one shard.
+
+    `topic` is the topic's full name, and `metadata` is the string that the client committed with the offset.
+    """
 
     topic: str
     partition: int
@@ -53,10 +62,14 @@ class GroupOffset(NamedTuple):
 
 
 class JoinRequest(NamedTuple):
-    """`caller`: whom to answer. `new_id`: for a client without a member id, never used before.
+    """A client's request to join a group.
 
-    confirms_id   the client can be asked to join again with its new id: one whose answer is lost leaves nothing behind
-    protocols     names with metadata, the preferred one first
+    Attributes:
+        caller: Identifies the pending request to respond to.
+        new_id: A member id that has never been used, for a client that does not have an id yet.
+        confirms_id: Whether the client can be asked to rejoin with its new id. If so, a lost response leaves no member
+            behind.
+        protocols: The protocol names with their metadata, in order of preference.
     """
 
     caller: int
@@ -73,7 +86,7 @@ class JoinRequest(NamedTuple):
 
 
 class JoinResult(NamedTuple):
-    """`members`: id, instance id and metadata of each; for the leader only."""
+    """The response to a join. Only the leader gets `members`: each member's id, instance id and metadata."""
 
     caller: int
     error: ErrorCode
@@ -94,7 +107,7 @@ class SyncResult(NamedTuple):
 
 
 class StoreGroup(NamedTuple):
-    """Store this record, then call `stored` with its number."""
+    """Tells the caller to store this record and then call `ConsumerGroup.stored` with its number."""
 
     number: int
     record: GroupRecord

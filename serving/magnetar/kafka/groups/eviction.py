@@ -1,4 +1,7 @@
-"""Who has to leave when there is no room for all: those that take the most. Pure."""
+"""Chooses what to evict when capacity runs out, starting with the largest items.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,10 @@ T = TypeVar("T")
 
 
 def crowded_out(size: int, others: Mapping[T, int], capacity: int) -> list[T] | None:
-    """Which of the others leave, so that one of this size fits; None if it takes as much as those that remain.
+    """Returns which of `others` must be evicted so that a new item of this size fits.
 
-    So one that takes no more than an equal part of the room always fits.
+    Returns None if the new item does not fit and is at least as large as each remaining item. An item that takes no
+    more than an equal share of the capacity therefore always fits.
     """
     leaving, total = [], size + sum(others.values())
     if total <= capacity:

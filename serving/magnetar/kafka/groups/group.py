@@ -1,18 +1,24 @@
-"""A consumer group of Kafka clients: who its members are, and which generation of them has which assignment. Pure.
+"""The state machine of a Kafka consumer group: its members, its generation and their assignments.
 
-Clients choose the assignment; the group only brings them together. The rules:
+Clients compute the assignment, and the group only coordinates them. The rules are:
 
-1. A change of the members begins a rebalance: everyone has to join again. It is complete when all have joined, or at
-   its deadline, which leaves out those that have not.
-2. Each complete one has a new generation. All members learn who the leader is, and the leader also who the others are.
-   It sends the assignment; the others wait for theirs.
-3. An assignment is answered after it was stored. So a new coordinator goes on with the same generation.
-4. A member that is not seen for its session timeout is removed. One that waits for an answer is there.
-5. A static member, which has an `instance_id`, may come back under a new id within its session, without a rebalance.
-6. The members share room for what they offer. One that takes an equal part or less always fits: if there is no room for
-   it, the member that takes the most has to leave, and is refused when it comes back.
+1. A membership change starts a rebalance, in which every member has to rejoin. The rebalance completes when all members
+   have joined, or at its deadline, which excludes the members that have not joined.
+2. Each completed rebalance starts a new generation. All members learn who the leader is, and the leader also receives
+   the member list. The leader sends the assignment, and the other members wait for their parts of it.
+3. An assignment is sent to the members only after it is stored, so a new coordinator continues with the same
+   generation.
+4. A member that sends nothing for its session timeout is removed. A member that is waiting for a response counts as
+   alive.
+5. A static member, which has an `instance_id`, may return under a new member id within its session timeout without
+   causing a rebalance.
+6. The members share a budget for their metadata. A member that needs no more than an equal share always fits: if the
+   budget is exhausted, the largest member is evicted, and is rejected when it tries to rejoin.
 
-Events are methods. Some answers are not due at once: `take` returns those that are, and what has to be stored.
+Each event is a method call. Some responses are deferred: `take` returns the responses that are due and the records that
+must be stored.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -36,31 +42,40 @@ from magnetar.kafka.groups.member_budget import MemberBudget
 from magnetar.kafka.protocol.errors import ErrorCode
 
 FIRST_JOIN_S = 0.5
-"""How long an empty group waits for more members: programs start several at once, and each would begin a rebalance."""
+"""How long an empty group waits for more members after the first join.
+
+Applications start several consumers at once, and each consumer would otherwise trigger a rebalance.
+"""
 
 INVITED_S = 10.0
-"""How long a rebalance waits for a client that was asked to join again with its new id."""
+"""How long a rebalance waits for a client that was asked to rejoin with its new id."""
 
 LOST_S = 3.0
-"""How long a member may be away whose connection was lost while it waited for an answer. It has no assignment yet, and
-the others wait, too."""
+"""How long a member is kept if its connection is lost while it waits for a response.
+
+The time is short because the member has no assignment yet and the other members are waiting too.
+"""
 
 MEMBERS_MAX = 1_000
 METADATA_BYTES_MAX = 2 << 20
-"""Metadata and names of all members together; as much again for their assignments. Both are stored in one message."""
+"""The maximum total size of all members' metadata and names.
+
+Their assignments may take the same amount again. Both are stored in one message.
+"""
 
 PROTOCOLS_MAX = 100
-"""That a member may offer: those of all members are compared at each join."""
+"""The maximum number of protocols per member. The protocols of all members are compared on each join."""
 
 SESSION_MIN_S = 1.0
 SESSION_MAX_S = 1_800.0
 
 
 class ConsumerGroup:
-    """See the module.
+    """Tracks the members and rebalances of one consumer group, following the module's rules.
 
-    record   as a former coordinator stored it; every member gets its whole session timeout
-    room     of all groups; give back what this one has with `close`
+    Args:
+        record: The group as a previous coordinator stored it. Every member starts with a full session timeout.
+        capacity: The memory budget shared by all groups. Call `close` to release this group's share.
     """
 
     def __init__(
@@ -75,21 +90,24 @@ class ConsumerGroup:
         self.members: dict[str, GroupMember] = {}
         self._instances: dict[str, str] = {}
         self._fenced: dict[str, None] = {}
-        """Ids of static members that another client has replaced: theirs end for good. One that is only unknown may be
-        from a former coordinator, which could not store it: its client joins again."""
+        """The ids of static members that another client has replaced.
+
+        Clients that use these ids stop permanently. An id that is merely unknown may come from a previous coordinator
+        that failed to store it, so that client rejoins instead.
+        """
         self._invited: dict[str, float] = {}
-        """Ids that were given out and not used yet, and until when they are valid."""
+        """Member ids that were issued but not yet used, with their expiry times."""
         self._now_s = now_s
         """The time of the event that is being handled."""
         self._has_lost_members = False
         self._deadline = 0.0
-        """Until when members have to join or sync."""
+        """The deadline by which members have to join or sync."""
         self._first_join_until = 0.0
         self._numbers = 0
         self._assigned_by = 0
-        """The number of the record with this generation's assignment; 0 = the leader has not sent it."""
+        """The number of the record that holds this generation's assignment, or 0 until the leader sends it."""
         self._replaced: list[tuple[int, JoinResult]] = []
-        """Answers to static members that came back; each is due when this record was stored."""
+        """Pending responses to restarted static members, each with the number of the record to store first."""
         self._effects: list[GroupEffect] = []
         for stored in record.members:
             self._restore(stored)
@@ -109,12 +127,12 @@ class ConsumerGroup:
         self._add(member)
 
     def close(self) -> None:
-        """Another object or broker has the group from now on."""
+        """Releases the members' share of the budget, because another object or broker takes over the group."""
         for member in self.members.values():
             self._uncount(member)
 
     def take(self) -> list[GroupEffect]:
-        """What follows from the events since the last call."""
+        """Returns and clears the effects of the events since the last call."""
         effects, self._effects = self._effects, []
         return effects
 
@@ -132,7 +150,8 @@ class ConsumerGroup:
             self._admit(member, request)
 
     def _invite(self, request: JoinRequest) -> None:
-        """One that does not come back soon leaves its place to others."""
+        """Issues a member id with which the client must rejoin. If the group is full, the oldest unused id is
+        dropped."""
         if len(self.members) + len(self._invited) >= MEMBERS_MAX:
             del self._invited[next(iter(self._invited))]
         self._invited[request.new_id] = self._now_s + INVITED_S
@@ -175,12 +194,12 @@ class ConsumerGroup:
         return ErrorCode.NONE
 
     def _others(self, request: JoinRequest) -> list[GroupMember]:
-        """Without the member that joins again, or that the client replaces."""
+        """Returns all members except the member that is rejoining or being replaced."""
         replaced = self._instances.get(request.instance_id or "", request.member_id)
         return [member for name, member in self.members.items() if name != replaced]
 
     def _crowded_out(self, request: JoinRequest) -> list[str] | None:
-        """The members that have to leave so that this one fits; None if it is the one that takes too much."""
+        """Returns the members to evict so that the joining member fits, or None if that member is too large itself."""
         others = {member.member_id: member.offered_bytes for member in self._others(request)}
         return crowded_out(offered_bytes(request), others, METADATA_BYTES_MAX)
 
@@ -190,7 +209,7 @@ class ConsumerGroup:
         return self._capacity.allows(request.client_host, offered_bytes(request) + MEMBER_BYTES - counted_bytes)
 
     def _count(self, member: GroupMember) -> None:
-        """After each change of what the member takes."""
+        """Updates the member's charge against the budget. Call it whenever the member's size changes."""
         self._uncount(member)
         member.counted = member.client_host, member.offered_bytes + len(member.assignment) + MEMBER_BYTES
         self._capacity.change(*member.counted)
@@ -209,10 +228,10 @@ class ConsumerGroup:
         self._rebalance()
 
     def _join_again(self, member: GroupMember, request: JoinRequest) -> None:
-        """The client asks again: for the answer that it missed, or for a rebalance."""
+        """Handles a join from a known member, which either missed the response or wants a rebalance."""
         has_changed = request.protocols != member.protocols
         if self.state is GroupState.STABLE:
-            # After a move of the coordinator only the metadata of one protocol is known.
+            # After a change of coordinator, only the metadata of the chosen protocol is known.
             has_changed = dict(request.protocols).get(self.protocol) != member.metadata(self.protocol)
         self._update(member, request)
         is_leader = member.member_id == self.leader
@@ -229,10 +248,10 @@ class ConsumerGroup:
         self._count(member)
 
     def _replace(self, old: GroupMember, request: JoinRequest) -> None:
-        """A static member has restarted. If it wants the same as before, it gets its old assignment.
+        """Replaces a static member that has restarted. If its topics are unchanged, it keeps its assignment.
 
-        The answer names the former leader: a new one that learns that it leads would assign again, while the others of
-        a stable group do not ask for it.
+        The response names the previous leader id. If the restarted member learned that it is the leader, it would
+        compute a new assignment, which the other members of a stable group would never request.
         """
         self._end_waiting(old, ErrorCode.FENCED_INSTANCE_ID)
         self._fenced[old.member_id] = None
@@ -270,7 +289,7 @@ class ConsumerGroup:
     # --- a rebalance ---
 
     def _rebalance(self) -> None:
-        """Everyone has to join again."""
+        """Starts a rebalance, in which every member has to rejoin."""
         if self.state is not GroupState.JOINING:
             self.state = GroupState.JOINING
             self._deadline = self._now_s + max((one.rebalance_s for one in self.members.values()), default=0.0)
@@ -288,7 +307,7 @@ class ConsumerGroup:
         return not self._invited and all(member.joins is not None for member in self.members.values())
 
     def _complete(self) -> None:
-        """Begins the next generation with those that have joined, and static members that may still come back."""
+        """Starts the next generation with the members that have joined and the static members that may still return."""
         self.generation += 1
         self._assigned_by = 0
         self._has_lost_members = False
@@ -311,7 +330,7 @@ class ConsumerGroup:
             self._respond_to_join(member)
 
     def _chosen_protocol(self) -> str:
-        """That most members prefer among those that all support."""
+        """Returns the protocol that most members prefer among the protocols that all members support."""
         offers = [member.protocols for member in self.members.values()]
         common = common_protocols(offers)
         votes = [next(name for name, _ in offer if name in common) for offer in offers]
@@ -346,7 +365,7 @@ class ConsumerGroup:
         assignments: Mapping[str, bytes],
         now_s: float,
     ) -> None:
-        """A member asks for its assignment. The leader sends those of all."""
+        """Handles a member's request for its assignment. The leader's request carries all the assignments."""
         self._now_s = now_s
         error = self._problem_of_generation(member_id, instance_id, generation)
         if error is ErrorCode.NONE and self.state is GroupState.JOINING:
@@ -370,7 +389,7 @@ class ConsumerGroup:
             self._assigned_by = self._store()
 
     def _problem_of_size(self, member: GroupMember, assigned_bytes: int) -> ErrorCode:
-        """The error if the assignments that a member sends are too large."""
+        """Returns an error if the assignments that a member sends are too large, and otherwise NONE."""
         has_capacity = self.state is not GroupState.SYNCING or self._capacity.allows(member.client_host, assigned_bytes)
         return (
             ErrorCode.NONE
@@ -379,7 +398,7 @@ class ConsumerGroup:
         )
 
     def stored(self, number: int, now_s: float) -> None:
-        """The record with this number, and so all earlier ones, will be there for the next coordinator."""
+        """Reports that the record with this number, and therefore every earlier record, is durable."""
         self._now_s = now_s
         self._effects += [response for due, response in self._replaced if due <= number]
         self._replaced = [(due, response) for due, response in self._replaced if due > number]
@@ -428,9 +447,10 @@ class ConsumerGroup:
         return ErrorCode.REBALANCE_IN_PROGRESS if self.state is GroupState.JOINING else ErrorCode.NONE
 
     def commit(self, member_id: str, instance_id: str | None, generation: int, now_s: float) -> ErrorCode:
-        """Whether these offsets may be committed. A program that chooses its partitions itself names no generation.
+        """Checks whether the client may commit offsets. A client that assigns partitions itself sends no generation.
 
-        While others join, a member may still commit what it has processed; a newer generation has begun when it syncs.
+        While members are rejoining, a member may still commit what it has processed. Once the group is syncing, a newer
+        generation has begun.
         """
         self._now_s = now_s
         if generation < 0 and not member_id and not self.members:
@@ -442,7 +462,10 @@ class ConsumerGroup:
         return ErrorCode.REBALANCE_IN_PROGRESS if self.state is GroupState.SYNCING else ErrorCode.NONE
 
     def leave(self, leaving: Iterable[tuple[str, str | None]], now_s: float) -> list[ErrorCode]:
-        """Member and instance id of each. An administrator names static members by their instance id alone."""
+        """Removes members, each given as (member id, instance id), and returns an error code for each.
+
+        An administrator identifies static members by their instance id alone.
+        """
         self._now_s = now_s
         errors = []
         for member_id, instance_id in leaving:
@@ -469,10 +492,10 @@ class ConsumerGroup:
             return ErrorCode.ILLEGAL_GENERATION
         return error
 
-    # --- members that vanish ---
+    # --- lost members and timeouts ---
 
     def gone(self, caller: int, now_s: float) -> None:
-        """The connection that waited for an answer is lost. A static member may come back within its session."""
+        """Handles the loss of a connection that awaited a response. A static member keeps its full session timeout."""
         self._now_s = now_s
         for member in self.members.values():
             if caller in (member.joins, member.syncs):
@@ -481,7 +504,7 @@ class ConsumerGroup:
                 member.expires_at = self._now_s + unavailable_s
 
     def due_at(self) -> float | None:
-        """When `tick` has something to do."""
+        """Returns the time at which `tick` must next be called, or None if nothing is scheduled."""
         due = [member.expires_at for member in self.members.values() if not member.is_waiting]
         due += self._invited.values()
         if self.state is GroupState.JOINING:
@@ -492,7 +515,7 @@ class ConsumerGroup:
         return min(due, default=None)
 
     def tick(self, now_s: float) -> None:
-        """Removes members whose time is over, and ends a rebalance that has waited long enough."""
+        """Removes expired members, and completes a rebalance that has waited long enough."""
         self._now_s = now_s
         self._invited = {name: until for name, until in self._invited.items() if until > self._now_s}
         for member in list(self.members.values()):
@@ -513,7 +536,7 @@ class ConsumerGroup:
         if any(member.joins is not None for member in self.members.values()):
             self._complete()
         else:
-            # Only static members are left, and none has come. The end of their sessions ends this.
+            # Only static members remain, and none has joined. The rebalance ends when their sessions expire.
             self._deadline = self._now_s + max((one.rebalance_s for one in self.members.values()), default=0.0)
 
     def _add(self, member: GroupMember) -> None:
@@ -523,7 +546,7 @@ class ConsumerGroup:
             self._instances[member.instance_id] = member.member_id
 
     def _remove(self, member: GroupMember) -> None:
-        """`_members_removed` follows when all that leave are removed."""
+        """Removes one member. The caller must call `_members_removed` after the last removal."""
         del self.members[member.member_id]
         self._uncount(member)
         if member.instance_id is not None:

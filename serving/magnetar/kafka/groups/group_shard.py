@@ -1,13 +1,15 @@
-"""The consumer groups of one shard of the internal topic, while this broker owns it.
+"""The consumer groups in one shard of the internal topic, while this broker owns the shard.
 
-`group.py` decides. This stores what a group wants stored, runs its timers, and answers clients when an answer is due.
-Members that wait when the shard moves are sent to its new owner at once, which knows the last complete rebalance.
+`group.py` makes the decisions. This module stores the groups' records, runs their timers, and responds to clients when
+a response is due. When the shard moves, waiting members are immediately redirected to the new owner, which knows the
+last completed rebalance.
 
-A group without members is forgotten when the shard has been served for KEEP_US since the group's last use. All owners
-count this time together: each begins with what is stored, and goes on by its monotonic clock. The time of day has no
-part in it, because an owner whose clock is a week ahead would delete the offsets of every such group.
+A group without members expires once the shard has been served for KEEP_US since the group was last used. This served
+time accumulates across owners: each owner starts from the stored value and advances it with its monotonic clock. The
+wall clock is not used, because an owner whose clock is a week ahead would delete the offsets of every group without
+members.
 
-Offsets in topics that were deleted are forgotten, too: a group may be used for new topics again and again.
+Offsets in deleted topics are removed too, because a group may be reused for new topics indefinitely.
 """
 
 from __future__ import annotations
@@ -47,26 +49,29 @@ from magnetar.shard.state_table import StateLog
 
 KEEP_US = 7 * 24 * 3600 * 1_000_000
 FORGET_INTERVAL_S = 600.0
-"""An owner takes at most so much of the served time with it when it ends."""
+"""The interval between expiry checks. At most this much served time is lost when an owner stops."""
 
 LOADED_AT_ONCE = 100
-"""Groups or offsets that are read before others run: there may be hundreds of thousands."""
+"""The number of groups or offsets loaded between yields to the event loop. There may be hundreds of thousands."""
 
 DELETED_AT_ONCE = 5_000
-"""Offsets of one group. The others wait for the next time."""
+"""The maximum number of one group's offsets that are deleted in one pass. The rest wait for the next pass."""
 
 COMMIT_S = 5.0
-"""How long a client waits until its offsets are durable."""
+"""How long a commit waits for its offsets to become durable."""
 
 AGAIN_S = 0.3
-"""How long it waits when it commits again before that."""
+"""How long a repeated commit waits while the earlier commit is still not durable."""
 
 
 @dataclass(slots=True)
 class ServedGroup:
-    """offsets   by shard; all are durable
-    used_us   when it last had a rebalance or a commit, in served time
-    callers   clients that wait for an answer
+    """A consumer group with its offsets, pending requests and timer.
+
+    Attributes:
+        offsets: The committed offsets by shard id. All of them are durable.
+        used_us: The served time of the last rebalance or commit.
+        callers: The requests that are waiting for a response.
     """
 
     core: ConsumerGroup
@@ -77,7 +82,7 @@ class ServedGroup:
 
 
 class GroupShard:
-    """See the module. `capacity`: for the members of all groups of this broker."""
+    """Serves the consumer groups of one shard. `capacity` is the member budget of all groups on this broker."""
 
     def __init__(
         self, shard: ServedShard, next_opening: Callable[[], int], capacity: MemberBudget, topics: TopicCatalog
@@ -89,7 +94,7 @@ class GroupShard:
         self._loop = asyncio.get_running_loop()
         self._begun_s = self._loop.time()
         self._served_before_us = 0
-        """By this owner until `_begun_s`, and by all former ones."""
+        """The served time that all owners had accumulated by `_begun_s`."""
         self._state = StateLog(shard, next_opening)
         self._last_caller = 0
         self._late: asyncio.Future[None] | None = None
@@ -100,9 +105,9 @@ class GroupShard:
         self._loading = asyncio.create_task(self._load(), name=f"load consumer groups of shard {shard.shard_id}")
 
     async def loaded(self) -> None:
-        """Raises what prevents it; then this object is of no use."""
+        """Waits until the groups are loaded. If loading fails, raises the error, and this object is unusable."""
         await asyncio.wait({self._loading})
-        if self._loading.cancelled():  # Not the caller: the shard has another owner.
+        if self._loading.cancelled():  # The load was cancelled, not the caller: the shard has another owner.
             raise self.shard.refusal()
         self._loading.result()
 
@@ -132,15 +137,15 @@ class GroupShard:
         self._forget()
 
     def _now_us(self) -> int:
-        """How long the shard has been served."""
+        """Returns the served time: the total time for which the shard has been served."""
         return self._served_before_us + round((self._loop.time() - self._begun_s) * 1e6)
 
     def unused_us(self, group: ServedGroup) -> int:
-        """How long ago the group had its last rebalance or commit, in served time."""
+        """Returns the served time that has passed since the group's last rebalance or commit."""
         return self._now_us() - group.used_us
 
     def end(self) -> None:
-        """The shard has another owner, or the broker stops. Everyone who waits is sent away."""
+        """Fails all pending requests and stops serving, because the shard has moved or the broker is stopping."""
         self._loading.cancel()
         if self._forgets is not None:
             self._forgets.cancel()
@@ -169,7 +174,7 @@ class GroupShard:
         return self._last_caller
 
     async def join(self, group: str, request: JoinRequest) -> JoinResult:
-        """Waits until the rebalance is complete. Raises Refused if the shard moves meanwhile."""
+        """Waits until the rebalance is complete. Raises RpcError if the shard moves in the meantime."""
         known = self._known(group)
         known.core.join(request, self._loop.time())
         response: JoinResult = await self._response(group, known, request.caller)
@@ -178,7 +183,7 @@ class GroupShard:
     async def sync(
         self, group: str, member_id: str, instance_id: str | None, generation: int, assignments: Mapping[str, bytes]
     ) -> SyncResult:
-        """Waits until the leader has sent the assignment, and it is durable. Raises as `join`."""
+        """Waits until the leader has sent the assignment and it is durable. Raises the same errors as `join`."""
         caller, known = self.new_caller(), self._known(group)
         known.core.sync(caller, member_id, instance_id, generation, assignments, self._loop.time())
         response: SyncResult = await self._response(group, known, caller)
@@ -209,7 +214,7 @@ class GroupShard:
         return errors
 
     def _follow(self, group: str) -> None:
-        """Carries out what a group wants after an event, and sets its timer."""
+        """Carries out the group's pending effects after an event, and resets its timer."""
         known = self.groups[group]
         for effect in known.core.take():
             if isinstance(effect, StoreGroup):
@@ -221,7 +226,7 @@ class GroupShard:
         due_s = known.core.due_at()
         known.timer = None if due_s is None else self._loop.call_at(due_s, self._tick, group)
         if due_s is None and not (known.core.generation or known.core.members or known.offsets):
-            del self.groups[group]  # Its request was refused, or its client did not come back.
+            del self.groups[group]  # The join was rejected, or the client did not rejoin.
         self._note_use()
 
     def _tick(self, group: str) -> None:
@@ -229,7 +234,10 @@ class GroupShard:
         self._follow(group)
 
     def _note_use(self) -> None:
-        """A shard with groups is in use: closed as idle, it would lose members, and keep unused groups."""
+        """Marks the shard as in use while it has groups.
+
+        If it were closed as idle, it would lose its members and would not expire unused groups.
+        """
         before, self._is_used = self._is_used, bool(self.groups)
         self.shard.readers += self._is_used - before
 
@@ -244,14 +252,14 @@ class GroupShard:
             stored.add_done_callback(lambda done: self._stored(group, core, effect.number, done))
 
     def _stored(self, group: str, core: ConsumerGroup, number: int, done: asyncio.Future[None]) -> None:
-        """Unless the group was deleted, or has started over after a later record was refused."""
+        """Tells the group that a record is durable, unless the group was deleted or reset after a rejected write."""
         known = self.groups.get(group)
         if done.exception() is None and known is not None and known.core is core:
             core.stored(number, self._loop.time())
             self._follow(group)
 
     def _not_stored(self, group: str, known: ServedGroup, refused: RpcError) -> None:
-        """The group goes on from its last complete rebalance, as at a new owner."""
+        """Resets the group to its last completed rebalance, as a new owner would, after a write was rejected."""
         _refuse(known, refused)
         if self.groups.get(group) is not known:
             return
@@ -270,10 +278,11 @@ class GroupShard:
         generation: int,
         offsets: Mapping[int, GroupOffset],
     ) -> ErrorCode:
-        """Durable on return. Raises Refused: it is not known whether they are stored.
+        """Commits the offsets. They are durable if the result is NONE.
 
-        COORDINATOR_LOAD_IN_PROGRESS: neither, and clients commit again. A heartbeat that is behind this request on its
-        connection must not wait until the member's session is over.
+        If RpcError is raised, it is not known whether the offsets are stored. The same applies to the result
+        COORDINATOR_LOAD_IN_PROGRESS, which makes clients commit again. The wait is limited so that a heartbeat queued
+        behind this request on the same connection is not delayed until the member's session expires.
         """
         if offsets and await self._is_held_up(offset_key(group, shard_id) for shard_id in offsets):
             return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
@@ -302,10 +311,10 @@ class GroupShard:
         return ErrorCode.NONE
 
     async def _is_held_up(self, keys: Iterable[bytes]) -> bool:
-        """Whether all of these wait already, behind a change that was not stored in time.
+        """Returns whether all of these keys already have pending writes behind a commit that timed out.
 
-        Some clients commit every few seconds without waiting for an answer. If each commit waited for the log, so would
-        all of them together, and a heartbeat behind them.
+        Some clients commit every few seconds without waiting for the response. If each commit waited for the log, the
+        waits would add up and delay the heartbeats behind them.
         """
         late = self._late
         if late is None or late.done() or not all(key in self._state.changing for key in keys):
@@ -321,16 +330,17 @@ class GroupShard:
         self._note_use()
 
     async def check_newest(self) -> None:
-        """Call it before offsets are answered: a broker that has taken over while this one slept knows newer ones.
+        """Verifies that this broker still owns the shard. Call it before returning offsets to a client.
 
-        Bookies know it if a ledger is open, and else the metadata store. Raises Refused, MetadataUnavailable.
+        A broker that took over while this broker was paused would have newer offsets. The check asks the bookies if a
+        ledger is open, and otherwise the metadata store. Raises RpcError or MetadataUnavailable.
         """
         if await self.shard.log.ask_ownership() is not LedgerOwnership.MINE:
             await self.shard.check_owned()
         self.shard.check_served()
 
     async def delete_offsets(self, group: str, shard_ids: Iterable[int]) -> None:
-        """Durable on return. Raises as `commit`."""
+        """Deletes the group's offsets in these shards. Durable on return. Raises the same errors as `commit`."""
         known = self.groups[group]
         if found := [shard_id for shard_id in shard_ids if shard_id in known.offsets]:
             await asyncio.shield(self._delete_offsets(group, known, found))
@@ -343,7 +353,7 @@ class GroupShard:
         return stored
 
     def _offsets_deleted(self, group: str) -> None:
-        """Commits that were being stored when their offsets were deleted have brought them back meanwhile."""
+        """Removes deleted offsets again, because commits that were in flight may have restored them in memory."""
         known = self.groups.get(group)
         if known is not None:
             stored = self._state.table
@@ -353,7 +363,7 @@ class GroupShard:
             self._follow(group)
 
     async def delete(self, group: str) -> None:
-        """For a group without members. Durable on return. Raises as `commit`."""
+        """Deletes a group that has no members. Durable on return. Raises the same errors as `commit`."""
         being_stored = [key for key in self._state.changing if parse_key(key)[0] == group]
         await asyncio.shield(self._delete(group, being_stored))
 
@@ -369,9 +379,12 @@ class GroupShard:
         return deleted
 
     def _forget(self) -> None:
-        """Console tools leave a group behind each time they run, and members stop to consume topics."""
+        """Expires unused groups, and old offsets in topics that no member consumes.
+
+        Console tools leave a group behind each time they run, and members stop consuming topics.
+        """
         until_us = self._now_us() - KEEP_US
-        with suppress(RpcError):  # The next owner does it.
+        with suppress(RpcError):  # The next owner will expire them.
             for name, group in list(self.groups.items()):
                 if not group.core.members:
                     if group.used_us < until_us:
@@ -394,7 +407,7 @@ class GroupShard:
         async for group in in_slices(list(self.groups.values()), LOADED_AT_ONCE):
             for shard_id, offset in group.offsets.items():
                 named[offset.topic].add(shard_id)
-        with suppress(RpcError, MetadataError):  # The next time does it.
+        with suppress(RpcError, MetadataError):  # The next pass will retry.
             deleted = await deleted_shards(self._topics, named)
             async for name in in_slices(list(self.groups) if deleted else (), LOADED_AT_ONCE):
                 known = self.groups.get(name)
@@ -403,7 +416,7 @@ class GroupShard:
 
 
 def _not_consumed(group: ServedGroup, until_us: int) -> list[int]:
-    """The shards of topics that no member consumes, if their offsets are so old."""
+    """Returns the shards whose offsets are older than `until_us` and whose topics no member consumes."""
     old = {shard_id: offset.topic for shard_id, offset in group.offsets.items() if offset.time_us < until_us}
     consumed = consumed_topics(group.core.record()) if old else None
     if consumed is None:

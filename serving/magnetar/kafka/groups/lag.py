@@ -1,6 +1,7 @@
-"""What operators see of the consumer groups that this broker coordinates: members, offsets and lag.
+"""Reports the members, offsets and lag of the consumer groups that this broker coordinates.
 
-A group holds nothing back, so no shard knows of it. For the metrics, its coordinator asks the owners of the shards.
+A group does not prevent trimming, so the shards of its topics do not know about it. To compute the metrics, the group's
+coordinator queries the owners of those shards.
 """
 
 from __future__ import annotations
@@ -28,15 +29,15 @@ if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
 
 MEASURE_S = 30.0
-"""Between two measurements."""
+"""The interval between two lag measurements."""
 LEFT_US = 6 * 3600 * 1_000_000
-"""How long a group is measured after its last member has left: its consumers may have died, or may never come back."""
+"""How long a group's lag is measured after its last member left. The consumers may have crashed or left for good."""
 
 log = structlog.get_logger("magnetar.kafka")
 
 
 class GroupLag:
-    """See the module."""
+    """Describes consumer groups for operators, and periodically measures their lag."""
 
     def __init__(self, broker: Broker, coordinator: Coordinator) -> None:
         self._broker = broker
@@ -52,16 +53,16 @@ class GroupLag:
             self._task.cancel()
 
     async def report(self, topic: str, name: str) -> Sequence[pb.SubscriptionDescription]:
-        """The groups that use the topic, or the one of this name, as far as this broker coordinates them.
+        """Describes the groups that use the topic and that this broker coordinates.
 
-        Raises Refused.
+        If `name` is not empty, describes only that group. Raises RpcError.
         """
         try:
             shards = [await self._coordinator.groups(name)] if name else await self._coordinator.all_here()
         except RpcError as refused:
             if refused.reason != common_pb2.ERROR_REASON_NOT_OWNER:
                 raise
-            return ()  # Every broker is asked, and so the group's coordinator.
+            return ()  # Every broker is queried, so the group's coordinator will report it.
         layout = partition_shards(await self._broker.topics.get(topic))
         found = [
             described(SeenGroup(group, served), topic, layout)
@@ -82,7 +83,7 @@ class GroupLag:
                 log.warning("the lag of consumer groups is not known", problem=refused.message)
 
     async def measure(self) -> None:
-        """Measures the groups that have members, or had some a short time ago."""
+        """Measures the lag of the groups that have members or recently had members."""
         by_topic: dict[str, list[SeenGroup]] = defaultdict(list)
         for shard in self._coordinator.loaded():
             async for name, group in in_slices(list(shard.groups.items())):
@@ -107,13 +108,13 @@ class GroupLag:
 
 
 class SeenGroup:
-    """A group as it is now. What its members sent each other is parsed once, for all of its topics."""
+    """A snapshot of a group. The members' assignments are parsed once for all of the group's topics."""
 
     def __init__(self, name: str, group: ServedGroup) -> None:
         self.name = name
         self.offsets = dict(group.offsets)
         self.consumers: dict[str, list[tuple[int, MemberRecord]]] = defaultdict(list)
-        """The partitions of a topic, each with its member."""
+        """The assigned partitions of each topic, each with the member that consumes it."""
         record = group.core.record()
         for member in record.members:
             for topic, partitions in assigned_partitions(record, member.assignment).items():
@@ -121,7 +122,7 @@ class SeenGroup:
 
 
 def described(group: SeenGroup, topic: str, layout: Sequence[int]) -> pb.SubscriptionDescription:
-    """The group in this topic. `layout`: the shards of its partitions."""
+    """Describes the group's state in one topic. `layout` lists the topic's shard ids in partition order."""
     consumers = [
         pb.ConsumerDescription(
             consumer=member.instance_id or member.member_id,

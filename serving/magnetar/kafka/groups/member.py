@@ -1,4 +1,7 @@
-"""A member of a consumer group, and what it takes. Pure."""
+"""A member of a consumer group, and its memory cost.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from dataclasses import dataclass
 from magnetar.kafka.groups.events import JoinRequest
 
 MEMBER_BYTES = 1_000
-"""What a member takes, beside what it offers and is assigned."""
+"""The memory cost of a member in addition to its metadata and its assignment."""
 
 REBALANCE_MIN_S = 1.0
 REBALANCE_MAX_S = 3_600.0
@@ -16,9 +19,14 @@ REBALANCE_MAX_S = 3_600.0
 
 @dataclass(slots=True)
 class GroupMember:
-    """`joins`, `syncs`: the caller that waits for this answer. `must_sync`: it has not sent SyncGroup since it joined.
+    """The state of one member of a consumer group.
 
-    expires_at   its session ends, unless it is seen before or waits for an answer
+    Attributes:
+        expires_at: The time at which the session expires, unless the member sends a request first or is waiting for a
+            response.
+        joins: The caller that is waiting for a JoinGroup response, if any.
+        syncs: The caller that is waiting for a SyncGroup response, if any.
+        must_sync: Whether the member has yet to send SyncGroup after joining.
     """
 
     member_id: str
@@ -34,7 +42,7 @@ class GroupMember:
     syncs: int | None = None
     must_sync: bool = False
     counted: tuple[str, int] = ("", 0)
-    """The host and the bytes that `MemberBudget` has of it."""
+    """The host and the number of bytes that `MemberBudget` has recorded for this member."""
 
     @property
     def offered_bytes(self) -> int:
@@ -86,7 +94,7 @@ def _rebalance_s(request: JoinRequest) -> float:
 
 
 def common_protocols(offers: Sequence[tuple[tuple[str, bytes], ...]]) -> list[str]:
-    """The protocols that all members support, in the order of the first one."""
+    """Returns the protocols that all members support, in the first member's order of preference."""
     first, *others = offers
     common = {name for name, _ in first}.intersection(*map(dict, others))
     return [name for name, _ in first if name in common]

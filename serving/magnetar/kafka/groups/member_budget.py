@@ -1,7 +1,10 @@
-"""The memory for members of all consumer groups that a broker coordinates, shared by the hosts of their clients. Pure.
+"""The memory budget for the members of all consumer groups that a broker coordinates, shared among client hosts.
 
-While there is room, a host takes what it wants. Then only those get more that have less than an equal part. So one
-client with many groups does not keep others from joining theirs, and all together take at most twice the room.
+While the budget is not exhausted, a host may use as much as it wants. After that, only hosts that use less than an
+equal share get more. One client with many groups therefore cannot prevent other clients from joining their groups, and
+the total use is at most twice the budget.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ MEMBERS_BYTES_MAX = 128 << 20
 
 
 class MemberBudget:
-    """See the module."""
+    """Tracks the memory that group members use for each client host, and decides whether a host may use more."""
 
     def __init__(self, size_bytes_max: int = MEMBERS_BYTES_MAX) -> None:
         self.used_bytes = 0
@@ -20,7 +23,7 @@ class MemberBudget:
         self._hosts: Counter[str] = Counter()
 
     def allows(self, host: str, more_bytes: int) -> bool:
-        """Whether a member on this host may take so much more."""
+        """Returns whether a member on this host may use `more_bytes` of additional memory."""
         if more_bytes <= 0 or self.used_bytes + more_bytes <= self._size_bytes_max:
             return True
         hosts = len(self._hosts) + (host not in self._hosts)

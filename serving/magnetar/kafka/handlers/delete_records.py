@@ -1,7 +1,7 @@
-"""Kafka clients delete the oldest messages of a partition: Kafka Streams does that with what it has processed.
+"""Handles DeleteRecords, which deletes a partition's oldest messages. Kafka Streams uses it for processed data.
 
-From the answer on, the partition begins at the given offset for every client. Native subscriptions that exist already
-still get what they have not acknowledged. The space becomes free in segments, as for all old messages.
+Once the response is sent, the partition begins at the given offset for every client. Existing native subscriptions
+still receive the messages that they have not acknowledged. Space is freed in whole segments, as for all old messages.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 TO_THE_END = -1
 NO_OFFSET = -1
 DELETE_S = 30.0
-"""At most; less if the client says so."""
+"""The maximum duration of a request. The client's timeout applies if it is shorter."""
 
 
 class RecordDeletions:
-    """See the module."""
+    """The handler for DeleteRecords requests."""
 
     def __init__(self, broker: Broker, partitions: ReadablePartitions) -> None:
         self._topics = broker.topics
@@ -57,7 +57,7 @@ class RecordDeletions:
         return await responses_for(list(asked), delete)
 
     async def _delete(self, number: int, shard: ServedShard | ErrorCode, offset: int, due_s: float) -> Message:
-        """The answer for one partition."""
+        """Deletes the records of one partition and returns its part of the response."""
         error = shard if isinstance(shard, ErrorCode) else await self._delete_below(shard, offset, due_s)
         begin = NO_OFFSET if error or isinstance(shard, ErrorCode) else shard.log.kept_from
         return {"partition_index": number, "low_watermark": begin, "error_code": error}

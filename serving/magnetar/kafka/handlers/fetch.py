@@ -1,14 +1,14 @@
-"""What Kafka clients read: Fetch.
+"""Handles Fetch requests.
 
-1. Each partition is read from the cache, or from bookies, until the answer has `min_bytes`. Else the request waits for
-   new messages, at most `max_wait_ms`.
-2. What cannot be read now gets an error of its own, and the others are served. A client that asks again at once, as
-   some do for hours, waits for its next answer without messages.
-3. A shard that moves away ends the wait: its clients look for the new owner at once.
-4. An answer has at least one batch, however large, and else at most what `network/response_memory.py` says: clients
-   come again.
+1. Each partition is read from the cache or from bookies. If the response has less than `min_bytes`, the request waits
+   up to `max_wait_ms` for new messages.
+2. A partition that cannot be read at the moment gets its own error, and the other partitions are served. If the client
+   retries immediately, as some clients do for hours, its next response without messages is delayed.
+3. If a shard moves to another broker, the wait ends, so that clients look for the new owner immediately.
+4. A response contains at least one available batch, however large. Beyond that, `network/response_memory.py` limits its
+   size, and clients fetch the rest with further requests.
 
-Sessions, by which clients need not repeat all partitions in each request, are not offered.
+Fetch sessions, which let clients avoid repeating all partitions in each request, are not supported.
 """
 
 from __future__ import annotations
@@ -32,26 +32,29 @@ if TYPE_CHECKING:
 
 WAIT_S_MAX = 60.0
 LARGE_WAIT_S = 1.0
-"""The same for a large request: while it waits, it keeps memory that others need."""
+"""The longest wait for a large request, which holds memory that other requests need while it waits."""
 OPEN_ALL_S = 2.0
-"""How long a request waits for topics to be found and shards to be opened. Then the openings go on without it, all at
-once, and the client gets what others have."""
+"""How long a request waits for topics to be looked up and shards to be opened.
+
+After that, the shards continue to open concurrently in the background, and the client gets the data of the other
+partitions.
+"""
 READ_S = 5.0
-"""How long a partition may take to be read from bookies."""
+"""The timeout for reading one partition from bookies."""
 READ_ALL_S = 10.0
-"""After this time a request reads no further partitions. Clients begin with others when they come again."""
+"""After this time a request reads no further partitions. Clients start with other partitions in the next request."""
 SLICE = 200
-"""Topics, or partitions of one, after which others run: it takes some 10 ms. Most consumers have fewer."""
+"""The number of topics or partitions handled between yields, which takes about 10 ms. Most consumers have fewer."""
 GATHER_S = 0.02
-"""Between two reads for a client that waits for more than the next message: not one for each message."""
+"""The pause between reads for a client that waits for more than one message, to avoid one read per message."""
 ERROR_PAUSE_S = 0.1
-"""Between two answers to a client that have errors and no messages."""
+"""The minimum interval between two responses to a client that contain errors and no messages."""
 READ_AT_ONCE = 8
-"""Partitions. More would read much that does not fit into the answer."""
+"""The number of partitions that are read concurrently. More would read data that does not fit into the response."""
 
 
 class FetchRequests:
-    """See the module's rules."""
+    """The handler for Fetch requests, which follows the module's rules."""
 
     def __init__(
         self, broker: Broker, partitions: ReadablePartitions, converted: ConvertedBatches, unread: UnreadResponses
@@ -61,7 +64,7 @@ class FetchRequests:
         self._converted = converted
         self._unread = unread
         self._failed_s: WeakKeyDictionary[KafkaConnection, float] = WeakKeyDictionary()
-        """The loop's time when a client got an error and no messages."""
+        """The event loop time at which each client last got an error and no messages."""
 
     def handlers(self) -> Handlers:
         return {ApiKey.FETCH: self._fetch}
@@ -105,7 +108,7 @@ class FetchRequests:
         }
 
     def _check_permissions(self, request: KafkaRequest, topics: list[tuple[str, list[PartitionRead]]]) -> None:
-        """They may have changed during the wait."""
+        """Rechecks the client's permissions, which may have changed during the wait."""
         for name, partitions in topics:
             if not request.allows(f"{self._broker.settings.kafka_namespace}/{name}"):
                 for read in partitions:
@@ -159,7 +162,7 @@ class FetchRequests:
 
 
 async def _changed(reads: list[PartitionRead], until_s: float) -> bool:
-    """Waits until there is something to read in a shard, or one is released. False: the time is over."""
+    """Waits until a shard has data to read or is released. Returns False on timeout."""
     changed = asyncio.Event()
     shards = {read.shard for read in reads if read.shard is not None}
     for shard in shards:

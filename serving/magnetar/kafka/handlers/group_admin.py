@@ -1,4 +1,4 @@
-"""Groups as administrators see them: listed, described and deleted."""
+"""Handles the admin requests that list, describe and delete consumer groups."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ UNKNOWN_STATE = "Dead"
 
 
 class GroupList:
-    """See the module."""
+    """The handlers for ListGroups, DescribeGroups and DeleteGroups."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator

@@ -1,4 +1,4 @@
-"""What members of consumer groups ask: who coordinates their group, and to join, stay in and leave it."""
+"""Handles the requests with which consumers find their group's coordinator and join, stay in and leave the group."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     from magnetar.kafka.handlers.metadata import MetadataHandler
 
 CONFIRMS_ID_FROM = 4
-"""The version of JoinGroup from which on a client joins again with the id that it is given."""
+"""The first JoinGroup version in which a client rejoins with the member id that it is given."""
 
 LIBRDKAFKA_FINDS_BY = 2
-"""Its version of FindCoordinator, and of older clients. Java's has a higher one."""
+"""The FindCoordinator version that librdkafka and older clients use. The Java client uses a higher version."""
 
 GROUP_LENGTH_MAX = 1_000
-"""Each offset is stored with the group's id."""
+"""The maximum length of a group id. It is limited because the id is stored with every offset."""
 
 log = structlog.get_logger("magnetar.kafka")
 
@@ -36,7 +36,7 @@ NO_NODE = {"node_id": -1, "host": "", "port": -1}
 
 
 class GroupHandler:
-    """See the module."""
+    """The handlers for FindCoordinator, JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
 
     def __init__(self, coordinator: Coordinator, cluster: MetadataHandler) -> None:
         self._coordinator = coordinator
@@ -102,8 +102,11 @@ class GroupHandler:
         }
 
     async def _sync(self, request: KafkaRequest) -> Response:
-        """While groups are being read, the rebalance is lost: the member joins again. Some clients stop at any other
-        error that Kafka has for that."""
+        """Handles SyncGroup.
+
+        If the groups are still loading, the rebalance is lost, and REBALANCE_IN_PROGRESS makes the member rejoin. Some
+        clients stop on any other error that Kafka defines for this case.
+        """
         body, group = request.body, request.body["group_id"]
         error = problem_of_group(request, group)
         if error is not ErrorCode.NONE:
@@ -126,7 +129,7 @@ class GroupHandler:
         }
 
     async def _heartbeat(self, request: KafkaRequest) -> Response:
-        """While groups are being read, each is taken for a member. Its session begins afterwards."""
+        """Handles Heartbeat. While groups are loading, every sender is treated as a member; sessions start later."""
         body, group = request.body, request.body["group_id"]
         error = problem_of_group(request, group)
         if error is ErrorCode.NONE:
@@ -140,7 +143,7 @@ class GroupHandler:
         return {"error_code": error}
 
     async def _leave(self, request: KafkaRequest) -> Response:
-        """Old clients leave alone, and expect one error."""
+        """Handles LeaveGroup. In older versions, a request names a single member and expects a single error code."""
         body, group = request.body, request.body["group_id"]
         is_alone = "members" not in body
         members: list[Message] = [{"member_id": body["member_id"]}] if is_alone else body["members"]
@@ -167,15 +170,16 @@ def problem_of_group(request: KafkaRequest, group: str) -> ErrorCode:
 
 
 def is_hidden(request: KafkaRequest, group: str, groups: GroupShard, namespace: str) -> bool:
-    """Whether the group is one of clients with other topics. See `groups/authorization.py`."""
+    """Returns whether the group consumes only topics that the client may not consume. See `groups/authorization.py`."""
     known = groups.groups.get(group)
     return known is not None and is_foreign(known.core, namespace, partial(request.connection.shows_group, group))
 
 
 def code_of(error: Exception) -> ErrorCode:
-    """The code for a group that cannot be asked here. Clients look for its coordinator, or wait for it, and ask again.
+    """Returns the error code for a group that this broker cannot serve at the moment.
 
-    Never COORDINATOR_NOT_AVAILABLE, at which some consumers stop for good. A defect is raised.
+    The code makes clients look up the coordinator or wait for it, and then retry. It is never
+    COORDINATOR_NOT_AVAILABLE, on which some consumers stop permanently. An unexpected exception is re-raised.
     """
     if isinstance(error, GroupsLoading):
         return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
@@ -188,8 +192,11 @@ def code_of(error: Exception) -> ErrorCode:
 
 
 def _no_transactions(version: int) -> ErrorCode:
-    """librdkafka asks again after all errors but this one, and never shows their message. Java's client shows the
-    message of all errors but this one."""
+    """Returns the error code that tells a client that transactions are not supported.
+
+    librdkafka retries after every error except TRANSACTIONAL_ID_AUTHORIZATION_FAILED, and never shows the error
+    message. The Java client shows the message of every error except that error.
+    """
     is_librdkafka = version <= LIBRDKAFKA_FINDS_BY
     return ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED if is_librdkafka else ErrorCode.INVALID_REQUEST
 

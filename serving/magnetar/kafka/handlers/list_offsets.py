@@ -1,11 +1,13 @@
-"""Where a partition begins, where it ends, and where it has reached a time: ListOffsets.
+"""Handles ListOffsets, which returns a partition's start offset, its end offset, or the offset for a timestamp.
 
-The answer to a time is the first message with that time or a later one:
+For a timestamp, the result is the first message with that timestamp or a later one:
 
-1. It is looked for among messages that were published at that time or later. After LOOKED_BYTES_MAX the answer is how
-   far the search came. A consumer that begins there gets some messages too many, and misses none.
-2. Then among those before, because a producer's clock may be ahead of the broker's: up to AHEAD_MS, and in at most
-   EARLIER_BYTES_MAX. The newest ones come first, since most clocks differ by little.
+1. The broker first searches the messages that were published at or after that time. If it finds no match within
+   LOOKED_BYTES_MAX, the result is the offset that the search reached. A consumer that starts there receives some extra
+   messages but misses none.
+2. The broker then searches earlier messages, because a producer's clock may be ahead of the broker's clock. This search
+   goes back by up to AHEAD_MS and reads at most EARLIER_BYTES_MAX. It starts with the newest messages, since most
+   clocks differ only slightly.
 """
 
 from __future__ import annotations
@@ -33,14 +35,14 @@ LOOKED_BYTES_MAX = 16 << 20
 EARLIER_BYTES_MAX = 4 << 20
 AHEAD_MS = (1_000, 60_000, 3_600_000)
 SEARCH_S = 10.0
-"""For all partitions of a request. Clients ask again for those that were not reached."""
+"""The time limit for all partitions of a request. Clients retry the partitions that were not reached."""
 
 SEARCHES_AT_ONCE = 16
-"""Searches of one request: each holds what it has read."""
+"""The number of concurrent searches per request. Each search holds the data that it has read in memory."""
 
 
 class FoundOffset(NamedTuple):
-    """`timestamp`: of the message, milliseconds UTC. Both are -1 if there is none."""
+    """An offset, with its message's timestamp in milliseconds UTC. Both are -1 if there is no such message."""
 
     offset: int = -1
     timestamp: int = -1
@@ -76,7 +78,7 @@ async def _response(
     asked: Message, shard: ServedShard | ErrorCode, slots: asyncio.Semaphore, due_s: float
 ) -> dict[str, Any]:
     number = asked["partition_index"]
-    if asked["timestamp"] < EARLIEST:  # As the offset of the latest time. Without an error there would seem to be none.
+    if asked["timestamp"] < EARLIEST:  # Such as MAX_TIMESTAMP. Without an error, no message would seem to exist.
         return {"partition_index": number, "error_code": ErrorCode.UNSUPPORTED_VERSION}
     if isinstance(shard, ErrorCode):
         return {"partition_index": number, "error_code": shard}
@@ -89,7 +91,7 @@ async def _response(
 
 
 async def _find(shard: ServedShard, timestamp: int) -> FoundOffset:
-    """Raises LogError, Refused."""
+    """Returns the offset for a timestamp, LATEST or EARLIEST. Raises LogError or RpcError."""
     if timestamp == LATEST:
         return FoundOffset(await shard.position(Anchor.LATEST))
     if timestamp == EARLIEST:
@@ -108,7 +110,7 @@ async def _find(shard: ServedShard, timestamp: int) -> FoundOffset:
 
 
 async def _from_clock_ahead(shard: ServedShard, timestamp: int, end: int) -> FoundOffset | None:
-    """The first message of this time among those that were published before it."""
+    """Returns the first message with this timestamp or a later one among those published before that time."""
     found, search = None, TimeSearch(shard, timestamp, EARLIER_BYTES_MAX)
     for ahead_ms in AHEAD_MS:
         begin = await _published_at(shard, timestamp - ahead_ms)
@@ -124,7 +126,10 @@ async def _published_at(shard: ServedShard, timestamp: int) -> int:
 
 
 class TimeSearch:
-    """Looks for the first message with this time or a later one, in so many bytes. `reached`: how far it came."""
+    """Searches at most `size_bytes_max` for the first message with this timestamp or a later one.
+
+    `reached` is the offset up to which the search has read.
+    """
 
     def __init__(self, shard: ServedShard, timestamp: int, size_bytes_max: int) -> None:
         self.capacity_bytes = size_bytes_max
@@ -133,7 +138,7 @@ class TimeSearch:
         self._timestamp = timestamp
 
     async def first(self, begin: int, end: int) -> FoundOffset | None:
-        """Among the messages from `begin` to `end`."""
+        """Returns the first match between the offsets `begin` and `end`, or None if none is found."""
         self.reached = begin
         while self.reached < end and self.capacity_bytes > 0:
             entries = [entry for entry in await self._shard.log.read(self.reached) if entry.first_offset < end]
@@ -146,9 +151,9 @@ class TimeSearch:
 
 
 def _first_of(entries: Sequence[StoredEntry], start: int, timestamp: int) -> FoundOffset | None:
-    """The first message of the entries, from offset `start` on, with this time or a later one.
+    """Returns the first message in the entries, at or after offset `start`, with this timestamp or a later one.
 
-    The times are those that Kafka clients see.
+    The timestamps are the ones that Kafka clients see.
     """
     for entry in entries:
         for batch in entry.batches:
@@ -170,7 +175,7 @@ def _first_at(batch: EntryBatch, start: int, timestamp: int, publish_time_ms: in
     try:
         times = _event_times(batch)
     except MalformedBatch:
-        return FoundOffset(start, timestamp)  # Its reader will see what is wrong with it.
+        return FoundOffset(start, timestamp)  # The consumer that fetches the batch will get the error.
     for offset in range(start, batch.end_offset):
         time_us = None if times is None else times[offset - batch.first_offset]
         time_ms = publish_time_ms if time_us is None else time_us // 1000

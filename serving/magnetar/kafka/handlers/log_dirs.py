@@ -1,6 +1,7 @@
-"""How many bytes each partition has: user interfaces ask every broker, and show nothing without an answer.
+"""Handles DescribeLogDirs, which reports the size of each partition.
 
-A broker answers for the partitions that it serves. Their bytes are those of one copy, and are on the bookies.
+User interfaces send this request to every broker, and show nothing if they get no response. A broker reports the
+partitions that it serves. Each size is the size of one replica, and the data is stored on the bookies.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ LOG_DIR = "bookies"
 
 
 class LogDirs:
-    """`node`: by which Kafka clients know this broker."""
+    """The handler for DescribeLogDirs. `node` is this broker's Kafka node id."""
 
     def __init__(self, broker: Broker, cluster: MetadataHandler, records: ClusterRecords, node: int) -> None:
         self._broker = broker

@@ -1,7 +1,7 @@
-"""What Kafka clients ask first: which APIs there are, which brokers, and which of them serves each partition.
+"""Handles the discovery requests of Kafka clients: the supported APIs, the brokers, and each partition's leader.
 
-A broker is named only if Kafka clients can reach it. A partition whose owner they cannot reach has no leader for now,
-and clients ask again.
+A broker is listed only if Kafka clients can reach it. A partition whose owner they cannot reach is reported as having
+no leader, and clients retry.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
 
 TOPICS_MAX = 10_000
-"""In one answer, if a client asks for all."""
+"""The maximum number of topics in one response when a client asks for all topics."""
 NO_LEADER = -1
 BROKERS = 1
-"""One of the two kinds of servers in a cluster of Kafka."""
+"""The DescribeCluster endpoint type for brokers, as opposed to controllers."""
 NOT_COMPUTED = -(1 << 31)
-"""For rights that a client did not ask for."""
+"""The value of an authorized operations field that the client did not ask for."""
 
 
 _NOT_FOUND = {
     common_pb2.ERROR_REASON_TOPIC_NOT_FOUND: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
     common_pb2.ERROR_REASON_REFUSED: ErrorCode.INVALID_TOPIC_EXCEPTION,
 }
-"""Why a topic cannot be described. All else ends soon, and clients ask again."""
+"""The error codes for topics that cannot be described. All other failures are transient, and clients retry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class KafkaNode:
 
 
 class MetadataHandler:
-    """`handlers`: all that the door has; ApiVersions offers these."""
+    """Handles the discovery requests. `handlers` holds all handlers of the server, which ApiVersions advertises."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class MetadataHandler:
         self._namespace = broker.settings.kafka_namespace
         self._instance = ""
         self._listed: list[TopicRecord] = []
-        """All topics of the namespace as they were found last; none if they are too many to keep."""
+        """The most recent listing of the namespace's topics. It is empty if there are too many to cache."""
 
     def handlers(self) -> Handlers:
         return {
@@ -108,12 +108,12 @@ class MetadataHandler:
         }
 
     async def _describe_acls(self, _request: KafkaRequest) -> Response:
-        """As a Kafka without an authorizer: some user interfaces understand no other error."""
+        """Responds like Kafka without an authorizer, because some user interfaces understand no other error."""
         problem = "there are no ACLs of Kafka: `magnetar access list` shows who may do what"
         return {"error_code": ErrorCode.SECURITY_DISABLED, "error_message": problem, "resources": []}
 
     async def _list_reassignments(self, _request: KafkaRequest) -> Response:
-        """A partition moves at once, so there are never any."""
+        """Returns no reassignments, because a partition moves instantly."""
         return {"topics": []}
 
     async def _metadata(self, request: KafkaRequest) -> Response:
@@ -139,18 +139,21 @@ class MetadataHandler:
     # --- brokers ---
 
     def nodes(self, local: str = "") -> dict[str, KafkaNode]:
-        """By broker id. `local`: the address by which the client came, for a broker that has no better one."""
+        """Returns the reachable brokers by broker id.
+
+        `local` is the address that the client connected to. It is used for a broker that has no better address.
+        """
         found = {
             broker.owner.broker_id: _node(broker.kafka_node, broker.kafka_address, local)
             for broker in self._broker.view.brokers()
             if broker.kafka_address
         }
-        if self._broker.settings.id not in found:  # Its session is lost, and clients still reach it.
+        if self._broker.settings.id not in found:  # This broker lost its session, but clients still reach it.
             found[self._broker.settings.id] = _node(self._node, local, local)
         return found
 
     def leader(self, shard_id: int, nodes: Mapping[str, KafkaNode]) -> int:
-        """The node that serves a shard, or will open it at the first request; NO_LEADER if clients cannot reach it."""
+        """Returns the node that serves the shard or will open it on demand, or NO_LEADER if it is unreachable."""
         owner = self._broker.view.owner(shard_id)
         me = self._broker.ownership.me
         if owner is None and me is not None:
@@ -161,7 +164,7 @@ class MetadataHandler:
     # --- topics ---
 
     async def visible(self, request: KafkaRequest) -> AsyncIterator[TopicRecord]:
-        """The topics of which the client may know."""
+        """Yields the topics that the client may see."""
         count = 0
         async for record in in_slices(await self._records()):
             if record.deleting or record.purpose is TopicPurpose.SCHEDULE:
@@ -173,7 +176,10 @@ class MetadataHandler:
                 return
 
     async def _records(self) -> list[TopicRecord]:
-        """While the metadata store does not answer, consumers of a pattern keep the topics that they know."""
+        """Returns the namespace's topics, or the last listing while the metadata store is unavailable.
+
+        The fallback lets consumers that subscribe by pattern keep the topics that they know.
+        """
         try:
             prefix = f"{self._namespace}/"
             found = [record async for record, _revision in self._broker.topics.beginning_with(prefix)]
@@ -185,7 +191,7 @@ class MetadataHandler:
         return found
 
     async def _asked(self, request: KafkaRequest, name: str, nodes: Mapping[str, KafkaNode]) -> Message:
-        """A topic by its name. It is created if it does not exist and the client may do that."""
+        """Describes the named topic. Creates it first if it does not exist and the client may create it."""
         try:
             topic = str(TopicName.parse(f"{self._namespace}/{check_name('topic', name)}"))
         except InvalidName:
@@ -204,7 +210,7 @@ class MetadataHandler:
         return self._topic(record, nodes)
 
     async def _find(self, request: KafkaRequest, topic: str) -> TopicRecord:
-        """Raises Refused."""
+        """Returns the topic's record, creating the topic if that is allowed. Raises RpcError."""
         try:
             return await self._broker.topics.get(topic)
         except RpcError as refused:
@@ -215,7 +221,7 @@ class MetadataHandler:
         except RpcError as refused:
             if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
                 raise
-        # Another client was faster, or it is still being deleted.
+        # Another client created the topic first, or the topic is still being deleted.
         return await self._broker.topics.get(topic)
 
     def _may_create(self, request: KafkaRequest, topic: str) -> bool:
@@ -244,7 +250,7 @@ def _node(number: int, address: str, local: str) -> KafkaNode:
 
 
 def _topic_id(instance: str, record: TopicRecord) -> bytes:
-    """Unique, since the number of a shard is never reused."""
+    """Returns the Kafka topic id, which is unique because shard ids are never reused."""
     cluster = hashlib.sha256(instance.encode()).digest()[:8]
     return cluster + min(shard.shard_id for shard in record.shards).to_bytes(8, "big")
 
@@ -254,7 +260,7 @@ def _brokers(nodes: Mapping[str, KafkaNode], number: str) -> list[Message]:
 
 
 def _partition(number: int, leader: int) -> Message:
-    """Only the owner of a shard is shown: where its messages are stored is not a concern of clients."""
+    """Describes a partition with its owner as the only replica. Clients need not know where messages are stored."""
     replicas = [leader] if leader != NO_LEADER else []
     return {
         "error_code": ErrorCode.NONE if replicas else ErrorCode.LEADER_NOT_AVAILABLE,

@@ -1,7 +1,7 @@
-"""The offsets that consumer groups commit, fetch and delete.
+"""Handles the requests that commit, fetch and delete the offsets of consumer groups.
 
-A group's offset belongs to a shard. Clients name it by topic and partition, which are looked up each time: a topic that
-was deleted and created again has no offsets.
+Offsets are stored by shard. Clients identify them by topic and partition, which are resolved on each request, so a
+topic that was deleted and recreated has no offsets.
 """
 
 from __future__ import annotations
@@ -34,12 +34,15 @@ ASK_AGAIN = {
     "metadata": "",
     "error_code": ErrorCode.UNSTABLE_OFFSET_COMMIT,
 }
-"""Behind the partitions of an answer that another broker coordinates the group. Without one of this error librdkafka
-looks for that broker, but does not ask it, and never reads the partitions. Other clients stop at the first error."""
+"""An extra partition that is appended to a NOT_COORDINATOR response.
+
+Unless a partition has this error, librdkafka looks up the new coordinator but does not query it, and never starts
+reading the partitions. Other clients stop at the first error.
+"""
 
 
 class OffsetHandler:
-    """See the module."""
+    """The handlers for OffsetCommit, OffsetFetch and OffsetDelete."""
 
     def __init__(self, broker: Broker, coordinator: Coordinator) -> None:
         self._broker = broker
@@ -56,7 +59,7 @@ class OffsetHandler:
     # --- committing ---
 
     async def _commit(self, request: KafkaRequest) -> Response:
-        """What can be committed is, whatever else the request names."""
+        """Handles OffsetCommit. Valid offsets are committed even if other partitions in the request fail."""
         body, group = request.body, request.body["group_id"]
         error = problem_of_group(request, group)
         topics = [(topic, [ErrorCode.NONE] * len(topic["partitions"])) for topic in body["topics"]]
@@ -89,7 +92,7 @@ class OffsetHandler:
         }
 
     async def _take(self, request: KafkaRequest, topic: Message, offsets: dict[int, GroupOffset]) -> list[ErrorCode]:
-        """Adds the offsets of a topic by shard. Returns an error for each partition."""
+        """Adds one topic's offsets to `offsets`, keyed by shard id. Returns an error code for each partition."""
         partitions = topic["partitions"]
         try:
             full_name = topic_name(f"{self._namespace}/{topic['name']}")
@@ -117,9 +120,12 @@ class OffsetHandler:
     # --- fetching ---
 
     async def _fetch(self, request: KafkaRequest) -> Response:
-        """A partition without an offset has none and no error, also one that does not exist: some consumers would stop
-        for good. Of a topic that the client may not consume, it gets an error: without one it would begin at the end
-        when it has the right, and pass messages."""
+        """Handles OffsetFetch.
+
+        A partition without a committed offset gets NO_OFFSET and no error, even if the partition does not exist,
+        because some consumers would stop permanently on an error. A topic that the client may not consume does get an
+        error. Otherwise the client would start at the end once it is granted permission, and would skip messages.
+        """
         group = request.body["group_id"]
         error = problem_of_group(request, group)
         asked = request.body["topics"]
@@ -130,7 +136,7 @@ class OffsetHandler:
                 await groups.check_newest()
                 known = groups.groups.get(group)
                 offsets = {} if known is None else dict(known.offsets)
-                if asked is None:  # Those of topics that were deleted are left out.
+                if asked is None:  # Offsets in deleted topics are omitted.
                     offsets = own_offsets(offsets, partial(request.connection.shows_group, group))
                     every = in_slices(_all_partitions(offsets))
                     found = [_with_offsets(await self._fetched(topic, offsets)) async for topic in every]
@@ -150,7 +156,7 @@ class OffsetHandler:
         return await self._fetched(topic, offsets)
 
     async def _fetched(self, topic: Message, offsets: Mapping[int, GroupOffset]) -> Message:
-        """Raises Refused unless it is certain which shards the topic has."""
+        """Returns the offsets for one topic. Raises RpcError if the topic's shards cannot be determined."""
         name = topic["name"]
         try:
             shards = partition_shards(await self._broker.topics.get(topic_name(f"{self._namespace}/{name}")))
@@ -173,7 +179,7 @@ class OffsetHandler:
     # --- deleting ---
 
     async def _delete(self, request: KafkaRequest) -> Response:
-        """Offsets of topics that no member consumes."""
+        """Handles OffsetDelete, which deletes only offsets in topics that no member consumes."""
         group = request.body["group_id"]
         error = problem_of_group(request, group)
         try:
@@ -215,7 +221,10 @@ def _problem_of_deletion(topic: str, own: Collection[str], consumed: Collection[
 
 
 def _all_partitions(offsets: Mapping[int, GroupOffset]) -> list[Message]:
-    """As if the client had named them all. A topic that was created again has offsets of its former shards, too."""
+    """Lists the partitions of all these offsets, as if the client had requested them.
+
+    The offsets of a recreated topic include offsets in its former shards.
+    """
     named: dict[str, set[int]] = {}
     for offset in offsets.values():
         named.setdefault(offset.topic.rpartition("/")[2], set()).add(offset.partition)

@@ -1,11 +1,13 @@
-"""What Kafka clients publish.
+"""Handles Produce and InitProducerId requests.
 
-1. The batches of a connection are given to the logs in the order in which they came. The next request is read while
-   those before it are being stored.
-2. Stored means on the disks of a quorum, whatever `acks` says; with `acks=0` the client gets no answer at all.
-3. A shard that stores nothing, or cannot be opened, must not hold up the others, whose answers wait for its own. So
-   after `RESPONSE_S` its batches are answered "perhaps stored", and new ones at once until it stores again. A shard
-   whose opening takes long and fails, again and again, holds up each connection once.
+1. The batches of a connection are passed to the logs in arrival order. The next request is read while earlier requests
+   are being stored.
+2. A batch counts as stored once it is on the disks of a quorum of bookies, regardless of `acks`. With `acks=0`, the
+   client gets no response at all.
+3. A shard that is stalled or cannot be opened must not block other shards, whose responses are queued behind its
+   response. After `RESPONSE_S`, its batches therefore get a "possibly stored" error, and new batches fail immediately
+   until the shard stores data again. A shard that repeatedly fails to open after a long time delays each connection
+   only once.
 """
 
 from __future__ import annotations
@@ -42,15 +44,15 @@ if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
 
 RESPONSE_S = 10.0
-"""How long a batch may take to be stored; half of the client's own limit if that is shorter."""
+"""How long a batch may take to be stored. Half of the client's timeout applies if that is shorter."""
 RESPONSE_LEAST_S = 0.5
 UNANSWERED_S = 60.0
-"""The same with `acks=0`. The client sends each batch once, and waits for nothing but room in its connection."""
+"""Replaces RESPONSE_S for `acks=0`. The client sends each batch once and waits only for space in its socket."""
 OPEN_LATE_S = 1.0
-"""An opening that fails after so long holds up no more requests: they wait for the next ones OPEN_AGAIN_S each."""
+"""If opening a producer fails after this long, later requests wait only OPEN_AGAIN_S for each further attempt."""
 OPEN_AGAIN_S = 0.1
 CROWDED_S = 1.0
-"""How long a connection waits for a shard that has as much to store as it may."""
+"""How long a connection waits for a shard whose budget for pending data is exhausted."""
 
 _ERRORS = {
     common_pb2.ERROR_REASON_TOPIC_NOT_FOUND: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
@@ -59,7 +61,7 @@ _ERRORS = {
     common_pb2.ERROR_REASON_QUOTA_EXCEEDED: ErrorCode.NOT_ENOUGH_REPLICAS,
     common_pb2.ERROR_REASON_PRODUCER_FENCED: ErrorCode.INVALID_PRODUCER_EPOCH,
 }
-"""The codes for a shard that cannot be opened here. For all others clients look for its owner and try again."""
+"""The error codes for a shard that cannot be opened here. For other errors, clients look up the owner and retry."""
 
 Problem = tuple[ErrorCode, str | None]
 
@@ -68,7 +70,7 @@ log = structlog.get_logger("magnetar.kafka")
 
 
 class PendingProduce:
-    """The answer to one request: complete when each of its batches is stored or refused."""
+    """The response to one Produce request. It is complete when every batch is stored or rejected."""
 
     def __init__(self) -> None:
         self.message: Message = {"responses": []}
@@ -91,7 +93,7 @@ class PendingProduce:
 
     @property
     def has_errors(self) -> bool:
-        """Whether a batch was refused, as far as is known."""
+        """Whether any batch is known to have been rejected."""
         return any(
             partition["error_code"] not in (ErrorCode.NONE, ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND)
             for topic in self.message["responses"]
@@ -104,7 +106,7 @@ class PendingProduce:
 
 
 class ProduceRequests:
-    """See the module's rules."""
+    """The handlers for Produce and InitProducerId, which follow the module's rules."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
@@ -113,13 +115,13 @@ class ProduceRequests:
         self._unnamed = UnnamedProducers()
         self._connections: dict[KafkaConnection, ConnectionProducers] = {}
         self._stalled: WeakKeyDictionary[ServedShard, int] = WeakKeyDictionary()
-        """How many batches a shard had stored when one took too long."""
+        """For each shard, the number of batches that it had stored when a batch last timed out."""
 
     def handlers(self) -> Handlers:
         return {ApiKey.PRODUCE: self._produce, ApiKey.INIT_PRODUCER_ID: self._init_producer_id}
 
     async def _init_producer_id(self, request: KafkaRequest) -> Response:
-        """An id that no producer has had. A client that lost track of its sequences asks for another one, too."""
+        """Allocates a producer id that has never been used. Clients that lose track of their sequences also call it."""
         if request.body["transactional_id"] is not None:
             return {"error_code": ErrorCode.INVALID_REQUEST, "producer_epoch": NO_PRODUCER}
         try:
@@ -160,7 +162,10 @@ class ProduceRequests:
     # --- reading ---
 
     def _read(self, request: KafkaRequest, response: PendingProduce) -> bool:
-        """Adds the batches, and errors in place of those that are none. False: the connection has to end."""
+        """Adds the request's batches to the response, with errors for malformed batches.
+
+        Returns False if the connection has to be closed.
+        """
         if sum(1 + len(topic["partition_data"]) for topic in request.body["topic_data"]) > 2 * PRODUCERS_MAX:
             return False
         producers = self._producers_of(request.connection)
@@ -198,7 +203,10 @@ class ProduceRequests:
     async def _open_producers(
         self, connection: KafkaConnection, response: PendingProduce, due_s: float
     ) -> dict[PartitionProducer, Problem]:
-        """Returns why some are not open. An opening that takes too long goes on, and later requests do not wait."""
+        """Opens the producers that the request needs, and returns the error for each producer that is not open.
+
+        An attempt that takes too long continues in the background, and later requests do not wait for it.
+        """
         closed = {
             producer: batch.header.producer_epoch
             for producer, batch in response.batches
@@ -217,7 +225,10 @@ class ProduceRequests:
     async def _wait_for(
         self, openings: dict[PartitionProducer, asyncio.Task[Problem | None]], due_s: float
     ) -> dict[PartitionProducer, Problem]:
-        """Returns why some are not open. Those that were late before are waited for shortly, or as long as others."""
+        """Waits for the producers to open, and returns the error for each producer that is not open.
+
+        A producer that was slow to open before gets only a short wait, or as long as the other producers take.
+        """
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         prompt = [opening for producer, opening in openings.items() if not producer.opens_late]
@@ -238,7 +249,7 @@ class ProduceRequests:
                 return ErrorCode.TOPIC_AUTHORIZATION_FAILED, problem
             shard = await self._shard(topic, producer)
             await producer.open(shard, epoch, self._broker.next_opening())
-            if problem := connection.why_refused(Rule.PRODUCE, topic):  # It may have changed meanwhile.
+            if problem := connection.why_refused(Rule.PRODUCE, topic):  # Permissions may have changed meanwhile.
                 producer.close_opening()
                 return ErrorCode.TOPIC_AUTHORIZATION_FAILED, problem
         except Exception as error:
@@ -253,7 +264,7 @@ class ProduceRequests:
         return None
 
     async def _shard(self, topic: str, producer: PartitionProducer) -> ServedShard:
-        """Raises Refused, also if the topic has no such partition."""
+        """Returns the shard of the producer's partition. Raises RpcError, including if there is no such partition."""
         record = await self._broker.topics.with_partitions(topic)
         producer.follow(record.kafka_settings)
         shards = partition_shards(record)
@@ -264,7 +275,7 @@ class ProduceRequests:
     # --- storing ---
 
     async def _wait_for_capacity(self, response: PendingProduce, due_s: float) -> None:
-        """What finds no room is refused by `_take`."""
+        """Waits a limited time for capacity in the broker and the shards. `_take` rejects batches that find none."""
         budget = self._broker.budget
         with suppress(TimeoutError):
             if budget.exhausted:
@@ -282,7 +293,7 @@ class ProduceRequests:
                         await pending.capacity()
 
     def _take(self, producer: PartitionProducer, batch: ProducedBatch) -> bool:
-        """False: a newer connection has opened the producer."""
+        """Passes the batch to its producer. Returns False if a newer connection has opened the producer."""
         opening = producer.opening
         if opening is None or not producer.is_open(batch.header.producer_epoch):
             producer.refuse(batch, ErrorCode.NOT_LEADER_OR_FOLLOWER, "the shard is moving to another broker")
@@ -305,7 +316,7 @@ class ProduceRequests:
         return self._stalled.get(shard) == shard.published_batches
 
     def _give_up(self, response: PendingProduce) -> None:
-        """What is not stored by now may still be: it stays in its log's queue."""
+        """Times out the unconfirmed batches. They stay in their logs' queues and may still be stored."""
         for producer, batch in response.batches:
             if not batch.is_answered:
                 if producer.opening is not None:
@@ -315,14 +326,17 @@ class ProduceRequests:
 
 
 def _still_opening(producer: PartitionProducer) -> Problem:
-    """If the last opening failed, another broker may serve the shard by now: the client looks for it."""
+    """Returns the error for a producer that is still being opened.
+
+    If the last attempt failed, another broker may own the shard by now, so the client is told to look up the leader.
+    """
     if producer.unavailable:
         return ErrorCode.NOT_LEADER_OR_FOLLOWER, producer.unavailable
     return ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "the shard is still being opened: try again"
 
 
 def _header(records: memoryview | bytes) -> RecordsHeader:
-    """Raises DamagedRecords, MalformedRecords."""
+    """Parses and validates the header of a record batch. Raises DamagedRecords or MalformedRecords."""
     header = parse_records_header(records)
     if header.producer_id == NO_PRODUCER:
         return header._replace(producer_epoch=0, first_sequence=0)

@@ -1,8 +1,8 @@
-"""Authenticates Kafka clients with the tokens of the cluster.
+"""Authenticates Kafka clients with the cluster's tokens.
 
-A client names a mechanism and sends one message or two; from then on its requests have the rights of its token. It may
-do that again on the same connection, before its token ends. One that stays a stranger is cut off
-(`network/connection.py`).
+A client selects a mechanism and sends one or two messages. From then on, its requests have the permissions of its
+token. The client may reauthenticate on the same connection before the token expires. A client that remains without
+permission for any topic is disconnected (see `network/connection.py`).
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ NONCE_BYTES = 18
 
 
 class SaslHandler:
-    """`exchanges`: the mechanism that a client has named, or the SCRAM that it has begun."""
+    """The handlers for SaslHandshake and SaslAuthenticate.
+
+    For each connection, `_exchanges` holds the selected mechanism or the SCRAM exchange that is in progress.
+    """
 
     def __init__(self, access: AccessView) -> None:
         self._access = access
@@ -60,7 +63,7 @@ class SaslHandler:
                 response = scram.last(message)
                 return self._admitted(connection, self._access.proven(token, connection.caller), response)
             if exchange.sends_token:
-                # What comes from this host cannot be read by others, so it counts as encrypted.
+                # Loopback traffic cannot be eavesdropped on, so it counts as encrypted.
                 caller = replace(connection.caller, port=PortKind.CLIENTS)
                 caller = await self._access.authenticate(token_in(exchange, message), caller)
                 return self._admitted(connection, caller, b"")
@@ -70,13 +73,13 @@ class SaslHandler:
             return _refused(ErrorCode.SASL_AUTHENTICATION_FAILED, str(refused))
         except RpcError as refused:
             if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
-                # Clients give up when a token is called wrong. After a lost connection they try again.
+                # Clients give up if their token is reported as invalid, but retry after a lost connection.
                 connection.cut(refused.message)
                 return None
             return _refused(ErrorCode.SASL_AUTHENTICATION_FAILED, refused.message)
 
     async def _begin_scram(self, connection: KafkaConnection, scram: ScramServer) -> Response:
-        """Raises SaslError, Refused."""
+        """Looks up the token and responds to the client's first SCRAM message. Raises SaslError or RpcError."""
         token = await self._access.token(scram.token_id)
         if token is None:
             raise SaslError("the user name is not the id of a token: it is the part mgt_... before the second _")
@@ -87,7 +90,7 @@ class SaslHandler:
     def _admitted(self, connection: KafkaConnection, caller: Caller, response: bytes) -> Response:
         connection.caller = caller
         connection.on_permissions_changed()
-        # The client authenticates again before that.
+        # The client reauthenticates before the session lifetime expires.
         return {"error_message": None, "auth_bytes": response, "session_lifetime_ms": self._access.left_ms(caller)}
 
 

@@ -1,6 +1,7 @@
-"""Kafka clients create and delete topics, and read and change their settings.
+"""Handles the requests that create and delete topics, and that read and change their settings.
 
-Any broker carries out these requests. Replicas that a client asks for change nothing: bookies keep the copies.
+Any broker can handle these requests. The replication factor that a client requests has no effect, because bookies
+replicate the data.
 """
 
 from __future__ import annotations
@@ -44,11 +45,11 @@ BROKER_RESOURCE = 4
 GROUP_RESOURCE = 32
 
 DEFAULT = -1
-"""What clients send in place of a number of partitions or replicas."""
+"""The value that clients send to request the default number of partitions or replicas."""
 NO_ID = bytes(16)
 
 RESPONSE_S = 30.0
-"""At most; less if the client says so."""
+"""The maximum duration of a request. The client's timeout applies if it is shorter."""
 
 _ERRORS = {
     common_pb2.ERROR_REASON_TOPIC_NOT_FOUND: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
@@ -56,11 +57,11 @@ _ERRORS = {
     common_pb2.ERROR_REASON_INVALID_ARGUMENT: ErrorCode.INVALID_REQUEST,
     common_pb2.ERROR_REASON_REFUSED: ErrorCode.POLICY_VIOLATION,
 }
-"""After all others clients try again."""
+"""The error codes for permanent failures. Clients retry after all other errors."""
 
 
 class TopicProblem(Exception):
-    """What a client gets for one topic of its request."""
+    """The error that a client gets for one topic of its request."""
 
     def __init__(self, code: ErrorCode, message: str | None = None) -> None:
         super().__init__(message)
@@ -69,7 +70,7 @@ class TopicProblem(Exception):
 
 
 class TopicRequests:
-    """`node`: by which Kafka clients know this broker."""
+    """The handlers for topic and configuration requests. `node` is this broker's Kafka node id."""
 
     def __init__(self, broker: Broker, cluster: MetadataHandler, node: int) -> None:
         self._broker = broker
@@ -168,11 +169,11 @@ class TopicRequests:
         if kind == TOPIC_RESOURCE:
             return self._shown_topic(await self._visible(self._named(request, name)))
         if kind == GROUP_RESOURCE:
-            return []  # Its members bring theirs along.
+            return []  # The members of a group supply their own settings.
         if kind != BROKER_RESOURCE:
             raise TopicProblem(ErrorCode.INVALID_REQUEST, "only topics and brokers have settings: ask for theirs")
         if not name:
-            return []  # What clients may set for all brokers: nothing.
+            return []  # Clients cannot set any cluster-wide broker settings.
         if name != str(self._node):
             problem = f"a broker knows only its own settings: ask that one node=`{self._node}`"
             raise TopicProblem(ErrorCode.INVALID_REQUEST, problem)
@@ -210,7 +211,7 @@ class TopicRequests:
     # --- finding a topic ---
 
     def _named(self, request: KafkaRequest, name: str) -> str:
-        """The topic's full name, if it can have that name and the client has the right."""
+        """Returns the topic's full name. Raises TopicProblem if the name is invalid or the client lacks permission."""
         try:
             topic = f"{self._settings.kafka_namespace}/{check_name('topic', name)}"
         except InvalidName as error:
@@ -232,7 +233,10 @@ async def _each(
     response: Callable[[Message], Awaitable[Message]],
     named: tuple[str, ...],
 ) -> list[Message]:
-    """The answer for each topic of the request. An error is that of one topic alone. `named`: fields that come back."""
+    """Returns the response for each topic of the request. An error affects only its own topic.
+
+    `named` lists the request fields that are echoed in the response.
+    """
     due_s, found = request.due_s(RESPONSE_S), []
     async for one in in_slices(asked):
         try:
@@ -250,7 +254,7 @@ async def _each(
 
 
 def _problem_of(error: Exception) -> TopicProblem | None:
-    """None for a defect of the program."""
+    """Converts an exception to the error for the client. Returns None for an unexpected exception."""
     if isinstance(error, TopicProblem):
         return error
     if isinstance(error, InvalidSetting):
@@ -264,7 +268,7 @@ def _problem_of(error: Exception) -> TopicProblem | None:
 
 
 def _partition_count(asked: Message, default: int) -> int:
-    """The partitions of a new topic. Clients may also name the brokers of each partition, which are not followed."""
+    """Returns the partition count of a new topic. The brokers in an explicit replica assignment are ignored."""
     count, replicas, assigned = asked["num_partitions"], asked["replication_factor"], asked["assignments"]
     if assigned:
         if sorted(one["partition_index"] for one in assigned) != list(range(len(assigned))):
@@ -281,12 +285,12 @@ def _partition_count(asked: Message, default: int) -> int:
 
 
 def with_changes(record: TopicRecord, asked: Sequence[Message]) -> TopicRecord:
-    """The topic after a client has changed some of its settings. Raises InvalidSetting."""
+    """Returns the topic record after a client has changed some of its settings. Raises InvalidSetting."""
     return _altered(record, [(one["name"], one["config_operation"], one["value"]) for one in asked])
 
 
 def with_settings(record: TopicRecord, asked: Sequence[Message]) -> TopicRecord:
-    """The topic with these settings, and the defaults of all others. Raises InvalidSetting."""
+    """Returns the topic record with these settings, and all others reset to defaults. Raises InvalidSetting."""
     named = {one["name"] for one in asked}
     others = [(name, int(SettingChange.DELETE), None) for name, _ in record.kafka_settings if name not in named]
     return _altered(record, [*others, *((one["name"], int(SettingChange.SET), one["value"]) for one in asked)])
@@ -303,7 +307,7 @@ def _altered(record: TopicRecord, changes: Sequence[tuple[str, int, str | None]]
 
 
 def _setting(shown: ShownSetting, asked: Message | None = None) -> Message:
-    """`asked`: the request, if it may want more than the value."""
+    """Encodes a setting for a response. `asked` is the request body, if it can ask for synonyms."""
     synonyms = [{"name": shown.name, "value": shown.value, "source": shown.source}]
     return {
         "name": shown.name,

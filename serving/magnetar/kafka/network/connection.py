@@ -1,10 +1,12 @@
-"""One connection of a Kafka client: requests are begun in the order in which they came, and answered in that order.
+"""One connection from a Kafka client. Requests are started in arrival order, and responses are sent in that order.
 
-1. One task handles them, one after another. An answer may come later; then the next request is handled meanwhile.
-2. An answer is sent when all before it are. While the client does not read, nothing more is handled.
-3. What cannot be a request ends the connection: after it nothing has a meaning.
-4. A stranger, a client without a right to any topic, has to authenticate within `STRANGER_S`, with small requests. It
-   gets no other answer.
+1. One task handles the requests sequentially. If a handler defers its response, the next request is handled in the
+   meantime.
+2. A response is sent once all earlier responses have been sent. While the client is not reading, no further requests
+   are handled.
+3. A malformed request closes the connection, because the bytes after it cannot be interpreted.
+4. A client without permission for any topic (a "stranger" in the code) must authenticate within `STRANGER_S`, using
+   only small requests. The broker responds to none of its other requests.
 """
 
 from __future__ import annotations
@@ -35,27 +37,36 @@ from magnetar.node.authorization import Authorizer, Caller, PortKind
 from magnetar.wire.kafka.codec import MalformedMessage
 
 RESPONSES_WAITING_MAX = 100
-"""Requests of a connection that were begun and not answered."""
+"""The maximum number of requests per connection that have been started but have no response yet."""
 STOP_S = 0.5
 STRANGER_S = 10.0
 MAY_WAIT = frozenset({ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP})
-"""For others: a long one must not keep long requests of other clients waiting."""
+"""APIs whose requests may wait on other parties. They bypass `long_requests`, so as not to block other clients."""
 LONG_REQUEST_S = 60.0
-"""How long any other long request may take. Clients do not wait longer for an answer."""
+"""The timeout for a large request of any other API. Clients do not wait longer than this for a response."""
 MAY_WAIT_BYTES_MAX = 3 << 20
-"""The size of such a request, unless it publishes. Others wait while it is decoded, and it keeps its memory."""
+"""The maximum size of a MAY_WAIT request other than Produce.
+
+Other requests wait while it is decoded, and it holds its memory while it waits.
+"""
 PART_BYTES = 256 << 10
-"""With TLS. What is written at once is not seen to wait, and a client that does not read could ask for more."""
+"""The size of each write on a TLS connection.
+
+Data from a single write is not reported as buffered, so a client that does not read could keep requesting more.
+"""
 FOR_STRANGERS = frozenset({ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE})
 
 Written: TypeAlias = list[Any]
-"""An answer as buffers."""
+"""An encoded response, as a list of buffers."""
 
 log = structlog.get_logger("magnetar.kafka")
 
 
 class ConnectionProtocol(asyncio.Protocol):
-    """`links` has those that are open. `memory`: for large requests of all of them."""
+    """The asyncio protocol of one client connection.
+
+    `links` is the set of open connections, and `memory` is the budget that they share for large requests.
+    """
 
     def __init__(
         self,
@@ -77,9 +88,9 @@ class ConnectionProtocol(asyncio.Protocol):
         self._writable.set()
         self._lost, self._handled = False, -1
         self._unread_bytes = 0
-        """Bytes of answers that the client has not read."""
+        """The bytes of responses that the client has not yet read."""
         self._gives_up = False
-        """The task was cancelled for the request that it handles, and goes on with the next one."""
+        """Whether the task was cancelled only to abort the current request, and continues with the next request."""
         self._transport: asyncio.Transport
         self._request_queue: RequestQueue
         self._connection: KafkaConnection
@@ -89,7 +100,7 @@ class ConnectionProtocol(asyncio.Protocol):
     # --- called by the transport ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's are none by their type
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transports are not subclasses of Transport
         peer, local = (_address(transport.get_extra_info(name)) for name in ("peername", "sockname"))
         self._request_queue = RequestQueue(self._transport, self._memory, self.cut, _host(peer), self._is_slow)
         self._connection = KafkaConnection(peer, local, self.cut, self._authorizer, self._port)
@@ -102,7 +113,7 @@ class ConnectionProtocol(asyncio.Protocol):
         self._task = asyncio.create_task(self._run(), name=f"Kafka client {peer}")
 
     def _is_slow(self) -> bool:
-        """Whether the client does not read its answers, or waits for something that it does not publish."""
+        """Returns whether the client is not reading its responses, or is waiting on a request other than Produce."""
         return self._handled not in (-1, ApiKey.PRODUCE) or not self._writable.is_set()
 
     def data_received(self, data: bytes) -> None:
@@ -119,7 +130,7 @@ class ConnectionProtocol(asyncio.Protocol):
         self._count_unread()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """What was published before the client left is still stored: some clients wait for no answer."""
+        """Handles a disconnect. Produce requests already received are still stored, as some clients do not wait."""
         self._lost = True
         for event in (self._writable, self._capacity, self._request_queue.arrived, self._closed):
             event.set()
@@ -134,7 +145,10 @@ class ConnectionProtocol(asyncio.Protocol):
         self._transport.abort()
 
     async def stop(self) -> None:
-        """Sends answers that are due within `STOP_S`: without them clients would publish again what is stored."""
+        """Closes the connection after sending the responses that complete within `STOP_S`.
+
+        Without those responses, clients would resend batches that are already stored.
+        """
         self._request_queue.stop_reading()
         with suppress(TimeoutError):
             async with asyncio.timeout(STOP_S):
@@ -149,7 +163,7 @@ class ConnectionProtocol(asyncio.Protocol):
         self._task.cancel()
         await asyncio.wait({self._task})
 
-    # --- called by the gate ---
+    # --- called by the authorizer ---
 
     @property
     def caller(self) -> Caller:
@@ -159,10 +173,10 @@ class ConnectionProtocol(asyncio.Protocol):
         self.cut(why)
 
     def check_permissions(self) -> None:
-        """Each request asks for them, except for producers, which are opened once."""
+        """Rechecks the permissions of open producers. Other requests are authorized individually."""
         self._connection.on_permissions_changed()
 
-    # --- its task ---
+    # --- the connection's task ---
 
     async def _run(self) -> None:
         try:
@@ -177,7 +191,7 @@ class ConnectionProtocol(asyncio.Protocol):
                     self._task.uncancel()
                 finally:
                     self._request_queue.handled(frame)
-                    del frame  # Else its bytes stay until the next request comes.
+                    del frame  # Otherwise its bytes stay in memory until the next request arrives.
                     self._handled = -1
                     self._capacity.set()
         except MalformedMessage as malformed:
@@ -195,10 +209,10 @@ class ConnectionProtocol(asyncio.Protocol):
         self._links.discard(self)
         self._authorizer.streams.discard(self)
         self._connection.end()
-        self._transport.abort()  # Without this task no request would be answered, and the client would wait.
+        self._transport.abort()  # Without this task the client would wait for responses that never come.
 
     async def _next(self) -> bool:
-        """Waits for a request that can be begun. False: the client has left, and there is none."""
+        """Waits for a request that can be started. Returns False if the client has disconnected and none is queued."""
         while not self._lost:
             if not self._writable.is_set():
                 await self._writable.wait()
@@ -241,7 +255,7 @@ class ConnectionProtocol(asyncio.Protocol):
             response = await handler(self._request(header, body, is_large))
         else:
             response = await self._long(frame, header, handler)
-        self._admit()  # Before the answer: the next request may be a large one.
+        self._admit()  # Before the response is sent, because the next request may be large.
         if not isinstance(response, asyncio.Future):
             if not self._responses:
                 self._send(header, response)
@@ -256,7 +270,7 @@ class ConnectionProtocol(asyncio.Protocol):
         return KafkaRequest(header.key, header.version, header.client_id, body, self._connection, is_large)
 
     async def _long(self, frame: Frame, header: RequestHeader, handler: Handler) -> Written:
-        """Others are served while its elements are decoded and its answer is encoded."""
+        """Handles a large request. It is decoded and its response encoded in a thread, so other clients are served."""
         caller = self._connection.caller
         client = f"{caller.principal} at {_host(caller.peer)}"
         async with self._memory.long_requests.turn(client):
@@ -273,7 +287,7 @@ class ConnectionProtocol(asyncio.Protocol):
             return await asyncio.to_thread(written_response, header, response)
 
     def _admit(self) -> None:
-        """Ends the limits of a client that came as a stranger and has authenticated."""
+        """Lifts the limits for unauthenticated clients once the client has authenticated."""
         if self._stranger is not None and not self._connection.is_stranger:
             self._stranger.cancel()
             self._stranger = None
@@ -310,7 +324,7 @@ class ConnectionProtocol(asyncio.Protocol):
 
 
 def _address(address: Any) -> str:
-    """As `host:port`."""
+    """Formats a socket address as `host:port`."""
     if not isinstance(address, tuple):
         return ""
     host, port = address[:2]

@@ -1,8 +1,8 @@
-"""Turns at something that few may do at once, shared by clients that may want many.
+"""A semaphore that shares a few permits fairly among clients that may each want many.
 
-1. A client has at most as many turns at once as it leaves free for others.
-2. Waiting clients get a turn one after another, however many each of them waits for. So a client waits for at most one
-   turn of each other one.
+1. A client gets another permit only while it holds fewer permits than remain free.
+2. Waiting clients get permits in round-robin order, regardless of how many each is waiting for. A client therefore
+   waits for at most one turn of each other client.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from contextlib import asynccontextmanager
 
 
 class FairSemaphore:
-    """See the module. `turns_max`: at once."""
+    """Grants at most `turns_max` permits at a time, following the module's fairness rules."""
 
     def __init__(self, turns_max: int) -> None:
         self._free = turns_max
         self._held: Counter[str] = Counter()
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
-        """Waiting requests by client, the next one first."""
+        """The waiting requests by client, in the order in which the clients will be served."""
 
     @asynccontextmanager
     async def turn(self, client: str) -> AsyncIterator[None]:
-        """Waits for a turn, which lasts as long as the context."""
+        """Waits for a permit and holds it until the context exits."""
         begins = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(client, deque()).append(begins)
         self._give()
@@ -37,7 +37,7 @@ class FairSemaphore:
             else:
                 self._free += 1
                 self._held[client] -= 1
-                self._held += Counter()  # Without those that have none.
+                self._held += Counter()  # Drops the clients that hold no permit.
                 self._give()
 
     def _give(self) -> None:
@@ -45,8 +45,8 @@ class FairSemaphore:
             waiting = self._waiting.pop(client)
             begins = waiting.popleft()
             if waiting:
-                self._waiting[client] = waiting  # Behind the others.
-            if not begins.cancelled():  # Else it has left, and its task did not run since.
+                self._waiting[client] = waiting  # Moves the client to the back of the queue.
+            if not begins.cancelled():  # A cancelled waiter's task has not yet run to remove it.
                 begins.set_result(None)
                 self._free -= 1
                 self._held[client] += 1

@@ -1,6 +1,6 @@
-"""The port for Kafka clients. TLS and plain text share it, so that clients can be moved to TLS one by one.
+"""The listener for Kafka clients. TLS and plaintext share one port, so clients can be moved to TLS one by one.
 
-The first byte tells them apart: 22 begins a TLS connection, and the length of a request begins with 0 to 2.
+The first byte distinguishes them: a TLS connection starts with 22, and the length of a request starts with 0 to 2.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from magnetar.runtime.tasks import TaskSet
 
 BACKLOG = 1024
 FIRST_BYTE_S = 30.0
-"""For a new connection to say something."""
+"""How long a new connection may take to send its first byte."""
 HANDSHAKE_S = 10.0
 CONNECTIONS_MAX = 10_000
-"""At most, and at most half of the files that the process may open: the storage always has some."""
+"""The connection limit. It is also capped at half of the open file limit, so that storage can always open files."""
 RETRY_S = 0.1
 SOCKET_OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
@@ -34,17 +34,18 @@ SOCKET_OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
 )
-"""A client whose host has vanished is noticed within 90 s."""
+"""With these keepalive settings, a client whose host has disappeared is detected within 90 s."""
 TLS_RECORD = b"\x16"
 
 log = structlog.get_logger("magnetar.kafka")
 
 
 class KafkaPort:
-    """`number`: of the port.
+    """Accepts connections from Kafka clients. `number` is the bound port number.
 
-    links     the open connections
-    context   the certificate for a connection that begins; without it there is no TLS
+    Args:
+        links: The open connections.
+        context: Returns the TLS context for each new connection. None disables TLS.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class KafkaPort:
         new_link: Callable[[PortKind], ConnectionProtocol],
         context: Callable[[], ssl.SSLContext] | None,
     ) -> None:
-        """Takes the port, which refuses connections until `serve`. Raises ListenError."""
+        """Binds the port. Connections are refused until `serve` is called. Raises ListenError."""
         self._links = links
         self._new_link = new_link
         self._context = context
@@ -94,7 +95,7 @@ class KafkaPort:
         while True:
             try:
                 client, _address = await loop.sock_accept(self._socket)
-            except OSError as error:  # The client left, or the process has no more files.
+            except OSError as error:  # The client disconnected, or the process is out of file descriptors.
                 log.warning("a Kafka client could not connect", problem=str(error))
                 await asyncio.sleep(RETRY_S)
                 continue
@@ -131,7 +132,7 @@ class KafkaPort:
 
 
 async def _first_byte(client: socket.socket) -> bytes:
-    """It stays in the socket. Empty if the client has left."""
+    """Returns the first byte without consuming it, or b"" if the client has disconnected."""
     loop, arrived = asyncio.get_running_loop(), asyncio.Event()
     while True:
         with suppress(BlockingIOError):

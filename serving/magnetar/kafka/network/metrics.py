@@ -1,4 +1,4 @@
-"""Metrics of the port for Kafka clients."""
+"""Metrics of the Kafka listener."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from magnetar.kafka.protocol.apis import ApiKey
 
 
 class KafkaMetrics:
-    """`connections`: how many are open."""
+    """The connection and request metrics. `connections` returns the number of open connections."""
 
     def __init__(self, registry: CollectorRegistry, connections: Callable[[], int]) -> None:
         Gauge("magnetar_kafka_connections", "Open connections of Kafka clients", registry=registry).set_function(

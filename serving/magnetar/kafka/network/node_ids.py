@@ -1,4 +1,4 @@
-"""The number by which Kafka clients know a broker. A broker gets it once, and keeps it for good."""
+"""The node id by which Kafka clients identify a broker. A broker gets its id once and keeps it permanently."""
 
 from __future__ import annotations
 
@@ -7,11 +7,14 @@ from magnetar.metadata.model.keyspace import COUNTER_KAFKA_NODE, Keyspace
 from magnetar.metadata.store import MetadataError, MetadataStore, Put, absent, unchanged
 
 ATTEMPTS = 100
-"""As many other brokers may get their numbers at the same time."""
+"""The number of attempts, which allows this many other brokers to allocate their ids concurrently."""
 
 
 async def node_number(store: MetadataStore, keyspace: Keyspace, broker_id: str) -> int:
-    """From 1 on; numbers are never reused. Raises MetadataError."""
+    """Returns the broker's node id, allocating it if needed.
+
+    Ids start at 1 and are never reused. Raises MetadataError.
+    """
     key, counter = keyspace.kafka_node(broker_id), keyspace.counter(COUNTER_KAFKA_NODE)
     for _ in range(ATTEMPTS):
         found = await store.get(key)

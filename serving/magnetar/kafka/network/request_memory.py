@@ -1,15 +1,17 @@
-"""The memory that large requests of Kafka clients share while they arrive and are handled.
+"""The memory that large requests from Kafka clients share while they are received and handled.
 
-1. A request takes its whole size from `prompt` before it is read. So each one that has begun can be completed, and the
-   others wait.
-2. One that has not arrived after PROMPT_S returns it, or a few slow clients would keep all others waiting. From then on
-   it counts with the bytes that have arrived, in memory for slow requests.
-3. Complete ones go there, too, if for PROMPT_S their client does not read its answers, or a request waits that does not
-   publish. Those that publish stay, because it is the broker that is slow.
-4. If slow requests have more than their limit, the client with the most bytes loses its largest connection. It connects
-   again and repeats the request. So clients that are slow are cut off by those alone that keep more.
-5. The elements of a long request have many times its size as objects. So only a few are handled at once, in
-   `long_requests`, where each client has its turn.
+1. A request reserves its full size from the `prompt` budget before it is read. Every request that has started to arrive
+   can therefore be completed, and other requests wait.
+2. A request that has not fully arrived after PROMPT_S releases its reservation, because a few slow clients would
+   otherwise block all others. From then on, the bytes that have arrived count against the budget for slow requests.
+3. Complete requests also move to the slow budget if, for PROMPT_S, their client does not read its responses or a
+   request other than Produce is waiting. Requests that wait on a Produce stay in `prompt`, because in that case the
+   broker is slow, not the client.
+4. If slow requests exceed their budget, the broker closes the largest connection of the client that holds the most
+   bytes. That client reconnects and retries the request. A slow client is therefore never disconnected because of
+   clients that hold more memory than it does.
+5. Once decoded into objects, a large request takes many times its wire size. Only a few such requests are therefore
+   handled at once, and `long_requests` shares the permits fairly among clients.
 """
 
 from __future__ import annotations
@@ -23,17 +25,17 @@ from magnetar.kafka.network.response_memory import UnreadResponses
 from magnetar.shard.producers.budget import ByteBudget
 
 PROMPT_BYTES_MAX = 64 << 20
-"""Exceeded by one request at most, and by slow ones that are complete."""
+"""The size of the `prompt` budget. It is exceeded by at most one request, and by slow requests once they complete."""
 SLOW_BYTES_MAX = 64 << 20
 PROMPT_S = 1.0
 LONG_REQUESTS_MAX = 4
 
 Disconnect: TypeAlias = Callable[[str], None]
-"""Closes a connection, for this reason."""
+"""Closes a connection with the given reason."""
 
 
 class RequestMemory:
-    """See the module. A connection is known by what closes it."""
+    """The memory budgets that all connections share. A connection is identified by its `Disconnect` callback."""
 
     def __init__(self, prompt_bytes_max: int = PROMPT_BYTES_MAX, slow_bytes_max: int = SLOW_BYTES_MAX) -> None:
         self.prompt = ByteBudget(prompt_bytes_max)
@@ -42,10 +44,11 @@ class RequestMemory:
         self.slow_bytes = 0
         self._slow_bytes_max = slow_bytes_max
         self._slow: dict[Disconnect, tuple[str, int]] = {}
-        """The host and the bytes of each connection."""
+        """The host of each connection, and the bytes of its slow requests."""
 
     def keep_slowly(self, connection: Disconnect, host: str, size_bytes: int) -> None:
-        """The slow requests of a connection have so many bytes by now."""
+        """Records the current size of a connection's slow requests, and closes connections if the budget is
+        exceeded."""
         _, before_bytes = self._slow.pop(connection, ("", 0))
         self.slow_bytes += size_bytes - before_bytes
         if size_bytes:
@@ -56,7 +59,7 @@ class RequestMemory:
             most("its requests are slow, and others need their memory")
 
     def _largest(self) -> Disconnect:
-        """The largest connection of the host that keeps the most: others may have larger ones, and fewer."""
+        """Returns the largest connection of the host with the most bytes. Other hosts may have larger connections."""
         hosts: Counter[str] = Counter()
         for host, size_bytes in self._slow.values():
             hosts[host] += size_bytes

@@ -1,8 +1,9 @@
-"""What a connection has received and not yet begun to handle, in bounded memory.
+"""Buffers, in bounded memory, the requests that a connection has received but not yet started to handle.
 
-1. While several requests wait, it reads no more.
-2. A large request takes memory that all connections share, as soon as its length is known. Without room the connection
-   waits, and its client with it. `request_memory.py` has the rules for clients that send slowly.
+1. While too many requests are queued, the connection stops reading.
+2. A large request reserves memory from a budget shared by all connections as soon as its length is known. If the budget
+   is exhausted, the connection stops reading, which blocks the client. `request_memory.py` has the rules for clients
+   that send slowly.
 """
 
 from __future__ import annotations
@@ -20,10 +21,12 @@ SMALL_BYTES = 64 << 10
 
 
 class RequestQueue:
-    """`arrived` is set when a request waits. `cut` closes the connection.
+    """The queued requests of one connection. The `arrived` event is set while a request is queued.
 
-    host      the client's
-    is_slow   whether the client keeps its requests from being handled
+    Args:
+        cut: Closes the connection.
+        host: The client's host.
+        is_slow: Returns whether the client itself is preventing its requests from being handled.
     """
 
     def __init__(
@@ -44,21 +47,21 @@ class RequestQueue:
         self._is_slow = is_slow
         self._loop = asyncio.get_running_loop()
         self._taken_bytes = 0
-        """For the request that is arriving, while it is not slow."""
+        """The bytes reserved for the request that is arriving, until that request is considered slow."""
         self._slow_from: asyncio.TimerHandle | None = None
-        """While a large request is arriving."""
+        """The timer that marks the arriving request as slow. It is set while a large request is arriving."""
         self._kept_bytes = 0
-        """Bytes of large requests that wait or are handled."""
+        """The bytes of large requests that are queued or being handled."""
         self._keeps_slowly = False
         self._handled_s = 0.0
-        """The loop's time when a request was handled."""
+        """The event loop time at which a request was last handled."""
         self._looks: asyncio.TimerHandle | None = None
-        """While there are such requests: whether one was handled."""
+        """While large requests are held, the timer that checks whether the connection is making progress."""
         self._capacity: asyncio.Task[None] | None = None
         self._paused = self._stopped = self._closed = False
 
     def received(self, data: bytes) -> None:
-        """Raises MalformedMessage."""
+        """Processes received bytes and queues the complete requests. Raises MalformedMessage."""
         if self._closed:
             return
         found = self.frames.feed(data)
@@ -80,7 +83,7 @@ class RequestQueue:
         self._read_or_pause()
 
     def next(self) -> Frame:
-        """Give it back with `handled`."""
+        """Removes and returns the next request. Call `handled` afterwards to release its memory."""
         frame = self.waiting.popleft()
         if not self.waiting:
             self.arrived.clear()
@@ -93,13 +96,13 @@ class RequestQueue:
         self._read_or_pause()
 
     def stop_reading(self) -> None:
-        """For good, and forgets what waits."""
+        """Permanently stops reading, and discards the queued requests."""
         self.close()
         self._stopped = True
         self._read_or_pause()
 
     def close(self) -> None:
-        """Forgets what waits."""
+        """Discards the queued requests and releases their memory."""
         self._closed = True
         self._arriving_is_whole()
         if self._capacity is not None:
@@ -110,7 +113,7 @@ class RequestQueue:
         self.waiting.clear()
         self.arrived.clear()
 
-    # --- large requests that are whole ---
+    # --- large requests that have fully arrived ---
 
     def _keep(self, size_bytes: int) -> None:
         self._kept_bytes += size_bytes
@@ -147,7 +150,7 @@ class RequestQueue:
             size_bytes += self.frames.arrived_bytes
         self._memory.keep_slowly(self._cut, self._host, 0 if self._closed else size_bytes)
 
-    # --- one that is arriving ---
+    # --- a large request that is still arriving ---
 
     def _take(self, size_bytes: int) -> None:
         self._taken_bytes = size_bytes
@@ -170,7 +173,7 @@ class RequestQueue:
             self._count_slow()
 
     async def _wait_for_capacity(self, size_bytes: int) -> None:
-        while self._memory.prompt.exhausted:  # Others that waited may have taken it.
+        while self._memory.prompt.exhausted:  # Other waiters may have used up the freed memory.
             await self._memory.prompt.capacity()
         self._capacity = None
         self._take(size_bytes)

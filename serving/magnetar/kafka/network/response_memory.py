@@ -1,7 +1,10 @@
-"""How much memory the answers take that Kafka clients have not read yet, and how large the next ones may be. Pure.
+"""Tracks the memory of responses that Kafka clients have not yet read, and limits the size of new responses.
 
-A client that stands still keeps its last answer in the broker's memory. So each new one has at most a part of what is
-left, and at least one batch: many such clients have small ones, and few clients that read slowly have large ones.
+A stalled client keeps its last response in the broker's memory. Each new response is therefore limited to a fraction of
+the remaining budget, but contains at least one batch. Responses are small when many clients are stalled, and large when
+only a few clients read slowly.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -12,13 +15,13 @@ RESPONSE_BYTES_LEAST = 64 << 10
 
 
 class UnreadResponses:
-    """`size_bytes`: those of all connections."""
+    """The budget for unread responses. `size_bytes` is their total size over all connections."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
 
     @property
     def next_bytes_max(self) -> int:
-        """How large the next answer may be. One batch may be larger."""
+        """The maximum size of the next response. A single batch may exceed it."""
         left_bytes = UNREAD_BYTES_MAX - self.size_bytes
         return max(left_bytes * RESPONSE_BYTES_MAX // UNREAD_BYTES_MAX, RESPONSE_BYTES_LEAST)

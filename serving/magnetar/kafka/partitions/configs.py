@@ -1,11 +1,13 @@
-"""Settings of topics and brokers, as Kafka clients see them. Pure.
+"""Topic and broker configurations, as Kafka clients see them.
 
-1. Clients get every setting that a topic of Kafka 2.8 has: some programs fail on one that is missing.
-2. What a client sets is checked, stored and returned letter for letter.
-3. `retention.ms`, `retention.bytes` and `cleanup.policy` become the topic's policy, which may also be changed without
-   Kafka: then clients get the policy's values. `max.message.bytes` and `message.timestamp.type` have their effect when
-   messages are published. All other settings have none.
+1. Clients receive every setting that a Kafka 2.8 topic has, because some programs fail if a setting is missing.
+2. Values that a client sets are validated, and are stored and returned verbatim.
+3. `retention.ms`, `retention.bytes` and `cleanup.policy` are translated into the topic's policy. The policy can also be
+   changed outside the Kafka protocol, in which case clients see the policy's values. `max.message.bytes` and
+   `message.timestamp.type` take effect when messages are published. All other settings have no effect.
 4. A topic with `cleanup.policy=compact` keeps all of its messages.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -30,15 +32,15 @@ LONG_MAX = (1 << 63) - 1
 UNLIMITED = "-1"
 
 RECORDS_OVERHEAD_BYTES = 64 << 10
-"""Bytes of a batch beyond its largest message: its header, keys and headers of records."""
+"""How much a batch may exceed the largest message, to allow for the batch header and record keys and headers."""
 
 
 class InvalidSetting(ValueError):
-    """The message has the reason and the next step."""
+    """A setting is invalid. The error message gives the reason and says how to fix it."""
 
 
 class ValueType(IntEnum):
-    """As DescribeConfigs reports it."""
+    """The type of a setting, as DescribeConfigs reports it."""
 
     BOOLEAN = 1
     STRING = 2
@@ -67,7 +69,11 @@ class SettingChange(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class TopicSetting:
-    """allowed   the least and the greatest number, or the words; empty: anything"""
+    """The default value, type and valid values of a topic setting.
+
+    Attributes:
+        allowed: The minimum and maximum of a number, or the allowed words. If empty, any value is allowed.
+    """
 
     default: str
     type: ValueType
@@ -121,12 +127,12 @@ class ShownSetting:
 
 
 def checked(settings: Iterable[tuple[str, str | None]]) -> dict[str, str]:
-    """Raises InvalidSetting."""
+    """Validates the settings and returns them as a dict. Raises InvalidSetting."""
     return {name: _checked(name, value) for name, value in settings}
 
 
 def altered(settings: Mapping[str, str], changes: Iterable[tuple[str, int, str | None]]) -> dict[str, str]:
-    """The settings after these changes: name, SettingChange and value of each. Raises InvalidSetting."""
+    """Returns the settings after the changes, each given as (name, SettingChange, value). Raises InvalidSetting."""
     after = dict(settings)
     for name, kind, value in changes:
         known = _known(name)
@@ -145,7 +151,7 @@ def altered(settings: Mapping[str, str], changes: Iterable[tuple[str, int, str |
 
 
 def retention_of(settings: Mapping[str, str]) -> RetentionPolicy:
-    """What the settings mean for old messages. None: the client has set nothing."""
+    """Returns the retention policy that the settings imply. A field is None if the client has not set it."""
     if is_compacted(settings):
         return RetentionPolicy(TIME_MAX_US, 0)
     kept_ms, kept_bytes = settings.get(RETENTION_MS), settings.get(RETENTION_BYTES)
@@ -158,7 +164,7 @@ def retention_of(settings: Mapping[str, str]) -> RetentionPolicy:
 def retention_after(
     keeping: RetentionPolicy, before: Mapping[str, str], after: Mapping[str, str], changed: Collection[str]
 ) -> RetentionPolicy:
-    """The topic's policy after a client has changed these settings. All else stays as operators have set it."""
+    """Returns the topic's policy after a client has changed these settings. Other fields keep their values."""
     was, wanted = retention_of(before), retention_of(after)
     if RETENTION_MS in changed or was.retention_us != wanted.retention_us:
         keeping = replace(keeping, retention_us=wanted.retention_us)
@@ -172,10 +178,11 @@ def _kept_us(kept_ms: int) -> int:
 
 
 class BatchRules(NamedTuple):
-    """What a topic's settings mean for batches that Kafka clients publish to it.
+    """The effect of a topic's settings on the batches that Kafka clients publish to it.
 
-    has_append_time   records get the time of their publishing
-    size_bytes_max    of a batch as it is sent, so compressed
+    Attributes:
+        has_append_time: Whether records are stamped with the time at which the broker appends them.
+        size_bytes_max: The maximum size of a batch as sent, that is, after compression.
     """
 
     has_append_time: bool = False
@@ -188,7 +195,7 @@ def batch_rules(settings: Mapping[str, str]) -> BatchRules:
 
 
 def check_batch_size(settings: Mapping[str, str], message_bytes_max: int) -> None:
-    """A topic cannot allow larger batches than its brokers, whose largest message is given. Raises InvalidSetting."""
+    """Raises InvalidSetting if the topic would allow larger batches than the brokers' `message_bytes_max` permits."""
     limit = message_bytes_max + RECORDS_OVERHEAD_BYTES
     if int(settings.get(MESSAGE_BYTES, 0)) > limit:
         raise InvalidSetting(
@@ -198,7 +205,7 @@ def check_batch_size(settings: Mapping[str, str], message_bytes_max: int) -> Non
 
 
 def is_compacted(settings: Mapping[str, str]) -> bool:
-    """Messages are never deleted, neither by age nor on request."""
+    """Returns whether the topic is compacted, so that messages are never deleted, either by age or on request."""
     return _words(settings.get(CLEANUP, "")) == ["compact"]
 
 
@@ -257,9 +264,10 @@ _IS_VALID: Mapping[ValueType, Callable[[str, Sequence[int | str]], bool]] = {
 
 
 def shown_topic(settings: Mapping[str, str], applied: RetentionPolicy, message_bytes_max: int) -> list[ShownSetting]:
-    """All settings of a topic. `applied`: what its policy says about old messages."""
+    """Returns all settings of a topic. `applied` is the retention policy that is in effect for it."""
     policy = _decided_by_policy(retention_of(settings), applied)
-    if int(settings.get(MESSAGE_BYTES, 0)) > message_bytes_max + RECORDS_OVERHEAD_BYTES:  # Brokers allow less by now.
+    # The broker limit was lowered.
+    if int(settings.get(MESSAGE_BYTES, 0)) > message_bytes_max + RECORDS_OVERHEAD_BYTES:
         policy[MESSAGE_BYTES] = str(message_bytes_max)
 
     def shown(name: str, known: TopicSetting) -> ShownSetting:
@@ -272,7 +280,7 @@ def shown_topic(settings: Mapping[str, str], applied: RetentionPolicy, message_b
 
 
 def _decided_by_policy(wanted: RetentionPolicy, applied: RetentionPolicy) -> dict[str, str]:
-    """Settings whose values are not those that clients have set, nor the defaults."""
+    """Returns the retention settings whose effective values differ from the client's values or the defaults."""
     found = {}
     kept_us, kept_bytes = applied.retention_us or KAFKA_RETENTION_US, applied.retention_bytes or 0
     if kept_us != (wanted.retention_us or KAFKA_RETENTION_US):
@@ -285,7 +293,7 @@ def _decided_by_policy(wanted: RetentionPolicy, applied: RetentionPolicy) -> dic
 def shown_broker(
     node: int, partitions: int, creates_topics: bool, message_bytes_max: int, address: str
 ) -> list[ShownSetting]:
-    """What programs ask of a broker. All of it can only be read."""
+    """Returns the broker settings that programs ask for. All of them are read-only."""
     own = {
         "advertised.listeners": (address, ValueType.STRING),
         "auto.create.topics.enable": (str(creates_topics).lower(), ValueType.BOOLEAN),

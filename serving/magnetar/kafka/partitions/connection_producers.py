@@ -1,10 +1,12 @@
-"""Which producers each connection of a Kafka client uses.
+"""Tracks the producers that each Kafka client connection uses.
 
-1. A producer belongs to the newest connection that used it. What the broker has not read of a lost connection could
-   otherwise overtake what the client sends again.
-2. A producer without batches for `IDLE_S` is closed at its shard: a silent program must not keep shards in use.
-3. Batches without a producer id belong to a producer of their connection. Its id is used again by later connections: a
-   shard remembers each producer for an hour, and some programs open a connection for each message.
+1. A producer belongs to the newest connection that has used it. Otherwise, requests from a lost connection that the
+   broker has not yet read could overtake the batches that the client resends.
+2. A producer that sends no batches for `IDLE_S` is closed at its shard, so that an idle application does not keep
+   shards in use.
+3. Batches without a producer id are attributed to a producer that belongs to their connection. Later connections reuse
+   that producer's id, because a shard remembers each producer for an hour and some applications open a connection for
+   every message.
 """
 
 from __future__ import annotations
@@ -21,11 +23,11 @@ from magnetar.wire.kafka_records import NO_PRODUCER
 
 IDLE_S = 60.0
 PRODUCERS_MAX = 10_000
-"""Producers of one connection, each at one partition, that were used within `IDLE_S`."""
+"""The maximum number of (producer, partition) pairs that one connection may have used within `IDLE_S`."""
 
 
 class UnnamedProducers:
-    """The ids of those without one from the client. As few as there are connections at a time."""
+    """Allocates ids for producers that send none. Ids are reused, so only one per concurrent connection is needed."""
 
     def __init__(self) -> None:
         self._of_broker = uuid.uuid4().bytes[:12]
@@ -33,7 +35,7 @@ class UnnamedProducers:
         self._taken = 0
 
     def take(self) -> int:
-        """A number that no other connection has."""
+        """Returns a number that no other connection is using."""
         self._taken += 1
         return heappop(self._free) if self._free else self._taken - 1
 
@@ -46,7 +48,10 @@ class UnnamedProducers:
 
 
 class ConnectionProducers:
-    """The producers of one connection. `newest`: of all connections, by Kafka's producer id."""
+    """The producers of one connection.
+
+    `newest` is shared by all connections, and maps each Kafka producer id to the newest connection that used it.
+    """
 
     def __init__(
         self, connection: KafkaConnection, newest: dict[int, KafkaConnection], unnamed: UnnamedProducers
@@ -60,7 +65,7 @@ class ConnectionProducers:
         self._idle_check = self._loop.call_later(IDLE_S, self._close_idle)
 
     def get(self, topic: str, partition: int, producer_id: int) -> PartitionProducer | None:
-        """None: the producer belongs to a newer connection, or this one uses too many."""
+        """Returns the producer, or None if it belongs to a newer connection or this connection has too many."""
         key = (topic, partition, producer_id)
         producer = self._producers.get(key)
         if producer_id != NO_PRODUCER and self._newest.get(producer_id) is not self._connection:
@@ -77,13 +82,13 @@ class ConnectionProducers:
         return producer
 
     def close(self) -> None:
-        """What was given to the logs is still stored."""
+        """Closes all producers. Batches that were already passed to the logs are still stored."""
         self._idle_check.cancel()
         self._drop(list(self._producers))
         self._unnamed.release(self._number)
 
     def check_permissions(self) -> None:
-        """Closes those with which the client may publish no more: its next batches are refused."""
+        """Closes the producers for which the client has lost permission, so that their next batches are rejected."""
         for producer in self._producers.values():
             opening = producer.opening
             if opening is not None and not self._connection.allows(Rule.PRODUCE, opening.shard.topic):

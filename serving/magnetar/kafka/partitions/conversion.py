@@ -1,7 +1,8 @@
-"""Batches of native producers as Kafka's records, for Kafka clients that read them.
+"""Converts batches from native producers into Kafka record batches, for the Kafka clients that read them.
 
-Each batch is converted at its first fetch, and kept for the other groups that read it soon. Between the slices of a
-large one others run. What Kafka clients have published is delivered as it is stored, and never comes here.
+Each batch is converted when it is first fetched, and cached for other groups that read it soon afterwards. A large
+batch is converted in slices, and other tasks run between the slices. Batches that Kafka clients published are delivered
+as stored and are never converted.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from magnetar.wire.kafka_encoding import SLICE, records_of_body
 
 KEPT_BYTES_MAX = 32 << 20
 BATCH_BYTES = 230
-"""That a batch takes besides its records. Those of single messages are often smaller."""
+"""The memory cost of a cached batch in addition to its records. The records of a single message are often smaller."""
 
 
 class ConvertedBatches:
-    """`kept_bytes`: the memory of what is kept."""
+    """An LRU cache of converted batches. `kept_bytes` is the memory that it uses."""
 
     def __init__(self, kept_bytes_max: int = KEPT_BYTES_MAX) -> None:
         self.kept_bytes = 0
@@ -29,7 +30,7 @@ class ConvertedBatches:
         self._converting: dict[tuple[int, int], asyncio.Task[bytes]] = {}
 
     async def records(self, shard_id: int, batch: EntryBatch, publish_time_us: int) -> bytes:
-        """The messages of a stored batch as record batches, at their offsets. Raises MalformedBatch."""
+        """Returns a stored batch's messages as Kafka record batches with their offsets. Raises MalformedBatch."""
         key = shard_id, batch.first_offset
         records = self._kept.get(key)
         if records is not None:
@@ -39,7 +40,7 @@ class ConvertedBatches:
             records = b"".join(_converted(batch, publish_time_us))
             self._keep(key, records)
             return records
-        # Several groups that read the same news share one conversion, which outlives a client that leaves.
+        # Groups that read the same new batch share one conversion, which continues if a client disconnects.
         task = self._converting.get(key)
         if task is None:
             task = asyncio.create_task(self._in_slices(key, batch, publish_time_us), name="convert for Kafka clients")
@@ -59,7 +60,7 @@ class ConvertedBatches:
     def _ended(self, key: tuple[int, int], task: asyncio.Task[bytes]) -> None:
         del self._converting[key]
         if not task.cancelled():
-            task.exception()  # Those who wait for it get it; they may have left.
+            task.exception()  # Marks the exception as retrieved, because all waiters may have disconnected.
 
     def _keep(self, key: tuple[int, int], records: bytes) -> None:
         self._kept[key] = records

@@ -1,6 +1,6 @@
-"""The shards that a Kafka client reads, by the numbers of partitions; or the error that it gets instead.
+"""Resolves the partitions that a Kafka client reads to shards, or to the error codes that it gets instead.
 
-A consumer understands few errors in answers to its reads, and ends at any other one.
+Consumers handle only a few error codes in responses to reads, and fail on any other code.
 """
 
 from __future__ import annotations
@@ -24,15 +24,18 @@ if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
 
 OPEN_S = 1.0
-"""How long a request waits for a shard that is being opened here. The client asks again, and gets the others now."""
+"""How long a request waits for a shard that is being opened on this broker.
+
+After that, the client gets the other partitions and retries this partition.
+"""
 OPEN_AGAIN_S = 0.02
-"""The same after a request has waited in vain: a shard may be closed for hours, and the others are read meanwhile."""
+"""Replaces OPEN_S after a timeout. A shard may stay closed for hours, and must not slow down reads of the others."""
 
 WARNED_MAX = 1000
 KNOWN_MAX = 1000
-"""Topics."""
+"""The maximum number of topics whose partition order is cached."""
 LATE_MAX = 10_000
-"""Shards."""
+"""The maximum number of shards that are remembered as slow to open."""
 
 _UNKNOWN = frozenset(
     {
@@ -51,19 +54,21 @@ class ReadablePartitions:
         self._namespace = broker.settings.kafka_namespace
         self._warned: set[str] = set()
         self._known: dict[str, tuple[TopicRecord, tuple[int, ...]]] = {}
-        """The shards of topics that were read, in the order of their partitions."""
+        """The shard ids of recently read topics, in partition order."""
         self._late: set[int] = set()
-        """Shards for which the last request has waited in vain."""
+        """The shards that did not open in time for the last request."""
 
     async def open(
         self, request: KafkaRequest, topic: str, numbers: Iterable[int], *, uses: bool, due_s: float = inf
     ) -> dict[int, ServedShard | ErrorCode]:
-        """`uses`: the client reads messages, so the topic keeps its partitions from now on.
+        """Returns the shard or the error code for each partition number, opening shards as needed.
 
-        due_s   when the request waits no longer for the metadata store and for shards that are being opened, by the
-                loop's time
+        Args:
+            uses: Whether the client reads messages, which fixes the topic's partitions from now on.
+            due_s: The event loop time at which the request stops waiting for the metadata store and for shards that are
+                being opened.
         """
-        numbers = dict.fromkeys(numbers)  # A request may name one thousands of times.
+        numbers = dict.fromkeys(numbers)  # A request may repeat a partition thousands of times.
         try:
             full_name = topic_name(f"{self._namespace}/{topic}")
             if not request.allows(full_name):
@@ -93,7 +98,8 @@ class ReadablePartitions:
         return found
 
     def _shards(self, record: TopicRecord) -> tuple[int, ...]:
-        """Consumers ask twice a second, and a topic's record hardly ever changes."""
+        """Returns the shard ids in partition order, cached since consumers ask twice a second and they rarely
+        change."""
         known = self._known.get(record.topic)
         if known is not None and known[0] is record:
             return known[1]

@@ -1,10 +1,11 @@
-"""A Kafka producer at one partition, as one connection uses it.
+"""The state of one Kafka producer for one partition on one connection.
 
-`PartitionProducer` lasts as long as the connection sends batches. `KafkaOpening` is its producer at the shard: there is
-a new one after each move of the shard, and for each epoch.
+A `PartitionProducer` lasts as long as the connection sends batches. A `KafkaOpening` is its registration with the
+shard, and is replaced whenever the shard moves or the producer epoch changes.
 
-A batch that was given to the log and is not confirmed is answered "perhaps stored". Any other error would make clients
-believe that it is not, and some applications would publish its messages again.
+A batch that was passed to the log but not confirmed gets NOT_ENOUGH_REPLICAS_AFTER_APPEND, which means "possibly
+stored". Any other error would make clients assume that the batch is not stored, and some applications would publish its
+messages again.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ ResultT = TypeVar("ResultT")
 
 
 class ProducedBatch:
-    """A record batch of a request, and its part of the answer. `answered` is called once, when that part is final."""
+    """A record batch from a request, with its part of the response.
+
+    `answered` is called once, when that part is final.
+    """
 
     __slots__ = ("_answered", "header", "is_answered", "records", "response")
 
@@ -54,17 +58,17 @@ class ProducedBatch:
     def fail(self, error: ErrorCode, why: str | None = None) -> None:
         if not self.is_answered:
             self.is_answered = True
-            self.records = b""  # So that the request is freed before the answers to its other batches.
+            self.records = b""  # Lets the request be freed before its other batches complete.
             self.response["error_code"] = error
             self.response["error_message"] = why
             self._answered()
 
 
 class KafkaOpening:
-    """A Kafka producer opened at a shard: what the shard reports to it becomes the answers to its batches."""
+    """A Kafka producer that is open at a shard. It turns the shard's callbacks into responses for its batches."""
 
     older_client = ""
-    """It meets none: the shards of a topic with partitions do not split or merge."""
+    """Always empty, because the shards of a topic with partitions are never split or merged."""
 
     def __init__(self, shard: ServedShard, producer_id: bytes, epoch: int, opening: int) -> None:
         self.shard = shard
@@ -74,11 +78,11 @@ class KafkaOpening:
         self.accepts = True
         self.ended: RpcError | None = None
         self.in_flight: dict[int, list[ProducedBatch]] = {}
-        """Batches and their repetitions, by their last sequences."""
+        """The unconfirmed batches and their retries, keyed by last sequence number."""
         self._opened = asyncio.Event()
 
     async def open(self) -> None:
-        """Returns when nothing that was sent before can still be stored. Raises Refused."""
+        """Opens the producer, and returns once no batch sent earlier can still be stored. Raises RpcError."""
         self.shard.open_producer(self)
         await self._opened.wait()
         if self.ended is not None:
@@ -114,18 +118,22 @@ class KafkaOpening:
 
 
 class PartitionProducer:
-    """`producer_id`: by which the shard knows it. Without sequences its batches come without an id, and are all new."""
+    """Checks the order of one producer's batches for one partition, and passes them to the shard.
+
+    `producer_id` identifies the producer to the shard. If `has_sequences` is false, the batches carry no producer id
+    and every batch is treated as new.
+    """
 
     def __init__(self, topic: str, partition: int, producer_id: bytes, *, has_sequences: bool) -> None:
         self.topic = topic
         self.partition = partition
         self.opening: KafkaOpening | None = None
         self.used_s = 0.0
-        """The loop's time when a batch came last."""
+        """The event loop time at which the last batch arrived."""
         self.opens_late = False
-        """Its last opening took long, and failed or goes on."""
+        """Whether the last attempt to open the producer was slow, and either failed or is still in progress."""
         self.unavailable = ""
-        """Why the shard could not be opened here the last time."""
+        """The reason why the last attempt to open the shard on this broker failed."""
         self.rules = BatchRules()
         self._settings: tuple[tuple[str, str], ...] = ()
         self._being_opened: asyncio.Task[Any] | None = None
@@ -141,13 +149,13 @@ class PartitionProducer:
         return self._being_opened is not None and not self._being_opened.done()
 
     def begin_opening(self, work: Coroutine[Any, Any, ResultT]) -> asyncio.Task[ResultT]:
-        """`work` calls `open`. It ends with this object."""
+        """Runs `work`, which calls `open`, in a task that is cancelled when this producer is closed."""
         task = asyncio.create_task(work, name=f"open a Kafka producer at {self.topic}")
         self._being_opened = task
         return task
 
     async def open(self, shard: ServedShard, epoch: int, opening: int) -> None:
-        """Raises Refused: if it is fenced, the opening before stays as it is."""
+        """Opens the producer at the shard. Raises RpcError; if it is fenced, the previous opening is unchanged."""
         await shard.may_open_producers()
         opened = KafkaOpening(shard, self._order.producer_id, epoch, opening)
         try:
@@ -159,7 +167,7 @@ class PartitionProducer:
         self.opening, self.unavailable = opened, ""
 
     def close(self) -> None:
-        """What was given to the log is still stored and answered."""
+        """Closes the producer. Batches that were already passed to the log are still stored and get responses."""
         if self._being_opened is not None:
             self._being_opened.cancel()
         self.close_opening()
@@ -170,12 +178,12 @@ class PartitionProducer:
             self.opening = None
 
     def follow(self, settings: tuple[tuple[str, str], ...]) -> None:
-        """The topic's settings, as they are known now."""
+        """Applies the topic's latest known settings."""
         if settings is not self._settings:
             self._settings, self.rules = settings, batch_rules(dict(settings))
 
     def refuse(self, batch: ProducedBatch, error: ErrorCode, why: str | None = None) -> None:
-        """The batch was not given to the log: later ones wait until it comes again."""
+        """Rejects a batch that was not passed to the log. Later batches are not accepted until it is resent."""
         if self._has_sequences:
             self._order.refuse(_sequences(batch.header))
         batch.fail(error, why)
@@ -183,9 +191,13 @@ class PartitionProducer:
     def take(
         self, batch: ProducedBatch, *, has_capacity: bool, append_time_ms: int | None, size_bytes_max: int
     ) -> Verdict:
-        """Gives the batch to the log, or answers it. Not if it is SUPERSEDED: a newer connection uses the producer.
+        """Passes the batch to the log or completes its response, and returns the verdict.
 
-        `has_capacity`: the log takes new batches. `append_time_ms`: in place of the producer's times.
+        Does neither if the verdict is SUPERSEDED, which means that a newer connection uses the producer.
+
+        Args:
+            has_capacity: Whether the log accepts new batches.
+            append_time_ms: If set, replaces the producer's timestamps.
         """
         opening = self.opening
         assert opening is not None
@@ -194,7 +206,7 @@ class PartitionProducer:
         checked = self._order.check(shard.producers, opening.opening, sequences, self.used_s, shard.taken_at)
         verdict = checked.verdict
         if verdict is _APPEND and (len(batch.records) > size_bytes_max or header.count > COUNT_MAX):
-            # Not before: a client divides a refused batch, so one that is stored would be stored again.
+            # Only for new batches: clients split a rejected batch, so a stored batch would be stored twice.
             self.refuse(batch, ErrorCode.MESSAGE_TOO_LARGE, _too_large(batch, size_bytes_max))
         elif verdict is _APPEND:
             problem = shard.quota.problem if has_capacity else "the shard cannot store messages: try again later"
@@ -220,7 +232,7 @@ class PartitionProducer:
         return verdict
 
     def _next(self, shard: ServedShard, records: int) -> KafkaSequences:
-        """The sequences that follow the last ones."""
+        """Returns the sequence numbers that follow those of the producer's last batch."""
         return KafkaSequences(0, (shard.producers.last_pushed(self._order.producer_id) + 1) % SEQUENCES, records)
 
 
@@ -250,6 +262,6 @@ def _append(opening: KafkaOpening, batch: ProducedBatch, place: ChainedBatch, ap
         slot=opening.shard.first_slot,
     )
     batch.response["log_start_offset"] = opening.shard.log.start_offset
-    batch.records = b""  # So that the request is freed before its answer is sent.
+    batch.records = b""  # Lets the request be freed before its response is sent.
     opening.in_flight[place.last] = [batch]
     opening.shard.push(opening, place, data)

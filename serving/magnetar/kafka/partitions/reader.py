@@ -1,4 +1,4 @@
-"""What one Fetch gets from one partition: whole record batches, as references to what is in the cache."""
+"""Reads one partition for a Fetch request, returning whole record batches as references into the cache."""
 
 from __future__ import annotations
 
@@ -19,14 +19,22 @@ from magnetar.wire.kafka_records import no_records, placed
 
 NO_OFFSET = -1
 BATCHES_AT_ONCE = 50
-"""Then others run, and the pieces so far become one. Producers of single messages fill an answer with tens of thousands
-of batches."""
+"""The number of batches after which the reader joins the pieces so far and yields to the event loop.
+
+Producers that send single messages can fill a response with tens of thousands of batches.
+"""
 
 log = structlog.get_logger("magnetar.kafka")
 
 
 class PartitionRead:
-    """`next_offset`: where the next read goes on. `error`: instead of records. `is_full`: more is there than fits."""
+    """The result of reading one partition for a Fetch request.
+
+    Attributes:
+        next_offset: The offset at which the next read continues.
+        error: The error to return instead of records.
+        is_full: Whether more data is available than fits.
+    """
 
     def __init__(self, number: int, shard: ServedShard | ErrorCode, offset: int, size_bytes_max: int) -> None:
         self.number = number
@@ -47,13 +55,13 @@ class PartitionRead:
 
     @property
     def has_more(self) -> bool:
-        """There is something to read at once, or an error to find."""
+        """Whether a read would immediately return records or detect an error."""
         if self.shard is None or self.is_full or self.error is not ErrorCode.NONE:
             return False
         return self.shard.released.is_set() or self.next_offset != self.shard.log.end_offset
 
     async def read(self, capacity_bytes: int, converted: ConvertedBatches, *, needs_one: bool) -> None:
-        """Adds what is there, up to so many bytes. `needs_one`: at least one batch, whatever its size."""
+        """Adds available batches, up to `capacity_bytes`. With `needs_one`, adds at least one batch of any size."""
         shard = self.shard
         assert shard is not None
         if shard.released.is_set():
@@ -84,8 +92,11 @@ class PartitionRead:
             self.fail(ErrorCode.UNKNOWN_SERVER_ERROR)
 
     async def _check_beyond_end(self, shard: ServedShard) -> None:
-        """Out of range would make the consumer start over. A new owner may have given it messages that are unknown
-        here: then it has to ask there."""
+        """Handles an offset beyond the end of the log, by first verifying that this broker still owns the shard.
+
+        OFFSET_OUT_OF_RANGE would make the consumer reset its position. The consumer may have received messages from a
+        new owner that this broker does not know about, and must then fetch from that owner.
+        """
         try:
             await shard.check_owned()
         except (RpcError, MetadataError):
@@ -95,7 +106,7 @@ class PartitionRead:
                 self.fail(ErrorCode.OFFSET_OUT_OF_RANGE)
 
     async def _add_entry(self, shard: ServedShard, entry: StoredEntry, converted: ConvertedBatches) -> bool:
-        """False: a batch did not fit."""
+        """Adds the batches of the entry. Returns False if a batch did not fit."""
         pieces: tuple[bytes | memoryview, ...]
         for batch in entry.batches:
             end_offset = batch.end_offset
@@ -115,7 +126,7 @@ class PartitionRead:
                 self._joined = len(self._pieces)
                 await asyncio.sleep(0)
         if self.next_offset < entry.end_offset:
-            # The messages of this entry are lost. Without a batch in their place consumers would ask again and again.
+            # The entry's messages are lost. Without a placeholder batch, consumers would refetch this offset forever.
             return self._add((no_records(self.next_offset, entry.end_offset),), entry.end_offset)
         return True
 
@@ -130,7 +141,7 @@ class PartitionRead:
         return True
 
     def fail(self, error: ErrorCode) -> None:
-        """What was read before is delivered: the client meets the error at its next request."""
+        """Sets the error, unless records were read. Those are delivered, and the next request hits the error."""
         if self._pieces:
             self.is_full = True
         else:
@@ -138,7 +149,7 @@ class PartitionRead:
 
     def response(self) -> Message:
         if self.error is not ErrorCode.NONE or self.shard is None:
-            # No records at all instead of none, and some clients drop the whole answer.
+            # `records` is empty rather than null, because some clients drop the whole response if it is null.
             return {
                 "partition_index": self.number,
                 "error_code": self.error,

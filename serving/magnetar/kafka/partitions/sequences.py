@@ -1,25 +1,30 @@
-"""Which batches of Kafka's producers are new: their sequences as the shard's `ProducerTable` knows them. Pure.
+"""Deduplicates the batches of Kafka producers by mapping their sequence numbers to the shard's `ProducerTable`.
 
-    producer id   b"kafka" and zeros, then Kafka's id as 8 bytes
-    epoch         Kafka's epoch
-    sequence      epoch << 47 | n; n counts the records since the epoch began, and n mod 2^31 is Kafka's sequence
+- The producer id is b"kafka" padded with zeros, followed by Kafka's producer id as 8 bytes.
+- The epoch is Kafka's producer epoch.
+- The sequence is epoch << 47 | n, where n counts the records since the epoch began and n mod 2^31 is Kafka's sequence
+  number.
 
-n is the value nearest to the last one that fits, so Kafka's step from 2^31 - 1 to 0 leaves no gap. Sequences grow with
-the epoch, so a batch of a new epoch is never taken for a duplicate. Kafka's clients do not name the batch before, so
-`check` links the chain: to the last batch pushed, if this one follows it.
+n is chosen as the matching value nearest to the previous n, so Kafka's wraparound from 2^31 - 1 to 0 leaves no gap.
+Sequences grow with the epoch, so a batch of a new epoch is never mistaken for a duplicate. Kafka clients do not
+identify the previous batch, so `check` builds the chain: it links a batch to the last pushed batch if the sequence
+numbers are consecutive.
 
 Rules:
 
-1. Only a batch whose offset is known is a duplicate. The table forgets idle producers, and then accepts any sequence:
-   that a sequence is lower than the last one does not prove that it is stored.
-2. After a batch was refused, later ones are too early until it comes again or a new epoch begins, unless the table
-   knows the one before: another owner may have stored the refused one. Clients repeat them in order. Kafka calls them
-   out of order; some clients then begin a new epoch, which spoils what they have sent to other partitions.
-3. A batch may arrive before an earlier one that the client has sent to the shard's last owner. It is too early, too.
-   Soon after this owner took the shard, that is also so for a producer that the table does not know: its first batch
-   has sequence 0.
-4. A batch is too early for `GAP_S`. Then the client has given up the missing one: the batch is out of order, or
-   accepted if the table does not know the producer.
+1. A batch is a duplicate only if its offset is known. The table forgets idle producers and then accepts any sequence,
+   so a sequence below the last sequence does not prove that the batch is stored.
+2. After a batch is rejected, later batches are "too early" until the rejected batch is resent or a new epoch begins.
+   The exception is a batch whose predecessor is in the table, because another owner may have stored the rejected batch.
+   Clients retry such batches in order. Kafka reports them as out of order, but some clients then begin a new epoch,
+   which invalidates what they have sent to other partitions.
+3. A batch may arrive before an earlier batch that the client sent to the shard's previous owner. Such a batch is also
+   too early. Shortly after this broker has taken over the shard, this also applies to a producer that the table does
+   not know, because a producer's first batch has sequence 0.
+4. A batch counts as too early for `GAP_S`. After that, the client is assumed to have given up on the missing batch. The
+   later batch is then out of order, or is accepted if the table does not know the producer.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -30,10 +35,10 @@ from typing import NamedTuple
 from magnetar.shard.producers.dedup import NO_OFFSET, NO_SEQUENCE, ProducerTable, Verdict
 
 SEQUENCES = 1 << 31
-"""Kafka's sequences are 0 to this number, which is 0 again."""
+"""Kafka's sequence numbers start at 0 and wrap around to 0 at this value."""
 
 GAP_S = 10.0
-"""How long a missing batch may take to come, also from the shard's last owner through the client."""
+"""How long to wait for a missing batch, including a batch that the client first sent to the previous owner."""
 
 _EPOCH_SHIFT = 47
 _N = (1 << _EPOCH_SHIFT) - 1
@@ -41,12 +46,12 @@ _ID_PREFIX = b"kafka\0\0\0"
 
 
 def table_id(producer_id: int) -> bytes:
-    """Kafka's producer id as that of a shard's producer."""
+    """Converts a Kafka producer id to the id that the shard's producer table uses."""
     return _ID_PREFIX + producer_id.to_bytes(8, "big")
 
 
 class KafkaSequences(NamedTuple):
-    """The records of one batch: consecutive sequences, from the first on."""
+    """The consecutive sequence numbers of the records in one batch, starting at `first`."""
 
     epoch: int
     first: int
@@ -67,7 +72,12 @@ class ChainedBatch(NamedTuple):
 
 
 class CheckedBatch(NamedTuple):
-    """`offset`: of a duplicate, that of its first record. `too_early`: out of order, until an earlier batch comes."""
+    """The result of checking a batch's sequence numbers.
+
+    Attributes:
+        offset: For a duplicate, the offset of its first record.
+        too_early: Whether the batch is out of order only until an earlier batch arrives.
+    """
 
     verdict: Verdict
     batch: ChainedBatch
@@ -76,7 +86,7 @@ class CheckedBatch(NamedTuple):
 
 
 class ProducerOrder:
-    """The batches of one producer that one connection sends to one shard. See the module's rules."""
+    """Applies the module's rules to the batches that one connection sends to one shard for one producer."""
 
     __slots__ = ("_gap_since_s", "_refused", "producer_id")
 
@@ -86,16 +96,17 @@ class ProducerOrder:
         self._gap_since_s: float | None = None
 
     def refuse(self, sequences: KafkaSequences) -> None:
-        """This batch was not given to the log: later ones wait until it comes again."""
+        """Records that this batch was not passed to the log. Later batches are too early until it is resent."""
         if self._after_refused(sequences) <= 0:
             self._refused, self._gap_since_s = sequences, None
 
     def check(
         self, table: ProducerTable, opening: int, sequences: KafkaSequences, now_s: float, taken_s: float = -inf
     ) -> CheckedBatch:
-        """What to do with a batch that came by this opening. The shard pushes what is appended directly afterwards.
+        """Decides what to do with a batch that arrived through this opening.
 
-        `taken_s`: when this owner took the shard.
+        If the verdict is APPEND, the shard must push the batch immediately afterwards. `taken_s` is the time at which
+        this broker took over the shard.
         """
         pushed = table.last_pushed(self.producer_id)
         batch = _chained(self.producer_id, pushed, sequences)
@@ -110,7 +121,7 @@ class ProducerOrder:
         is_ahead = self._after_refused(sequences) > 0 or batch.previous > pushed or not may_be_first
         if not follows and is_ahead and self._may_be_filled(now_s):
             if not may_be_first and self._after_refused(sequences) <= 0:
-                self._refused = sequences  # One behind it may have sequence 0 again.
+                self._refused = sequences  # A later batch may wrap around to sequence 0.
             return CheckedBatch(Verdict.OUT_OF_ORDER, batch, too_early=True)
         if verdict is Verdict.OUT_OF_ORDER:
             return CheckedBatch(verdict, batch)
@@ -118,7 +129,10 @@ class ProducerOrder:
         return CheckedBatch(verdict, batch)
 
     def _after_refused(self, sequences: KafkaSequences) -> int:
-        """How far after the refused batch this one begins: 0 = it is that one, or none of this epoch was refused."""
+        """Returns how many sequence numbers after the rejected batch this batch begins.
+
+        Returns 0 for the rejected batch itself, or if no batch of this epoch was rejected.
+        """
         refused = self._refused
         if refused is None or refused.epoch != sequences.epoch:
             return 0
@@ -131,7 +145,7 @@ class ProducerOrder:
 
 
 def _chained(producer_id: bytes, pushed: int, sequences: KafkaSequences) -> ChainedBatch:
-    """The batch after the last one pushed if it follows that, else after a sequence that the table refuses."""
+    """Links the batch to the last pushed batch if it follows it, or otherwise to a sequence that the table rejects."""
     epoch, first, records = sequences
     if pushed == NO_SEQUENCE:
         start = epoch << _EPOCH_SHIFT | first
@@ -146,7 +160,7 @@ def _chained(producer_id: bytes, pushed: int, sequences: KafkaSequences) -> Chai
 
 
 def _nearest(expected: int, sequence: int) -> int:
-    """The n nearest to the expected one whose lowest 31 bits are this sequence."""
+    """Returns the n nearest to `expected` whose lowest 31 bits equal `sequence`."""
     ahead = (sequence - expected) % SEQUENCES
     behind = ahead - SEQUENCES
     return expected + (behind if ahead > SEQUENCES // 2 and expected + behind >= 0 else ahead)

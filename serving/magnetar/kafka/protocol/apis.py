@@ -1,7 +1,7 @@
-"""What Kafka clients may ask: the APIs, a request, and what answers it.
+"""The Kafka APIs that the broker supports, and the types for connections, requests and handlers.
 
-A message is a dict with Kafka's names of the fields in snake_case (`wire/kafka/codec.py`). A part of the door has a
-method `handlers`, which returns its handlers by API; `server.py` lists the parts.
+A message is a dict whose keys are Kafka's field names in snake_case (`wire/kafka/codec.py`). Each component of the
+Kafka server has a `handlers` method that returns its handlers by API key. `server.py` lists the components.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ RULES: Mapping[int, Rule] = {
     ApiKey.OFFSET_DELETE: Rule.CONSUME,
     ApiKey.DESCRIBE_CLUSTER: Rule.ANYONE,
 }
-"""The right that each API needs, on each topic or group that a request names. A group counts as a subscription."""
+"""The permission that each API requires on each topic or group in a request. A group counts as a subscription."""
 
 
 async def _as_is(_token: str, caller: Caller) -> Caller:
@@ -95,13 +95,16 @@ async def _as_is(_token: str, caller: Caller) -> Caller:
 NEEDS_TOKEN = "this needs a token: set security.protocol, sasl.mechanism, sasl.username and sasl.password"
 
 OPEN = Authorizer("", _as_is, lambda *_: None)
-"""Every client may do everything."""
+"""An authorizer that allows every client to do everything."""
 
 
 class KafkaConnection:
-    """A client's connection. `peer`: its address as `host:port`; `local`: the one by which it came.
+    """A client's connection.
 
-    `number` grows with each connection that this process accepts.
+    Attributes:
+        peer: The client's address, as `host:port`.
+        local: The broker address that the client connected to.
+        number: A number that increases with each connection that this process accepts.
     """
 
     def __init__(
@@ -121,34 +124,35 @@ class KafkaConnection:
         self._cut = cut
         self._on_end: list[Callable[[], None]] = []
         self.on_permissions_changed: Callable[[], None] = lambda: None
-        """Ends what the client began with a right that it may have lost."""
+        """Stops ongoing work for which the client may have lost permission."""
 
     def cut(self, why: str) -> None:
-        """Closes the connection at once. Its client connects again and repeats what was not answered."""
+        """Closes the connection immediately. The client reconnects and retries the requests that got no response."""
         self._cut(why)
 
     def on_end(self, callback: Callable[[], None]) -> None:
-        """Calls it when the connection has ended and none of its requests is being handled."""
+        """Registers a callback for when the connection has closed and none of its requests is being handled."""
         self._on_end.append(callback)
 
     def end(self) -> None:
-        """The listener calls it, once."""
+        """Marks the connection as closed and runs the `on_end` callbacks. The listener calls this once."""
         self.ended = True
         for callback in self._on_end:
             callback()
 
     @property
     def is_stranger(self) -> bool:
-        """Whether it has no right to any topic: it has to authenticate first."""
+        """Whether the client has no permission for any topic, and so has to authenticate first."""
         return self._authorizer.authorize(self.caller, Rule.TOPIC, None) is not None
 
     def allows(self, rule: Rule, topic: str = "", subscription: str = "") -> bool:
         return self.why_refused(rule, topic, subscription) is None
 
     def why_refused(self, rule: Rule, topic: str = "", subscription: str = "") -> str | None:
-        """None if the client may do this; `topic` as tenant/namespace/topic. Without a topic: to any at all.
+        """Returns the reason why the client may not do this, or None if it may.
 
-        The audit log has refusals: for the items of a list ask `shows`.
+        `topic` has the form tenant/namespace/topic. Without a topic, the check is whether the client has the permission
+        for any topic. Denials are written to the audit log, so use `shows` to filter the items of a list.
         """
         if rule is Rule.ANYONE:
             return None
@@ -161,17 +165,22 @@ class KafkaConnection:
         self._authorizer.administered(replace(self.caller, method=method), asked)
 
     def shows(self, topic: str) -> bool:
-        """Whether a list of topics has this one for the client."""
+        """Returns whether the client may see this topic in a list of topics."""
         return self._authorizer.authorize(self.caller, Rule.TOPIC, Resource(topic)) is None
 
     def shows_group(self, group: str, topic: str = "") -> bool:
-        """The same for a consumer group, with this topic or any."""
+        """Returns whether the client may see this consumer group, for the given topic or for any topic."""
         return self._authorizer.authorize(self.caller, Rule.CONSUME, Resource(topic, group)) is None
 
 
 @dataclass(frozen=True, slots=True)
 class KafkaRequest:
-    """`body`: the message as decoded for this version. `is_large`: it takes memory that all connections share."""
+    """A request from a Kafka client.
+
+    Attributes:
+        body: The message, decoded for this API version.
+        is_large: Whether the request uses the memory budget that all connections share.
+    """
 
     key: int
     version: int
@@ -181,32 +190,36 @@ class KafkaRequest:
     is_large: bool = False
 
     def allows(self, topic: str = "", subscription: str = "") -> bool:
-        """Whether the client has the right that this API needs; `topic` as tenant/namespace/topic."""
+        """Returns whether the client has the permission that this API requires. `topic` is tenant/namespace/topic."""
         return self.why_refused(topic, subscription) is None
 
     def why_refused(self, topic: str = "", subscription: str = "") -> str | None:
         return self.connection.why_refused(RULES[self.key], topic, subscription)
 
     def due_s(self, most_s: float) -> float:
-        """When the answer is due, by the loop's time. 0 means that the client does not wait until the work is done, not
-        that it may be left undone: some clients then report a timeout as success."""
+        """Returns the event loop time by which the response is due.
+
+        A timeout of 0 means that the client does not wait for the work to finish, not that the work may be skipped.
+        Some clients then report a timeout as success.
+        """
         wanted_s = self.body.get("timeout_ms", 0) / 1_000
         return asyncio.get_running_loop().time() + (min(wanted_s, most_s) if wanted_s > 0 else most_s)
 
     def changed(self, asked: Message) -> None:
-        """For the audit log: what a client has changed, as an administrator."""
+        """Records an administrative change by the client in the audit log."""
         self.connection.administered(ApiKey(self.key).name.title().replace("_", ""), asked)
 
 
 Response: TypeAlias = Message | None
-"""None: the client expects no answer."""
+"""A response message, or None if the client expects no response."""
 
 Handler: TypeAlias = Callable[[KafkaRequest], Awaitable[Response | asyncio.Future[Response]]]
-"""Answers a request. The next one of the connection is handled when it returns.
+"""Handles a request. The connection's next request is handled once the handler returns.
 
-A future as its result is an answer that comes later: the next request is handled meanwhile, and answers are still sent
-in the order of the requests. A handler that raises ends the connection, so errors belong into the answer. It is
-cancelled when the client leaves; the future is not."""
+A handler can defer its response by returning a future. The next request is then handled in the meantime, and responses
+are still sent in request order. If a handler raises, the connection is closed, so errors belong in the response. The
+handler is cancelled when the client disconnects, but a returned future is not.
+"""
 
 Handlers: TypeAlias = dict[int, Handler]
 """Handlers by ApiKey."""

@@ -1,4 +1,7 @@
-"""Kafka's error codes, and which one a refusal becomes. Pure."""
+"""Kafka's error codes.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from enum import IntEnum
 
 
 class ErrorCode(IntEnum):
-    """Error codes that we send. Clients decide by them whether they try again, and what was stored."""
+    """The error codes that the broker sends. They tell clients whether to retry and what was stored."""
 
     UNKNOWN_SERVER_ERROR = -1
     NONE = 0

@@ -1,4 +1,7 @@
-"""Bytes of a connection as requests, and answers as bytes. Pure."""
+"""Parses the bytes of a connection into requests, and encodes responses.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,11 @@ from magnetar.wire.kafka.tables import MESSAGES
 FRAME_BYTES_MAX = 32 << 20
 HEADER_TAGS_MAX = 100
 HEADER_BYTES = 8
-"""API key, version and correlation id: the least that a frame has."""
+"""The minimum size of a frame: the API key, the API version and the correlation id."""
 
 
 class Frame(NamedTuple):
-    """A request as it came: `data[start:end]`, without its length."""
+    """A request as it was received: `data[start:end]`, without the length prefix."""
 
     data: bytes | bytearray
     start: int
@@ -27,7 +30,10 @@ class Frame(NamedTuple):
 
 
 class Frames:
-    """Cuts what a connection receives into frames. `missing`: bytes until the next frame is whole, at least 1."""
+    """Splits the bytes that a connection receives into frames.
+
+    `missing` is the number of bytes still needed to complete the next frame, and is at least 1.
+    """
 
     def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX) -> None:
         self.frame_bytes_max = frame_bytes_max
@@ -47,7 +53,7 @@ class Frames:
             self._begun += received
             if self.missing > 0:
                 return []
-            data = self._begun  # Not copied: the frame keeps it, and the next one begins another.
+            data = self._begun  # Not copied: the frame keeps this buffer, and the next frame gets a new one.
         found, at, size = [], 0, len(data)
         while size - at >= 4:
             length = int.from_bytes(data[at : at + 4], "big", signed=True)
@@ -73,7 +79,10 @@ class RequestHeader(NamedTuple):
 
 
 def read_header(frame: Frame) -> RequestHeader:
-    """`client_id` and `body_at` are empty if we do not have this API and version. Raises MalformedMessage."""
+    """Parses the request header. Raises MalformedMessage.
+
+    `client_id` is empty and `body_at` is 0 if the broker does not support this API version.
+    """
     data, at, end = frame
     key, version = int.from_bytes(data[at : at + 2], "big"), int.from_bytes(data[at + 2 : at + 4], "big")
     correlation_id = bytes(data[at + 4 : at + 8])
@@ -106,23 +115,23 @@ def _after_tags(data: bytes | bytearray, at: int, end: int) -> int:
 
 
 def is_known(key: int, version: int) -> bool:
-    """Whether there are tables for this API in this version."""
+    """Returns whether the codec has a schema for this version of the API."""
     messages = MESSAGES.get(key)
     return messages is not None and messages.lowest <= version <= messages.highest
 
 
 def read_body(frame: Frame, header: RequestHeader) -> dict[str, Any]:
-    """Raises MalformedMessage."""
+    """Decodes the request body. Raises MalformedMessage."""
     return decode_request(header.key, header.version, frame.data, header.body_at, frame.end)
 
 
 def written_response(header: RequestHeader, response: dict[str, Any]) -> list[Any]:
-    """The answer as buffers, with its length before it."""
+    """Encodes the response as a list of buffers, including the length prefix."""
     return _written(header, header.version, response)
 
 
 def unsupported_version(header: RequestHeader) -> list[Any]:
-    """The answer to ApiVersions in a version that we do not have: clients then ask in one that we name."""
+    """Encodes the response to an unsupported ApiVersions version. Clients retry with a version that it lists."""
     messages = MESSAGES[ApiKey.API_VERSIONS]
     offered = {"api_key": ApiKey.API_VERSIONS, "min_version": messages.lowest, "max_version": messages.highest}
     return _written(header, 0, {"error_code": 35, "api_keys": [offered]})
@@ -130,7 +139,8 @@ def unsupported_version(header: RequestHeader) -> list[Any]:
 
 def _written(header: RequestHeader, version: int, response: dict[str, Any]) -> list[Any]:
     pieces = encode_response(header.key, version, response)
-    # The header of this one answer never has tags, since the client may not know that the broker understands them.
+    # An ApiVersions response header never has tagged fields, since the client may not know that the broker supports
+    # them.
     tags = b"\0" if version >= MESSAGES[header.key].flexible_from and header.key != ApiKey.API_VERSIONS else b""
     size = 4 + len(tags) + sum(map(len, pieces))
     return [size.to_bytes(4, "big") + header.correlation_id + tags, *pieces]

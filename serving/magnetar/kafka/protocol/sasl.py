@@ -1,6 +1,9 @@
-"""How a Kafka client proves who it is, by RFC 4616 (PLAIN), 7628 (OAUTHBEARER) and 5802 (SCRAM). Pure.
+"""The SASL mechanisms for Kafka clients: PLAIN (RFC 4616), OAUTHBEARER (RFC 7628) and SCRAM (RFC 5802).
 
-With SCRAM the client proves that it knows its token and does not send it. With the others it sends the token.
+With SCRAM, the client proves that it knows its token without sending it. With the other mechanisms, the client sends
+the token.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -35,16 +38,16 @@ _HASHES = {Mechanism.SCRAM_SHA_256: "sha256", Mechanism.SCRAM_SHA_512: "sha512"}
 
 
 class SaslError(Exception):
-    """The message is for the client."""
+    """Authentication failed. The error message is sent to the client."""
 
 
 def offered(is_private: bool) -> dict[str, Mechanism]:
-    """Mechanisms by name. `is_private`: what the client sends cannot be read on its way."""
+    """Returns the available mechanisms by name. `is_private` means that the connection cannot be eavesdropped on."""
     return {mechanism.value: mechanism for mechanism in Mechanism if is_private or not mechanism.sends_token}
 
 
 def token_in(mechanism: Mechanism, message: bytes) -> str:
-    """The token that a client has sent. Raises SaslError."""
+    """Extracts the token from a client's PLAIN or OAUTHBEARER message. Raises SaslError."""
     try:
         text = message.decode()
     except UnicodeDecodeError:
@@ -62,9 +65,10 @@ def token_in(mechanism: Mechanism, message: bytes) -> str:
 
 
 class ScramServer:
-    """One exchange: `user` is in the client's first message; with its keys `first` and then `last` answer the client.
+    """The server side of one SCRAM exchange.
 
-    Raises SaslError for a message that is not valid.
+    `user` comes from the client's first message. Call `first` with that user's keys and then `last` to produce the two
+    server messages. Raises SaslError if a message is invalid.
     """
 
     def __init__(self, mechanism: Mechanism, message: bytes, nonce: str) -> None:
@@ -80,7 +84,7 @@ class ScramServer:
 
     @property
     def token_id(self) -> str:
-        """The user is the id of a token, as it begins."""
+        """The token id. The user name is the beginning of the token, which contains the id."""
         return self.user.removeprefix(PREFIX).partition("_")[0]
 
     def first(self, keys: ScramKeys) -> bytes:
@@ -90,7 +94,7 @@ class ScramServer:
         return response
 
     def last(self, message: bytes) -> bytes:
-        """Raises SaslError if the client does not know the token."""
+        """Verifies the client's proof and returns the final server message. Raises SaslError if the proof is wrong."""
         assert self._keys is not None
         without_proof, _, proof = message.rpartition(b",p=")
         fields = _fields(self.mechanism, without_proof)
@@ -109,7 +113,7 @@ class ScramServer:
 
 
 def _fields(mechanism: Mechanism, text: bytes) -> dict[str, str]:
-    """`a=1,b=2`. Raises SaslError."""
+    """Parses fields of the form `a=1,b=2`. Raises SaslError."""
     try:
         return dict(field.split("=", 1) for field in text.decode().split(","))
     except ValueError:

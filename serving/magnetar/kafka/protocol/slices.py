@@ -1,4 +1,4 @@
-"""The elements of a long request in slices: other clients are served between them."""
+"""Processes the elements of a large request in slices, so that other clients are served in between."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from typing import TypeVar
 
 SLICE = 20
-"""Elements, after which others run."""
+"""The number of elements that are processed before yielding to the event loop."""
 AT_ONCE = 16
 
 T = TypeVar("T")
@@ -22,7 +22,11 @@ async def in_slices(elements: Iterable[T], size: int = SLICE) -> AsyncIterator[T
 
 
 async def responses_for(elements: Sequence[T], response: Callable[[T], Awaitable[R]]) -> list[R]:
-    """In their order. AT_ONCE are computed at a time, and others run after each: a task for each would be many."""
+    """Returns the response for each element, in order.
+
+    Computes AT_ONCE responses concurrently, because one task per element would be too many tasks, and yields to the
+    event loop after each response.
+    """
     found: dict[int, R] = {}
     waiting = iter(enumerate(elements))
 
