@@ -496,7 +496,7 @@ class Broker:
     async def shard(self, topic: str, shard_id: int) -> ServedShard:
         """Returns a shard of the topic, opening it on this broker if necessary.
 
-        Raises Refused with NOT_OWNER (and the owner's address), UNAVAILABLE or TOPIC_NOT_FOUND.
+        Raises RpcError with NOT_OWNER (and the owner's address), UNAVAILABLE or TOPIC_NOT_FOUND.
         """
         shard = self.served.get(shard_id)
         if shard is not None and shard.topic == topic:

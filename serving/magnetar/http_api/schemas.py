@@ -114,7 +114,7 @@ class SchemaRest:
         raise _no_path(request)
 
     async def _context(self, request: HttpRequest) -> Context:
-        """Raises Refused."""
+        """Raises RpcError."""
         authorizer = self._broker.authorizer
         port = PortKind.CLIENTS if request.is_encrypted else PortKind.PLAIN
         caller = Caller(ANONYMOUS, request.peer, port, f"{request.method} {request.path[0]}")

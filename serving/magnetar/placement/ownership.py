@@ -124,7 +124,7 @@ class Ownership:
     def require_session(self, *, also_leaving: bool = False) -> Owner:
         """Returns the current session.
 
-        Raises Refused(UNAVAILABLE) if there is no session, because other brokers then have better information, or if
+        Raises RpcError(UNAVAILABLE) if there is no session, because other brokers then have better information, or if
         this broker is stopping and `also_leaving` is false.
         """
         if self._leaving and not also_leaving:
@@ -141,7 +141,7 @@ class Ownership:
     async def claim(self, shard_id: int, *, preferred_or_not: bool = False) -> ShardMetadata:
         """Claims a shard. With `preferred_or_not`, does so even if another broker is preferred for it.
 
-        Raises Refused(NOT_OWNER) with the address of the right broker, Refused(UNAVAILABLE), ShardNotFound or
+        Raises RpcError(NOT_OWNER) with the address of the right broker, RpcError(UNAVAILABLE), ShardNotFound or
         MetadataUnavailable.
         """
         for attempt in range(CLAIM_ATTEMPTS):
@@ -163,7 +163,7 @@ class Ownership:
     async def accept(self, shard_id: int, epoch: int) -> ShardMetadata:
         """Returns the metadata of a shard that was handed off to this broker's session in the given epoch.
 
-        Raises ClaimLost if there was no such hand-off, ShardNotFound, Refused(UNAVAILABLE) or MetadataUnavailable.
+        Raises ClaimLost if there was no such hand-off, ShardNotFound, RpcError(UNAVAILABLE) or MetadataUnavailable.
         """
         session = self.require_session()
         return await ShardMetadata.accept(self._store, self._keyspace, shard_id, session, epoch, rng=self._rng)
@@ -194,7 +194,7 @@ class Ownership:
     async def seize(self, shard_id: int) -> ShardMetadata:
         """Claims a shard from any owner, even a live one, and fences its ledgers.
 
-        Raises Refused(UNAVAILABLE), ShardNotFound or MetadataUnavailable.
+        Raises RpcError(UNAVAILABLE), ShardNotFound or MetadataUnavailable.
         """
         session = self.require_session()
         metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)
@@ -210,8 +210,8 @@ class Ownership:
     async def transfer(self, shard_id: int, new_owner: Owner) -> None:
         """Makes another broker the owner of a shard that is not open here. Open ledgers are fenced, as in a claim.
 
-        Raises Refused(NOT_OWNER) if this session does not own the shard, Refused(UNAVAILABLE), ClaimLost, ShardNotFound
-        or MetadataUnavailable. The owner is then unchanged.
+        Raises RpcError(NOT_OWNER) if this session does not own the shard, RpcError(UNAVAILABLE), ClaimLost,
+        ShardNotFound or MetadataUnavailable. The owner is then unchanged.
         """
         session = self.require_session(also_leaving=True)
         metadata = await ShardMetadata.load(self._store, self._keyspace, shard_id, rng=self._rng)
@@ -223,7 +223,7 @@ class Ownership:
         """Reads the given shards, and returns the ones that exist and can be claimed.
 
         A shard can be claimed if this session owns it, or if the view shows that its owner is gone. Raises
-        Refused(UNAVAILABLE) or MetadataUnavailable.
+        RpcError(UNAVAILABLE) or MetadataUnavailable.
         """
         session = self.require_session()
         shards = list(shards)
@@ -245,7 +245,7 @@ class Ownership:
     async def claim_together(self, shards: Sequence[ShardSnapshot]) -> list[ShardMetadata]:
         """Claims as many of the shards as fit in one request, starting with the first.
 
-        Claims nothing if any shard in the request cannot be claimed. Raises Refused(UNAVAILABLE) or
+        Claims nothing if any shard in the request cannot be claimed. Raises RpcError(UNAVAILABLE) or
         MetadataUnavailable.
         """
         session = self.require_session()

@@ -47,7 +47,7 @@ class Peers:
     ) -> ResponseT:
         """Calls `method`, given as `/package.Service/Method`, on another broker.
 
-        Raises Refused with the other broker's error, with UNAVAILABLE, or with UNSUPPORTED_VERSION if that broker does
+        Raises RpcError with the other broker's error, with UNAVAILABLE, or with UNSUPPORTED_VERSION if that broker does
         not know the method.
         """
         channel = await self._channel(address)

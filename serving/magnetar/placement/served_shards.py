@@ -148,8 +148,8 @@ class ServedShards(ShardTable):
     async def open(self, shard_id: int, *, preferred_or_not: bool = False) -> ServedShard:
         """Returns the shard, claiming and opening it if necessary.
 
-        With `preferred_or_not`, does so even if another broker is preferred for the shard. Raises Refused(NOT_OWNER)
-        naming the right broker, Refused(UNAVAILABLE), ShardNotFound or MetadataUnavailable.
+        With `preferred_or_not`, does so even if another broker is preferred for the shard. Raises RpcError(NOT_OWNER)
+        naming the right broker, RpcError(UNAVAILABLE), ShardNotFound or MetadataUnavailable.
         """
         while (shard := self.get(shard_id)) is None:
             if self.is_stopping:
@@ -174,7 +174,7 @@ class ServedShards(ShardTable):
         """Marks a closed shard as opening, and serves it when it arrives.
 
         `arrival` returns the shard's metadata, with an Arrival if the shard was accepted rather than claimed. It raises
-        Refused if the shard does not arrive, ShardNotFound or MetadataUnavailable.
+        RpcError if the shard does not arrive, ShardNotFound or MetadataUnavailable.
         """
         self._begin_opening(shard_id, self._receive(arrival))
 
@@ -463,8 +463,8 @@ class ServedShards(ShardTable):
     async def delete(self, shard_id: int) -> None:
         """Deletes the shard and all its ledgers. Does nothing if the shard does not exist.
 
-        Raises Refused(NOT_OWNER) if another broker serves the shard. That broker deletes it when it sees that the topic
-        is marked for deletion.
+        Raises RpcError(NOT_OWNER) if another broker serves the shard. That broker deletes it when it sees that the
+        topic is marked for deletion.
         """
         while (task := self.task(shard_id)) is not None and self.state(shard_id) is not ServingState.DELETING:
             await asyncio.wait({task})

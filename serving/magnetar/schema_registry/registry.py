@@ -90,7 +90,7 @@ class CheckedSchema:
 class SchemaRegistry:
     """The schema registry. `namespace` is the namespace that Kafka clients use.
 
-    Methods raise SchemaProblem, Refused or MetadataUnavailable.
+    Methods raise SchemaProblem, RpcError or MetadataUnavailable.
     """
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace, namespace: str) -> None:

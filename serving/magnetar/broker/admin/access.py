@@ -138,7 +138,7 @@ class AccessAdmin:
         *,
         dry_run: bool,
     ) -> GrantRecord | None:
-        """Applies `change` to the stored grant and returns the result. Raises Refused or MetadataUnavailable."""
+        """Applies `change` to the stored grant and returns the result. Raises RpcError or MetadataUnavailable."""
         key = self._key(grant)
         for _ in range(CAS_ATTEMPTS):
             found = await self._store.get(key)
@@ -245,7 +245,7 @@ class AccessAdmin:
             them, two operators could revoke each other's permissions at the same time.
 
         Raises:
-            Refused: Access is enforced, and no one could administer the cluster afterwards.
+            RpcError: Access is enforced, and no one could administer the cluster afterwards.
         """
         may_operate = any(Action.OPERATE in grant.actions for grant in self._view.grants_of(principal))
         if not self._view.is_enforced or not may_operate or not is_locked_out([], brokers := await self._brokers()):
@@ -338,7 +338,7 @@ class AccessAdmin:
 
 
 def _checked(message: pb.Grant, *, is_revoked: bool) -> GrantRecord:
-    """Raises Refused(INVALID_ARGUMENT)."""
+    """Raises RpcError(INVALID_ARGUMENT)."""
     try:
         grant = replace(
             grant_from_message(message),
@@ -382,7 +382,7 @@ def _encoded(principal: str) -> str:
 def _named(
     message: pb.Grant, wanted: GrantRecord, stored: Iterable[GrantRecord], context: Context
 ) -> list[GrantRecord]:
-    """Returns the grants that a revoke request names. Raises Refused if the caller may not change them.
+    """Returns the grants that a revoke request names. Raises RpcError if the caller may not change them.
 
     Revoking `operate` or `view` requires `operate`. Otherwise an administrator of all topics could lock operators out.
     """

@@ -168,7 +168,7 @@ class BookieAdmin:
             raise invalid_argument(f"invalid bookie id: see `magnetar bookies list` bookie=`{bookie}`") from None
 
     async def _check_known(self, bookie: str) -> int:
-        """Returns the revision of the bookie's cookie. Raises Refused if there is no such bookie."""
+        """Returns the revision of the bookie's cookie. Raises RpcError if there is no such bookie."""
         found = await self._store.get(self._keyspace.cookie(bookie))
         if found is None:
             raise operation_refused(f"there is no such bookie: see `magnetar bookies list` bookie=`{bookie}`")

@@ -106,7 +106,7 @@ class BrokerAdmin:
 
 
 def _known(brokers: Mapping[str, tuple[Owner, BrokerRegistration]], broker_id: str) -> Owner:
-    """Raises Refused."""
+    """Raises RpcError."""
     if broker_id not in brokers:
         known = ", ".join(sorted(brokers))
         raise operation_refused(f"there is no such broker: choose one of {known} broker=`{broker_id}`")

@@ -99,7 +99,7 @@ class ExplainAdmin:
         return explain(schedule, name, [one for one in obstacles if one.reason == WaitReason.SCHEDULED.value])
 
     async def _records(self, topic: str, name: str) -> list[SubscriptionRecord]:
-        """Records of this subscription, or of all. Raises Refused(SUBSCRIPTION_NOT_FOUND)."""
+        """Records of this subscription, or of all. Raises RpcError(SUBSCRIPTION_NOT_FOUND)."""
         if not name:
             return await self._topics.subscriptions.all(topic)
         record = await self._topics.subscriptions.get(topic, checked_name("subscription", name))

@@ -163,7 +163,7 @@ class LossAdmin:
 
 
 def _check_answered(response: pb.RecoverLedgerResponse) -> None:
-    """Raises Refused while an unresponsive bookie may have the entries."""
+    """Raises RpcError while an unresponsive bookie may have the entries."""
     if response.waits_for:
         names = ", ".join(sorted(response.waits_for))
         first = min(response.waits_for)

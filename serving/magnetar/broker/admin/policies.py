@@ -88,7 +88,7 @@ class PolicyAdmin:
 
 
 def _namespace(text: str) -> str:
-    """`tenant/namespace`, or "". Raises Refused(INVALID_ARGUMENT)."""
+    """`tenant/namespace`, or "". Raises RpcError(INVALID_ARGUMENT)."""
     if not text:
         return ""
     tenant, slash, name = text.partition("/")

@@ -47,7 +47,7 @@ class UnusedTopics:
         self._split = split
 
     async def check(self, topic: str, shards: int) -> None:
-        """Raises Refused with ALREADY_EXISTS if the topic must stay as it is, or UNAVAILABLE if that is unknown."""
+        """Raises RpcError with ALREADY_EXISTS if the topic must stay as it is, or UNAVAILABLE if that is unknown."""
         record = (await self._topics.read(topic)).record
         if not record.by_use or record.purpose is not None or record.partitions or len(open_shards(record)) > shards:
             raise already_exists("topic", topic)
@@ -74,7 +74,7 @@ class UnusedTopics:
         return await self._topics.chosen(topic)
 
     async def _is_empty(self, topic: str, shard_id: int) -> bool:
-        """Returns whether the shard has never had a message. Raises Refused(UNAVAILABLE)."""
+        """Returns whether the shard has never had a message. Raises RpcError(UNAVAILABLE)."""
         metadata = await self._records.shard(shard_id)
         if metadata is None:
             return True  # It has left the layout meanwhile.

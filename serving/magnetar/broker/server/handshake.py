@@ -25,7 +25,7 @@ def handshake(
     """Returns the reply to a client's Hello, selecting the newest protocol version that both sides support.
 
     `features` are the features that clients may use only because the cluster's feature level allows them. Raises
-    Refused(UNSUPPORTED_VERSION).
+    RpcError(UNSUPPORTED_VERSION).
     """
     offered = (hello.protocol_min, hello.protocol_max)
     problem = too_old("client", offered, "broker", (PROTOCOL_MIN, PROTOCOL_MAX))

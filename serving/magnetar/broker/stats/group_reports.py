@@ -49,7 +49,7 @@ class GroupReports:
         return (await self._ask(topic, open_only=open_only))[0]
 
     async def find(self, topic: str, group: str, *, open_only: bool = False) -> pb.SubscriptionDescription | None:
-        """Returns the group, or None if no group of this name uses the topic. Raises Refused if that is uncertain."""
+        """Returns the group, or None if no group of this name uses the topic. Raises RpcError if that is uncertain."""
         groups, problem = await self._ask(topic, group, ages=True, open_only=open_only)
         if groups:
             return groups[0]

@@ -154,7 +154,7 @@ class ShardOwners:
     async def find(self, topic: str, shard_id: int) -> ServedShard | str:
         """Returns the shard if this broker serves or can open it, and otherwise the address of its owner.
 
-        Raises Refused if no owner is known.
+        Raises RpcError if no owner is known.
         """
         try:
             return await self._broker.shard(topic, shard_id)
@@ -164,7 +164,7 @@ class ShardOwners:
             return refused.owner
 
     async def find_here(self, topic: str, shard_id: int) -> ServedShard:
-        """Raises Refused(NOT_OWNER) if another broker serves the shard."""
+        """Raises RpcError(NOT_OWNER) if another broker serves the shard."""
         return await self._broker.shard(topic, shard_id)
 
     async def call(self, address: str, method: str, request: Message, response: type[ResponseT]) -> ResponseT:
@@ -180,7 +180,7 @@ class ShardOwners:
     ) -> ResponseT:
         """Executes a request on one shard: calls `here` if this broker serves it, or forwards to the owner.
 
-        The owner may change meanwhile, so the request must be safe to repeat. Raises Refused.
+        The owner may change meanwhile, so the request must be safe to repeat. Raises RpcError.
         """
         request.shard_id, request.passed_on = shard_id, True
         for attempt in range(DESCRIBE_ATTEMPTS):
@@ -198,7 +198,7 @@ class ShardOwners:
         raise AssertionError
 
     async def update_cursor(self, topic: str, shard_id: int, subscription: str) -> None:
-        """Has the shard durably create or delete the subscription's cursor to match the record. Raises Refused."""
+        """Has the shard durably create or delete the subscription's cursor to match the record. Raises RpcError."""
         owner = await self.find(topic, shard_id)
         if isinstance(owner, ServedShard):
             await owner.subscription_changed(subscription)
@@ -207,7 +207,7 @@ class ShardOwners:
             await self.call(owner, "SettleSubscription", request, pb.SettleSubscriptionResponse)
 
     async def ask_ancestor(self, topic: str, shard_id: int, subscription: str, consumer: str) -> AncestorState:
-        """Returns a subscription's progress in a sealed shard that a descendant is waiting for. Raises Refused."""
+        """Returns a subscription's progress in a sealed shard that a descendant is waiting for. Raises RpcError."""
         owner = await self.find(topic, shard_id)
         if isinstance(owner, ServedShard):
             return await _update_cursor_here(owner, subscription, consumer)
@@ -218,7 +218,7 @@ class ShardOwners:
         return AncestorState(response.consumer, response.backlog_messages)
 
     async def update_cursor_in_time(self, topic: str, shard_id: int, subscription: str) -> None:
-        """Like `update_cursor`, but retries while the owner changes. Raises Refused(UNAVAILABLE) after CONFIRM_S."""
+        """Like `update_cursor`, but retries while the owner changes. Raises RpcError(UNAVAILABLE) after CONFIRM_S."""
         backoff = ExponentialBackoff(self._rng.random)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CONFIRM_S

@@ -49,7 +49,7 @@ class TopicDeletions:
     async def delete(self, topic: str) -> None:
         """Returns when nothing is left of the topic. After a failure, another call continues the deletion.
 
-        Raises Refused: TOPIC_NOT_FOUND, or UNAVAILABLE when it takes longer than DELETE_S.
+        Raises RpcError: TOPIC_NOT_FOUND, or UNAVAILABLE when it takes longer than DELETE_S.
         """
         record = await self._topics.mark_deleting(topic)
         backoff = ExponentialBackoff(self._rng.random)

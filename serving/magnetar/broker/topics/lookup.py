@@ -227,7 +227,7 @@ class Resolver:
 
 
 def _role(request: broker_pb2.ResolveRequest) -> Role | None:
-    """Raises Refused(INVALID_ARGUMENT)."""
+    """Raises RpcError(INVALID_ARGUMENT)."""
     if not request.purpose:
         return None
     try:

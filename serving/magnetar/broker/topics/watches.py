@@ -59,7 +59,7 @@ class _WatchedTopics:
         self.wake.set()
 
     def check_permissions(self) -> None:
-        """Raises Refused if the client has no permission on any topic."""
+        """Raises RpcError if the client has no permission on any topic."""
         self._stream.check(Rule.TOPIC, None)
 
     def shows(self, topic: str) -> bool:
@@ -109,7 +109,7 @@ class TopicWatches:
             watch.wake.set()
 
     async def _update(self, watch: _WatchedTopics) -> None:
-        """Raises Refused without a session, MetadataUnavailable."""
+        """Raises RpcError without a session, MetadataUnavailable."""
         watch.wake.clear()
         self._ownership.require_session()
         if not watch.is_listed:
@@ -158,7 +158,7 @@ def _is_offered(record: TopicRecord) -> bool:
 
 
 def _patterns(request: broker_pb2.WatchTopicsRequest) -> TopicPatterns:
-    """Raises Refused(INVALID_ARGUMENT)."""
+    """Raises RpcError(INVALID_ARGUMENT)."""
     if not 1 <= len(request.patterns) <= PATTERNS_MAX:
         raise invalid_argument(f"a watch needs 1 to {PATTERNS_MAX} patterns patterns=`{len(request.patterns)}`")
     try:

@@ -181,14 +181,14 @@ def totals_of(shard: ServedShard) -> tuple[int, ...]:
 
 
 async def measured_loads(view: ClusterView, peers: Peers) -> list[BrokerLoad]:
-    """The loads of all brokers that may have shards. Raises Refused if one does not report its loads."""
+    """The loads of all brokers that may have shards. Raises RpcError if one does not report its loads."""
     brokers = [b for b in view.brokers() if not b.leaving and not view.drained(b.owner.broker_id)]
     ordered = sorted(brokers, key=lambda b: b.owner.broker_id)
     return list(await asyncio.gather(*(reported_loads(peers, broker) for broker in ordered)))
 
 
 async def reported_loads(peers: Peers, broker: LiveBroker) -> BrokerLoad:
-    """Raises Refused."""
+    """Raises RpcError."""
     method = ADMIN_SERVICE + "ReportLoads"
     response = await peers.call(broker.address, method, pb.ReportLoadsRequest(), pb.ReportLoadsResponse)
     loads = (

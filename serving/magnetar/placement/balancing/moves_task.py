@@ -105,7 +105,7 @@ class ShardMovesTask(OperationLoop[ShardOperation, ShardMove, RunningShardMoves]
         return {broker_id for broker_id in brokers if not self._view.drained(broker_id)}
 
     async def _move(self, move: ShardMove, reason: str) -> None:
-        """Raises Refused."""
+        """Raises RpcError."""
         try:
             await self._hand_off_task.move(move.shard_id, move.target, reason)
         except Exception as error:

@@ -40,7 +40,7 @@ class ShardOperations:
         self._operation_records = OperationRecords(store, keyspace)
 
     async def plan(self, shards: Collection[int] | None = None) -> ShardPlan:
-        """A plan for the cluster as it is. Raises Refused if a broker does not report its loads."""
+        """A plan for the cluster as it is. Raises RpcError if a broker does not report its loads."""
         reported = await measured_loads(self._view, self._peers)
         snapshot = await self._snapshot({load.shard_id: load for broker in reported for load in broker.shards})
         return await asyncio.to_thread(plan, snapshot, shards)

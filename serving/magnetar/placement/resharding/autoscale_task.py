@@ -117,7 +117,7 @@ class AutoscaleTask:
             self._forget_topics()
 
     async def round(self) -> None:
-        """Measures the loads and makes the resulting splits and merges. Raises Refused or MetadataUnavailable."""
+        """Measures the loads and makes the resulting splits and merges. Raises RpcError or MetadataUnavailable."""
         if not self._may_reshard() or self._is_moving():
             self.notices = []
             return
@@ -134,7 +134,7 @@ class AutoscaleTask:
         self.notices += [overload.problem for overload in refused if overload is not None]
 
     async def _measure(self) -> Sequence[BrokerLoad]:
-        """Returns the loads of all live brokers, even drained and stopping ones. Raises Refused if any fails to
+        """Returns the loads of all live brokers, even drained and stopping ones. Raises RpcError if any fails to
         report."""
 
         async def one(broker: LiveBroker) -> BrokerLoad:

@@ -211,7 +211,7 @@ class ReshardTask:
     async def check_allowed(self) -> None:
         """Checks that the feature level allows resharding.
 
-        Raises Refused while some broker could append to a sealed shard, or an operator could downgrade to such a
+        Raises RpcError while some broker could append to a sealed shard, or an operator could downgrade to such a
         version. May also raise MetadataUnavailable.
         """
         if obstacle := await feature_blocker(self._store, self._keyspace, ELASTIC):
@@ -223,7 +223,7 @@ class ReshardTask:
         Parents that other brokers own are first handed off to this broker.
 
         Raises:
-            Refused: NOT_OWNER if another broker owns the request's shard; REFUSED, with advice on what to do instead;
+            RpcError: NOT_OWNER if another broker owns the request's shard; REFUSED, with advice on what to do instead;
                 or UNAVAILABLE, in which case the caller should retry with the same mark.
         """
         if not order.mark:
@@ -295,8 +295,8 @@ class ReshardTask:
     async def _gather(self, plan: ReshardPlan) -> list[ServedShard]:
         """Opens all parents on this broker. Parents on other brokers are handed off to it in order of shard id.
 
-        The order ensures that, of several merges competing for the same shards, one gets all of them. Raises Refused or
-        a store error, in which case the shards gathered so far stay here.
+        The order ensures that, of several merges competing for the same shards, one gets all of them. Raises RpcError
+        or a store error, in which case the shards gathered so far stay here.
         """
         first, *others = sorted(parent.shard_id for parent in plan.parents)
         parents = [await self._open(first)]
@@ -309,7 +309,7 @@ class ReshardTask:
 
     @contextmanager
     def _reserved(self, parents: Sequence[ServedShard]) -> Iterator[None]:
-        """Reserves the parents. Raises Refused(UNAVAILABLE) if any is being handed off or resharded, or is sealed."""
+        """Reserves the parents. Raises RpcError(UNAVAILABLE) if any is being handed off or resharded, or is sealed."""
         for shard in parents:
             if shard.is_sealed:
                 raise _try_again(f"shard {shard.shard_id} was split or merged meanwhile")
@@ -334,7 +334,7 @@ class ReshardTask:
         parents: Sequence[ServedShard],
         max_shards: int,
     ) -> _Prepared:
-        """Prepares the reshard. Raises CannotReshard, Refused, or a log or store error, with nothing changed."""
+        """Prepares the reshard. Raises CannotReshard, RpcError, or a log or store error, with nothing changed."""
         _check_usable(order, parents)
         await _store_large_states(parents)
         subscriptions = await self._check_size(order.topic, plan, parents)
@@ -538,7 +538,7 @@ class ReshardTask:
 
 
 def _check_usable(order: ReshardRequest, parents: Sequence[ServedShard]) -> None:
-    """Raises Refused(NOT_OWNER or UNAVAILABLE), CannotReshard."""
+    """Raises RpcError(NOT_OWNER or UNAVAILABLE), CannotReshard."""
     for shard in parents:
         shard.check_served()
         if problem := shard.log.stalled_because():
@@ -554,7 +554,7 @@ async def _store_large_states(parents: Sequence[ServedShard]) -> None:
     """Stores the parents' large inline states outside their records.
 
     The reshard transaction also writes the parents' records, and the records of new shards may be too large to fit.
-    Raises Refused(UNAVAILABLE) if bookies are missing, or LogReleased.
+    Raises RpcError(UNAVAILABLE) if bookies are missing, or LogReleased.
     """
     try:
         async with asyncio.timeout(STATE_S):

@@ -56,7 +56,7 @@ class Retirement:
             await self._served.for_each(self._retire, [shard])
 
     async def _retire(self, shard: ServedShard) -> None:
-        """Retires the shard if eligible. Raises Refused, or a log or store error, leaving the shard unchanged."""
+        """Retires the shard if eligible. Raises RpcError, or a log or store error, leaving the shard unchanged."""
         if not may_retire(await self._topics.get(shard.topic), shard.shard_id):
             return
         stored = await self._topics.read(shard.topic)

@@ -117,7 +117,7 @@ class HandOffTask:
     async def move(self, shard_id: int, target: str, reason: str) -> Moved:
         """Moves a shard to the broker `target`, whichever broker owns it.
 
-        Raises Refused, or an error of the store.
+        Raises RpcError, or an error of the store.
         """
         self._ownership.require_session()
         try:
@@ -195,7 +195,7 @@ class HandOffTask:
     async def hand_off(self, shard_id: int, target: LiveBroker, reason: str) -> Moved:
         """Hands off one of this broker's shards, whether or not it is open.
 
-        Raises Refused, ShardNotFound or a store error if the shard stays here or its new owner is unknown.
+        Raises RpcError, ShardNotFound or a store error if the shard stays here or its new owner is unknown.
         """
         await self._served.wait_while_busy(shard_id)
         shard = self._served.get(shard_id)
@@ -220,7 +220,7 @@ class HandOffTask:
     async def _hand_off_open(self, shard: ServedShard, target: LiveBroker, reason: str) -> Moved:
         """Hands off a shard that is served here; on return the target serves it.
 
-        Raises Refused if it stays here, or if its new owner is not known.
+        Raises RpcError if it stays here, or if its new owner is not known.
         """
         known = self._outgoing.get(shard.shard_id)
         if shard.is_resharding:
@@ -289,7 +289,7 @@ class HandOffTask:
     async def _transfer_open(
         self, shard: ServedShard, new_owner: Owner, address: str, ledger: LedgerRecord | None
     ) -> Inheritance | None:
-        """Runs the hand-off transaction, and raises Refused if it fails.
+        """Runs the hand-off transaction, and raises RpcError if it fails.
 
         Returns the state for the new owner, or None if the new owner has the shard without that state.
         """
@@ -313,7 +313,7 @@ class HandOffTask:
         return inheritance
 
     async def _ask_target(self, target: LiveBroker, record: ShardRecord, source: LiveBroker) -> pb.ReceiveShardResponse:
-        """Makes the target expect the shard. Raises Refused: nothing has changed then."""
+        """Makes the target expect the shard. Raises RpcError: nothing has changed then."""
         request = pb.ReceiveShardRequest(
             shard_id=record.shard_id,
             topic=record.topic,

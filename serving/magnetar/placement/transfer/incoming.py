@@ -94,7 +94,7 @@ class ExpectedShards:
         return (await self.expect(parse(pb.ReceiveShardRequest, data))).SerializeToString()
 
     async def expect(self, request: pb.ReceiveShardRequest) -> pb.ReceiveShardResponse:
-        """Starts expecting the shard, which counts as opening from now on. Raises Refused."""
+        """Starts expecting the shard, which counts as opening from now on. Raises RpcError."""
         topic = topic_of_shard(request.topic)
         await self._topics.get(topic)
         source = Owner(request.source.broker_id, request.source.session)
@@ -126,7 +126,7 @@ class ExpectedShards:
         return incoming.ready if is_valid and incoming.expectation.next_step() is HandOffStep.WAIT else None
 
     def _check_expectable(self, shard_id: int) -> None:
-        """Raises Refused(UNAVAILABLE)."""
+        """Raises RpcError(UNAVAILABLE)."""
         if not self._served.is_closed(shard_id):
             raise unavailable(f"the shard is being opened here shard=`{shard_id}`", retry_after_ms=RETRY_AFTER_MS)
         if len(self._incoming) >= EXPECTED_MAX:
