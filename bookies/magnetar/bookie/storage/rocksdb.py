@@ -589,7 +589,8 @@ def _entries_options(memory_bytes: int, cache: Any) -> Any:
 
 
 def _get(family: Any, keys: list[bytes]) -> list[bytes | Damaged | None]:
-    """A get of a list releases the GIL, but fails as a whole for one damaged value: then each value is read alone."""
+    """Reads several keys. A multi-get releases the GIL, but one damaged value fails it, so it is then retried per
+    key."""
     try:
         values: list[bytes | Damaged | None] = family.get(keys)
         return values
@@ -600,7 +601,7 @@ def _get(family: Any, keys: list[bytes]) -> list[bytes | Damaged | None]:
 
 
 def _blob_sizes(path: Path) -> dict[str, int]:
-    """New flushes are included, which makes the rewriting slower, never faster."""
+    """Returns the size of each blob file. Newly flushed files are included, which can only slow the rewrite down."""
     sizes: dict[str, int] = {}
     for file in path.glob("*.blob"):
         with suppress(FileNotFoundError):
@@ -609,7 +610,7 @@ def _blob_sizes(path: Path) -> dict[str, int]:
 
 
 def _runs(numbers: Sequence[int]) -> list[tuple[int, int]]:
-    """Maximal runs of consecutive numbers, as (first, last)."""
+    """Returns the maximal runs of consecutive numbers, as (first, last)."""
     runs: list[tuple[int, int]] = []
     for value in numbers:
         if runs and runs[-1][1] + 1 == value:
