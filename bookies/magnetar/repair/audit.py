@@ -1,24 +1,31 @@
-"""What the auditor decides from one complete reading of the cluster's records. Pure.
+"""The auditor's decisions, made from one complete snapshot of the cluster's records.
 
-Bookies:
+Rules for bookies:
 
-1. A bookie with a cookie and without a session is lost. The auditor waits for a single lost bookie (`delay_s`). When a
-   second one that holds data is lost, it stops waiting for all of them. A bookie that was given up stays so until it
-   returns.
-2. The copies of a given-up bookie are re-replicated to others, and those of a draining bookie are moved away.
+1. A bookie that has a cookie but no session is lost. The auditor waits up to `delay_s` for a single lost bookie to
+   return. When a second bookie that holds data is lost, the auditor gives up on all lost bookies. A bookie stays given
+   up until it returns.
+2. The copies on a given-up bookie are re-replicated to other bookies, and the copies on a draining bookie are moved
+   away.
 
-Tasks. A replica slot must be moved (LOST, DRAINING, or by a rebalancing), or it may stay:
+Rules for copy tasks. A replica slot either must be moved (LOST, DRAINING, or by a rebalancing) or may stay:
 
-3. To move a replica slot, the auditor assigns a target. It prefers a rack that no other member will be in when the
-   ledger's other tasks are done, then the bookie that can replace the slot in most fragments, then free space. Without
-   a possible target the task waits and says so. It also waits while the best targets have enough tasks.
-4. A target that is lost, drained or full is replaced. A rebalancing's move is given up instead: its plan is obsolete.
-5. If a replica slot may stay after all, because its bookie returned or is not drained now, its task ends. But if
-   the bookie is known to lack entries, or returned with an empty disk, the task completes its copy.
-6. With repair switched off, nothing is created or assigned. Tasks that are not needed still end.
+3. To move a replica slot, the auditor assigns a target bookie. It prefers a rack that no other member will be in once
+   the ledger's other tasks are done, then the bookie that can take over the slot in the most fragments, and then free
+   space. If there is no possible target, the task waits and reports this as its problem. It also waits while the best
+   targets have reached their task limit.
+4. A target that is lost, draining or full is replaced. A rebalancing move is abandoned instead, because its plan is
+   obsolete.
+5. If a replica slot may stay after all, because its bookie has returned or is no longer draining, its task is removed.
+   However, if the bookie is known to lack entries or has returned with an empty disk, the task completes the bookie's
+   copy instead.
+6. While repair is disabled, no tasks are created or assigned. Unneeded tasks are still removed.
 
-There are at most TASKS_MAX of these tasks, and TARGET_TASKS_MAX for one target. The rest of the work stays in the
-index, which is read again as tasks end. So a lost bookie with a million ledgers does not flood the metadata store.
+There are at most TASKS_MAX of these tasks, and at most TARGET_TASKS_MAX per target. The remaining work stays in the
+per-bookie ledger index, which is read again as tasks finish. A lost bookie with a million ledgers therefore does not
+flood the metadata store.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -44,7 +51,7 @@ from magnetar.metadata.txns.copies import fragments_to_fill, is_named
 TASKS_MAX = 512
 TARGET_TASKS_MAX = 64
 REASSIGN_US = 10_000_000
-"""How long a task waits for a target without a session, so that a restart does not discard what it has copied."""
+"""How long a task waits for a target that has no session, so that a restart does not waste what was already copied."""
 WANTING = frozenset({CopyReason.LOST, CopyReason.UNREPLICATED, CopyReason.SCRUB})
 """The reasons that mean that a ledger has fewer copies than configured."""
 _MADE_HERE = frozenset({CopyReason.LOST, CopyReason.DRAINING})
@@ -53,11 +60,12 @@ NO_TARGET = "no bookie can accept this copy: start another bookie, or free disk 
 
 @dataclass(frozen=True, slots=True)
 class AuditSnapshot:
-    """The cluster's records, completely read.
+    """A complete snapshot of the cluster's records.
 
-    bookies   those with a session
-    known     those with a cookie
-    holding   known bookies without a session that have a role in some ledger
+    Attributes:
+        bookies: The bookies that have a session.
+        known: The bookies that have a cookie.
+        holding: The known bookies that have no session but have a role in at least one ledger.
     """
 
     bookies: Mapping[str, BookieRegistration]
@@ -82,14 +90,14 @@ class AuditSnapshot:
 
 
 def find_losses(cluster: AuditSnapshot) -> dict[str, Loss]:
-    """The losses that must be stored. Bookies that are not among them are not lost."""
+    """Returns the loss records that should be stored. A bookie that is not in the result is not lost."""
     at_once = len(cluster.missing & cluster.holding) > 1
     return {bookie: _loss(cluster, bookie, at_once) for bookie in cluster.missing}
 
 
 def _loss(cluster: AuditSnapshot, bookie: str, at_once: bool) -> Loss:
     known = cluster.losses.get(bookie)
-    # A clock that was set back must not prolong the delay by as much.
+    # If the clock was set back, the delay must not grow by the same amount.
     since_us = cluster.now_us if known is None else min(known.since_us, cluster.now_us)
     if known is not None and known.given_up:
         return replace(known, since_us=since_us)
@@ -98,7 +106,7 @@ def _loss(cluster: AuditSnapshot, bookie: str, at_once: bool) -> Loss:
 
 
 def next_due_us(cluster: AuditSnapshot) -> int | None:
-    """When the next bookie will be given up if nothing changes."""
+    """Returns when the auditor will next give up on a bookie if nothing changes, or None."""
     waiting = [loss.since_us for loss in find_losses(cluster).values() if not loss.given_up]
     if not waiting or not cluster.settings.enabled:
         return None
@@ -106,7 +114,7 @@ def next_due_us(cluster: AuditSnapshot) -> int | None:
 
 
 def emptied(cluster: AuditSnapshot) -> dict[str, CopyReason]:
-    """The bookies whose copies must be moved, and why."""
+    """Returns the bookies whose copies must be moved away, each with the reason."""
     reasons = dict.fromkeys(cluster.drains, CopyReason.DRAINING)
     given_up = (bookie for bookie, loss in cluster.losses.items() if loss.given_up)
     return {**reasons, **dict.fromkeys(given_up, CopyReason.LOST)}
@@ -116,21 +124,25 @@ def emptied(cluster: AuditSnapshot) -> dict[str, CopyReason]:
 
 
 def load_of(tasks: Iterable[CopyTask]) -> Counter[str]:
-    """The number of copies that each target has to make. Tasks that complete a bookie's own copies do not count: owners
-    create them when they close ledgers. Moves of a rebalancing do not count either: they come last, and may wait for
-    the others."""
+    """Returns the number of copies that each target has to make.
+
+    Tasks that complete a bookie's own copy are not counted; shard owners create them when they close ledgers.
+    Rebalancing moves are not counted either, because they have the lowest priority and can wait for the other tasks.
+    """
     must = (task for task in tasks if task.target and not task.completes)
     return Counter(task.target for task in must if task.reason is not CopyReason.REBALANCE)
 
 
 def capacity_for(tasks: Iterable[CopyTask]) -> int:
-    """How many more tasks the auditor may create. Only its own tasks count: any number of others must not delay the
-    replacement of a lost bookie."""
+    """Returns how many more tasks the auditor may create.
+
+    Only the auditor's own tasks count, so that other tasks cannot delay the replacement of a lost bookie.
+    """
     return max(0, TASKS_MAX - sum(task.reason in _MADE_HERE for task in tasks))
 
 
 def needs_decision(cluster: AuditSnapshot, task: CopyTask) -> bool:
-    """False: `decide` would not change the task, whatever its ledger's record says."""
+    """Returns False if `decide` would leave the task unchanged regardless of the ledger's record."""
     reason = _reason(cluster, task)
     if reason is None:
         return not task.completes
@@ -145,9 +157,9 @@ def decide(
     rng: Randomness,
     others: Sequence[CopyTask] = (),
 ) -> CopyTask | None:
-    """The new form of the task; None = it is not needed. A new target is counted in `load`.
+    """Returns the updated task, or None if the task is no longer needed.
 
-    others   the ledger's other tasks
+    A newly assigned target is counted in `load`. `others` holds the ledger's other tasks.
     """
     if not is_named(record, task.replica_slot):
         return None
@@ -155,7 +167,7 @@ def decide(
     if reason is None:
         return _completion(cluster, task, record)
     if reason is not CopyReason.REBALANCE:
-        # The throttle, a pause or the end of a rebalancing must not delay a copy that is needed for another reason.
+        # Throttling, pausing or ending a rebalancing must not delay a copy that is needed for another reason.
         task = replace(task, operation="")
     if not task.completes and _is_usable(cluster, task) and fragments_to_fill(record, task.replica_slot, task.target):
         return replace(task, reason=reason)
@@ -173,13 +185,13 @@ def new_task(
     rng: Randomness,
     others: Sequence[CopyTask] = (),
 ) -> CopyTask:
-    """For a replica slot that must be moved, or is vacant. `others`: the ledger's other tasks."""
+    """Returns a task for a replica slot that is vacant or must be moved. `others` holds the ledger's other tasks."""
     task = CopyTask(record.ledger_id, replica_slot, "", reason, created_us=cluster.now_us)
     return _assigned(cluster, task, record, load, rng, others)
 
 
 def _reason(cluster: AuditSnapshot, task: CopyTask) -> CopyReason | None:
-    """Why the replica slot must be moved; None = it may stay."""
+    """Returns why the replica slot must be moved, or None if it may stay."""
     if task.replica_slot == VACANT:
         return CopyReason.UNREPLICATED
     must_go = _must_go(cluster, task.replica_slot)
@@ -196,16 +208,16 @@ def _must_go(cluster: AuditSnapshot, bookie: str) -> CopyReason | None:
 
 
 def is_unknown(cluster: AuditSnapshot, bookie: str) -> bool:
-    """It has neither cookie nor session: it will never return."""
+    """Returns whether the bookie has neither a cookie nor a session, which means that it will never return."""
     return bookie not in cluster.known and bookie not in cluster.bookies
 
 
 def _is_usable(cluster: AuditSnapshot, task: CopyTask) -> bool:
-    """The task can keep its target."""
+    """Returns whether the task can keep its target."""
     target = cluster.bookies.get(task.target)
     if target is None:
         loss = cluster.losses.get(task.target)
-        # Without a loss on record it was lost just now, or never existed: then it has no cookie either.
+        # A target without a loss record was either lost just now, or never existed and has no cookie either.
         is_waited_for = loss is not None and not loss.given_up and cluster.now_us - loss.since_us < REASSIGN_US
         return is_waited_for and task.target not in cluster.drains
     is_full = target.state is BookieState.READ_ONLY and task.problem != ""
@@ -213,8 +225,10 @@ def _is_usable(cluster: AuditSnapshot, task: CopyTask) -> bool:
 
 
 def _completion(cluster: AuditSnapshot, task: CopyTask, record: LedgerRecord) -> CopyTask | None:
-    """A task that completes the copy of a bookie that may stay: the entries that it is known to lack, or all of them if
-    it lost its disk. None if it lacks nothing."""
+    """Returns a task that completes the copy on a bookie that may stay, or None if the bookie lacks nothing.
+
+    The task covers the entries that the bookie is known to lack, or all entries if the bookie lost its disk.
+    """
     if task.completes:
         return task
     bookie = cluster.bookies.get(task.replica_slot)
@@ -254,7 +268,7 @@ def _assigned(
 
 
 def _able(cluster: AuditSnapshot) -> list[BookieRegistration]:
-    """Bookies that accept copies. A ledger floor only excludes new entries of older ledgers, not copies."""
+    """Returns the bookies that accept copies. A ledger floor only blocks new entries of older ledgers, not copies."""
     return [
         replace(bookie, ledger_floor=0)
         for bookie in cluster.bookies.values()
@@ -269,8 +283,11 @@ def _best(
     able: list[BookieRegistration],
     others: Sequence[CopyTask],
 ) -> list[BookieRegistration]:
-    """The bookies that share a rack with no other member, or all if there are none. Of these, those that can replace
-    the slot in most fragments."""
+    """Returns the best targets for the replica slot.
+
+    Bookies that share a rack with no other member are preferred, if there are any. Among the remaining candidates, it
+    returns the bookies that can take over the slot in the most fragments.
+    """
     leaving = {replica_slot, *emptied(cluster), *(task.replica_slot for task in others)}
     joining = {task.target for task in others}
 
@@ -289,10 +306,10 @@ def _best(
 def _choose(
     cluster: AuditSnapshot, replica_slot: str, record: LedgerRecord, free: list[BookieRegistration], rng: Randomness
 ) -> str:
-    """The bookie that the rules of placement prefer in the first fragment that all of these can fill."""
+    """Returns the candidate that the placement rules choose for the first fragment that all candidates can fill."""
     best = {bookie.bookie_id: bookie for bookie in free}
     fragment = record.fragments[fragments_to_fill(record, replica_slot, min(best))[0]]
-    # All registrations go in, for the racks of the other members; the rest is avoided.
+    # Pass all registrations, to provide the racks of the other members, and exclude non-candidates with `avoid`.
     registered = [best.get(bookie_id, bookie) for bookie_id, bookie in cluster.bookies.items()]
     chosen = choose_replacements(
         fragment.bookies,
@@ -305,11 +322,11 @@ def _choose(
     return next(iter(chosen.values()))
 
 
-# What the sweep over all ledgers finds.
+# The sweep over all ledgers.
 
 
 def slots_in_need(cluster: AuditSnapshot, record: LedgerRecord) -> dict[str, CopyReason]:
-    """The replica slots of a closed ledger that need a task. Unknown bookies are lost for good."""
+    """Returns the replica slots of a closed ledger that need a task. Unknown bookies count as permanently lost."""
     found: dict[str, CopyReason] = {}
     for replica_slot in sorted({bookie for fragment in record.fragments for bookie in fragment.bookies}):
         reason = CopyReason.UNREPLICATED if replica_slot == VACANT else _must_go(cluster, replica_slot)

@@ -1,20 +1,22 @@
-"""The elected auditor: creates, changes and ends copy tasks when bookies are lost, return or are drained.
+"""The elected auditor, which creates, updates and removes copy tasks when bookies are lost, return or are drained.
 
-A pass, after each change of these records and every few seconds:
+A pass runs after each change to the relevant records, and every few seconds:
 
-1. Read sessions, cookies, drains, losses, settings and tasks. If a listing is incomplete, the pass ends: nothing is
-   concluded from a part.
-2. Store the losses, so that the delay survives this auditor, and brokers know which bookies are given up.
-3. Change the tasks for which `audit.py` decides so. A claim that ends is removed in the same transaction.
-4. For each bookie whose copies must be moved, read its ledgers from the index. Closed ones without a task get one, up
-   to the limit. Open ledgers are left to their owners, who end them.
+1. Read the sessions, cookies, drains, losses, settings and tasks. If a listing is incomplete, abort the pass, so that
+   nothing is concluded from partial data.
+2. Store the losses, so that the waiting period survives a change of auditor and brokers know which bookies have been
+   given up.
+3. Update the tasks as decided by `audit.py`. A claim that is no longer valid is removed in the same transaction.
+4. For each bookie whose copies must be moved, read its ledgers from the index. Create a task for each closed ledger
+   that has none, up to the limit. Open ledgers are left for their owners to close.
 
-A sweep over the records of all closed ledgers finds what the index and the changes do not show: vacant replica slots
-without a task, unknown bookies, and claims without a task. It also counts ledgers in fewer racks than possible, which
-only a rebalancing moves (`rebalance/planner.py`).
+A sweep over the records of all closed ledgers finds what the index and the watched changes do not reveal: vacant
+replica slots without a task, unknown bookies, and claims without a task. The sweep also counts the ledgers that span
+fewer racks than possible, which only a rebalancing moves (see `rebalance/planner.py`).
 
-Two auditors may believe that they are elected. Every transaction compares that this term holds, and the records that it
-was decided on. So the comparisons make the auditor correct, and the election only saves work.
+Two auditors may both believe that they are elected. Every transaction is therefore conditional on the auditor's term
+and on the records on which the decision was based. These conditions make the auditor correct; the election only avoids
+duplicate work.
 """
 
 from __future__ import annotations
@@ -56,13 +58,13 @@ from magnetar.repair.metrics import RepairMetrics
 ELECTION = "auditor"
 PASS_S = 5.0
 GROUP_S = 0.5
-"""Changes come in groups: a pass begins this long after the first one."""
+"""Changes arrive in bursts, so a pass starts this long after the first change."""
 SWEEP_S = 300.0
 INDEX_KEYS_PER_PASS = 4_000
-"""Index keys of one bookie that a pass reads, to find ledgers without a task. The next pass continues after them."""
+"""The number of index keys per bookie that a pass reads to find ledgers without a task. The next pass resumes there."""
 RETRY_S = 1.0
 START_US = 10_000_000
-"""A bookie that starts is known for a moment before it serves: that is not a reason for a warning."""
+"""How long a bookie must be missing before a warning. A starting bookie briefly has a cookie but no session."""
 LOST = "bookie is lost: waiting for it to return"
 GIVEN_UP = "lost bookie is given up: its copies are re-replicated"
 
@@ -72,9 +74,11 @@ log = structlog.get_logger("magnetar.repair")
 
 
 class AuditTask:
-    """A candidate. `start` it in every process that may become the auditor.
+    """A candidate for the auditor role. Call `start` in every process that may become the auditor.
 
-    duties   run beside the audit while this process is elected; each gets a compare that holds for that time
+    Args:
+        duties: Coroutine functions that run alongside the audit while this process is elected. Each receives a
+            transaction condition that holds for the duration of the term.
     """
 
     def __init__(
@@ -103,7 +107,7 @@ class AuditTask:
         self._swept_at = 0.0
         self._index_position: dict[str, str] = {}
         self._missed: dict[str, tuple[int, str]] = {}
-        """Since when each lost bookie is missed here, and what the log said of it last."""
+        """For each lost bookie, when this auditor first found it missing and the last message logged about it."""
 
     def start(self) -> None:
         self._root = asyncio.create_task(self._run(), name=f"auditor {self._candidate}")
@@ -137,7 +141,7 @@ class AuditTask:
             log.info("auditor lost its leadership", candidate=self._candidate)
 
     async def _lead(self) -> None:
-        """A term."""
+        """Runs audit passes for one term as the leader."""
         self._term_holds = self._election.still_leader()
         followers = self._followers()
         try:
@@ -174,7 +178,7 @@ class AuditTask:
         await asyncio.sleep(GROUP_S)
 
     async def _pass(self) -> int | None:
-        """Returns when the next bookie will be given up."""
+        """Runs one pass, logging metadata errors. Returns when the auditor will next give up on a bookie."""
         try:
             return await self.audit()
         except (DamagedRecord, UnknownKey, MetadataUnavailable) as reason:
@@ -186,9 +190,9 @@ class AuditTask:
             return None
 
     async def audit(self) -> int | None:
-        """One pass. Returns when the next bookie will be given up.
+        """Runs one pass. Returns when the auditor will next give up on a bookie.
 
-        Raises DamagedRecord, UnknownKey, MetadataUnavailable, and decides nothing more then.
+        If DamagedRecord, UnknownKey or MetadataUnavailable is raised, the pass makes no further decisions.
         """
         cluster, losses = await self._read_cluster()
         judged = audit.find_losses(cluster)
@@ -259,7 +263,7 @@ class AuditTask:
             await self._send(CopyTxn([unchanged(key, revision)], [operation]))
 
     def _log_losses(self, losses: Mapping[str, Loss]) -> None:
-        """Names a bookie that this auditor misses for longer than a start takes, and its return if it was named."""
+        """Logs each bookie that has been missing for longer than a startup takes, and later logs its return."""
         now_us = self._now_us()
         for bookie, loss in sorted(losses.items()):
             news = GIVEN_UP if loss.given_up else LOST
@@ -343,7 +347,7 @@ class AuditTask:
         return created
 
     def _because(self, cluster: AuditSnapshot, replica_slot: str, reason: CopyReason) -> list[Compare]:
-        """Compares that the reason for the copy still holds when the transaction is applied."""
+        """Returns conditions that ensure that the reason for the copy still holds when the transaction is applied."""
         if replica_slot == VACANT:
             return []
         keys = self._keyspace
@@ -353,8 +357,10 @@ class AuditTask:
         return [*compares, absent(keys.cookie(replica_slot))] if audit.is_unknown(cluster, replica_slot) else compares
 
     async def _send(self, txn: CopyTxn) -> bool:
-        """False: a record has changed since it was read, and the next pass decides again. Raises
-        MetadataUnavailable."""
+        """Runs the transaction. Returns False if a record changed since it was read; the next pass then decides again.
+
+        Raises MetadataUnavailable.
+        """
         result = await self._store.txn([*txn.compares, self._term_holds], txn.operations)
         if not result.succeeded:
             self._changed.set()
@@ -382,7 +388,7 @@ class AuditTask:
         load: Counter[str],
         capacity: int,
     ) -> int:
-        """Returns how many tasks were created."""
+        """Creates the tasks that one ledger needs, and returns how many were created."""
         record = ledger.record
         if record.copy is not None and (record.ledger_id, record.copy.replaces) not in tasks:
             await self._drop_stray_claim(ledger)
@@ -396,8 +402,11 @@ class AuditTask:
         return made
 
     async def _drop_stray_claim(self, ledger: StoredLedger) -> None:
-        """Removes a claim whose task does not exist. Each transaction of `metadata/txns/copies.py` ends both, so this
-        only repairs records that something else has changed."""
+        """Removes a claim whose task does not exist.
+
+        The transactions in `metadata/txns/copies.py` always remove a task and its claim together, so this only repairs
+        records that something else has modified.
+        """
         assert ledger.record.copy is not None
         txn = copies.drop_stray_claim(self._keyspace, ledger)
         if await self._send(txn):
@@ -414,8 +423,10 @@ class AuditTask:
         metrics.last_audit.set(self._now_us() / 1e6)
 
     async def _under_replicated(self, cluster: AuditSnapshot, tasks: dict[Key, StoredTask]) -> int:
-        """The number of ledgers that name a bookie without a session, or lack entries, or may lack them. Counts up to
-        INDEX_KEYS_PER_PASS for each bookie."""
+        """Returns the number of ledgers that list a bookie without a session, or that lack or may lack entries.
+
+        At most INDEX_KEYS_PER_PASS ledgers are counted per bookie.
+        """
         wanting = audit.WANTING
         found = {ledger_id for (ledger_id, _), stored in tasks.items() if stored.task.reason in wanting}
         unsure = {name: bookie for name, bookie in cluster.bookies.items() if bookie.has_unknown_gaps(0)}
@@ -431,5 +442,5 @@ class AuditTask:
 
 
 def _others(tasks: Mapping[Key, StoredTask], ledger_id: int, replica_slot: str) -> list[CopyTask]:
-    """The ledger's tasks for other replica slots."""
+    """Returns the ledger's tasks for other replica slots."""
     return [stored.task for key, stored in tasks.items() if key[0] == ledger_id and key[1] != replica_slot]

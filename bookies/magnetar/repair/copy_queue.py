@@ -1,7 +1,9 @@
-"""The copies that a bookie has to make: which one is next, and when a pause of another one ends. Pure.
+"""The queue of copies that a bookie has to make. It tracks which copy is next and when paused copies can resume.
 
-A bookie that returns may lack entries of every ledger that was open, and it looks for the next copy at each change of
-any. So no call goes through all copies.
+A returning bookie may lack entries of every ledger that was open, and it checks for the next copy whenever any task
+changes. For that reason, no method iterates over all copies.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -31,18 +33,19 @@ Key = tuple[int, str]
 
 @dataclass(slots=True)
 class _Pause:
-    """It is kept until the ledger's tasks change: a copy that fails again pauses for longer."""
+    """The backoff state of a copy. It is kept until the ledger's tasks change, so repeated failures pause longer."""
 
     until: float
     next_s: float
 
 
 class CopyQueue:
-    """Copies that are being made stay in it, until their tasks end.
+    """A priority queue of copies. A running copy stays in the queue until its task is removed.
 
-    _ready   by urgency; who comes first is first
-    _pauses  by ledger
-    _ends    (time, key) of each pause, in a heap; also of pauses that are over
+    Attributes:
+        _ready: The copies that are not paused, in one FIFO queue per urgency.
+        _pauses: The pauses, by ledger.
+        _ends: A heap of (end time, key) for each pause. It may contain pauses that are already over.
     """
 
     def __init__(self) -> None:
@@ -55,7 +58,7 @@ class CopyQueue:
         return iter(self._urgency)
 
     def put(self, key: Key, reason: CopyReason) -> None:
-        """Adds a copy, or one whose task has changed, without a pause."""
+        """Adds a copy, or re-adds a copy whose task has changed, without a pause."""
         self.remove(key)
         urgency = self._urgency[key] = URGENCY.index(reason)
         self._ready[urgency][key] = None
@@ -70,7 +73,10 @@ class CopyQueue:
         self._set_pause(key, _Pause(until, RETRY_FIRST_S))
 
     def retry_later(self, key: Key, now: float, share: float) -> None:
-        """`share`: of the pause, which doubles each time. A copy whose task has ended is not tried again."""
+        """Pauses a copy for the fraction `share` of its backoff delay, which doubles each time.
+
+        A copy whose task has been removed is not retried.
+        """
         if key in self._urgency:
             pause = self._pauses.get(key[0], {}).get(key)
             pause_s = RETRY_FIRST_S if pause is None else pause.next_s
@@ -82,7 +88,7 @@ class CopyQueue:
             self._ready[self._urgency[key]][key] = None
 
     def next(self, now: float, busy: Collection[int]) -> Key | None:
-        """The most urgent copy that does not pause, of none of the `busy` ledgers."""
+        """Returns the most urgent copy that is not paused and whose ledger is not in `busy`."""
         while self._ends and self._ends[0][0] <= now:
             until, key = heappop(self._ends)
             if self._is_pausing(key, until):
@@ -90,7 +96,7 @@ class CopyQueue:
         return next((key for ready in self._ready for key in ready if key[0] not in busy), None)
 
     def next_end(self) -> float | None:
-        """When the next pause ends that did not end before the last call of `next`."""
+        """Returns the earliest end time of the pauses that were still active at the last call of `next`."""
         while self._ends and not self._is_pausing(self._ends[0][1], self._ends[0][0]):
             heappop(self._ends)
         return self._ends[0][0] if self._ends else None

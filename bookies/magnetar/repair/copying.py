@@ -1,20 +1,24 @@
-"""Decides one copy of a closed ledger: which entries the target must store, and which bookies can send them. Pure.
+"""Plans one copy of a closed ledger: which entries the target must store, and which bookies can supply them.
 
-Steps of a copy, for each run of consecutive entries:
+A copy performs these steps for each run of consecutive entries:
 
-1. Read the headers of the entries that the target already has; it verifies each stored envelope. So an interrupted copy
-   continues where it stopped.
-2. Compare them with the headers of another member. For one (ledger, entry) only one byte string exists, and its header
-   has the checksum of the rest: equal headers are equal entries.
-3. Read what the target lacks, does not know of, or has damaged, from a member that has it, or from the next one if that
-   fails. Verify it, and add the same bytes to the target, like recovery does.
-4. Read the headers of what was added, as in step 1, and compare them with what was sent.
+1. Read the headers of the entries that the target already has. The target verifies each stored envelope. This lets an
+   interrupted copy resume where it stopped.
+2. Compare these headers with another member's headers. Only one byte string ever exists for a (ledger, entry) pair, and
+   its header contains the checksum of the rest, so equal headers mean equal entries.
+3. For entries that are missing, unknown or damaged on the target, read them from a member that has them, falling back
+   to the next member on failure. Verify the entries and add the same bytes to the target, as a recovery does.
+4. Read the headers of the added entries, as in step 1, and compare them with what was sent.
 
-Entries that a bookie returns are synced: its reads wait for the group that is being committed (`bookie/reads.py`).
+Entries that a bookie returns are durable, because its reads wait for the group that is being committed (see
+`bookie/reads.py`).
 
-While a target's collector works on the ledger, the target answers UNKNOWN to reads and BUSY to adds: the copy stalls
-and is retried. It cannot miss a deletion, because step 1 comes after the claim: a collector that reads the record again
-after it began to refuse adds finds the claim, or had deleted before step 1 was answered.
+While the target's garbage collector is working on the ledger, the target responds UNKNOWN to reads and BUSY to adds, so
+the copy stalls and is retried. The copy cannot miss a deletion, because step 1 comes after the claim. The collector
+reads the record again after it starts to reject adds, so it either finds the claim or has deleted the ledger before the
+target responds to step 1.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -29,11 +33,11 @@ from magnetar.metadata.txns.copies import fragments_to_fill
 from magnetar.wire.envelope import HEADER_SIZE, DamagedEnvelope, peek, verify
 
 NO_SOURCE = "no other bookie could send an entry"
-"""A stalled copy's message begins with it: what the target lacks may be lost."""
+"""The prefix of a stalled copy's message when no source has an entry. The entries that the target lacks may be lost."""
 
 
 class CopyStalled(Exception):
-    """The copy cannot continue now; operators see the message."""
+    """The copy cannot continue for now. The message is shown to operators."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +50,7 @@ class Run:
 
 
 def runs_of(record: LedgerRecord, task: CopyTask) -> Iterator[Run]:
-    """What the task's target must store when the copy is done, in the order of the entries."""
+    """Yields the runs of entries that the task's target must hold once the copy is done, in entry order."""
     quorum = Quorum.of(record)
     low, high = 0, record.last_entry
     if task.completes and task.last_entry != NO_ENTRY:
@@ -72,7 +76,7 @@ def _last_of(record: LedgerRecord, position: int) -> int:
 
 
 def _held(quorum: Quorum, replica: int, first: int, last: int) -> Iterator[tuple[int, int]]:
-    """The runs of first..last that this replica stores: one, unless entries are striped."""
+    """Yields the runs within first..last that the replica stores. There is one run unless the ledger is striped."""
     if not quorum.striped:
         if first <= last:
             yield first, last
@@ -91,20 +95,20 @@ def _held(quorum: Quorum, replica: int, first: int, last: int) -> Iterator[tuple
 
 @dataclass(frozen=True, slots=True)
 class HeldEntries:
-    """The headers of the next entries, which the bookie has."""
+    """The headers of a run of consecutive entries that the bookie has."""
 
     headers: tuple[bytes, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Lacking:
-    """The number of next entries that the bookie does not have, or does not know of."""
+    """The length of a run of consecutive entries that the bookie does not have or reports as UNKNOWN."""
 
     entries: int
 
 
 def first_group(ledger_id: int, first: int, responses: Sequence[EntryReply]) -> HeldEntries | Lacking:
-    """The leading answers of one kind; a wrong header counts as lacking."""
+    """Returns the leading run of entries that are all held or all lacking. A wrong header counts as lacking."""
     headers: list[bytes] = []
     for entry_id, response in enumerate(responses, first):
         header = _header(ledger_id, entry_id, response)
@@ -133,7 +137,7 @@ def _header(ledger_id: int, entry_id: int, response: EntryReply) -> bytes | None
 
 
 def verified_prefix(ledger_id: int, first: int, responses: Sequence[EntryReply]) -> tuple[bytes, ...]:
-    """The leading entries that are whole and valid."""
+    """Returns the leading entries that are complete and pass verification."""
     entries: list[bytes] = []
     for entry_id, response in enumerate(responses, first):
         if response.outcome is not EntryOutcome.HAVE or response.entry is None:
@@ -147,7 +151,7 @@ def verified_prefix(ledger_id: int, first: int, responses: Sequence[EntryReply])
 
 
 def first_difference(expected: Sequence[bytes], found: Sequence[bytes]) -> int | None:
-    """The position of the first header that differs, up to the end of the shorter sequence."""
+    """Returns the position of the first differing header, or None. Compares up to the end of the shorter sequence."""
     for position, (one, other) in enumerate(zip(expected, found, strict=False)):
         if one[:HEADER_SIZE] != other[:HEADER_SIZE]:
             return position

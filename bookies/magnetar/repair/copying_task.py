@@ -24,20 +24,21 @@ from magnetar.repair.copying import (
 CHUNK_S = 0.025
 CHUNK_BYTES_MIN = 256 << 10
 CHUNK_BYTES_MAX = 1 << 20
-"""A chunk is what the rate allows in CHUNK_S: a larger one would make producers wait longer behind it."""
+"""A chunk holds what the rate allows in CHUNK_S, within these bounds. Larger chunks would delay producers longer."""
 COMPARED_BYTES = 1 << 20
-"""Size of the entries whose headers are read at once."""
+"""The total size of the entries whose headers are read in one request."""
 
 log = structlog.get_logger("magnetar.repair")
 
 
 class CopyingTask:
-    """One copy: `run` it once.
+    """Makes one copy of a ledger. Call `run` only once.
 
-    turn        held while a chunk is added: two chunks at once would make producers wait behind both
-    rate        the limit in bytes a second
-    pace        gets the entries and bytes that were just moved, and returns when more may be moved
-    is_needed   False: the task was deleted or assigned to another bookie, and the copy stops
+    Args:
+        turn: A lock that is held while a chunk is added. With two concurrent chunks, producers would wait behind both.
+        rate: Returns the rate limit in bytes per second.
+        pace: Called with the number of entries and bytes just copied. It returns when more may be copied.
+        is_needed: Returns False if the task was deleted or assigned to another bookie, which stops the copy.
     """
 
     def __init__(
@@ -61,14 +62,14 @@ class CopyingTask:
         self._is_needed = is_needed
 
     async def run(self) -> None:
-        """On return the target has every entry that it must store, verified. Raises CopyStalled."""
+        """Returns once the target has a verified copy of every entry that it must store. Raises CopyStalled."""
         for run in runs_of(self._record, self._task):
             following = run.first
             while following <= run.last:
                 following += await self._advance(run, following)
 
     async def _advance(self, run: Run, first: int) -> int:
-        """Returns how many more entries are verified."""
+        """Compares or copies the next entries, and returns how many entries were verified."""
         self._check_needed()
         group = await self._headers_at_target(first, run.last)
         if isinstance(group, HeldEntries):
@@ -101,7 +102,7 @@ class CopyingTask:
         )
 
     async def _compare(self, run: Run, first: int, headers: Sequence[bytes]) -> None:
-        """Checks that other members have the same entries as the target. They need not have any of them."""
+        """Checks that the other members' entries match the target's. It is not an error if they lack the entries."""
         compared = 0
         while compared < len(headers):
             compared += await self._compare_some(run, first + compared, headers[compared:])
@@ -124,7 +125,7 @@ class CopyingTask:
             raise CopyStalled(f"copies of an entry differ: {facts}")
 
     def _order(self, sources: Sequence[str]) -> list[str]:
-        """Bookies with a session first."""
+        """Returns the sources in the order in which to try them, with the bookies that have a session first."""
         living = {bookie.bookie_id for bookie in self._bookies.registered()}
         turn = self._record.ledger_id % max(1, len(sources))
         return sorted((*sources[turn:], *sources[:turn]), key=lambda bookie: bookie not in living)

@@ -1,12 +1,12 @@
-"""Copies that restored metadata looks for at their former bookies: the ledger has moved since the backup was made.
+"""Handles ledgers that moved after a metadata backup, so that the restored metadata lists their former bookies.
 
-While the metadata may be older than the bookies (`collector.py`), a bookie has ledgers whose records do not name it.
-For each it asks the bookies that are named. If one of them lacks the ledger, this bookie takes its place by a copy task
-like that of a rebalancing: it finds all entries here, and only the record changes. Until all that are named have the
-ledger, the collector keeps it.
+While the metadata may be older than the data on the bookies (see `bookie/garbage_collector.py`), a bookie can hold
+ledgers whose records do not list it. For each such ledger, the bookie queries the listed bookies. If one of them lacks
+the ledger, this bookie takes its place through a copy task like a rebalancing move. The task finds all entries already
+in place, so only the record changes. The garbage collector keeps the ledger until all listed bookies have it.
 
-If all that are named are gone for good, the auditor lets others replace them, which find no source. Such a copy claims
-the ledger, and keeps every other one out. So this bookie takes its place.
+If all listed bookies are permanently gone, the auditor assigns replacements, which find no source to copy from. Such a
+copy holds the claim on the ledger and blocks every other copy, so this bookie takes it over as the target.
 """
 
 from __future__ import annotations
@@ -30,14 +30,18 @@ from magnetar.repair.replicator import Replicator
 
 PASS_S = 10.0
 TASKS_MAX = 64
-"""No more are created while this bookie has as many copy tasks that are not without a source."""
+"""No tasks are created while this bookie has this many copy tasks, not counting tasks that found no source."""
 
 log = structlog.get_logger("magnetar.repair")
 
 
 class DisplacedCopies:
-    """displaced         returns ledgers that are stored here, and that closed records assign to others
-    found_elsewhere   is called for each of them that all these others have
+    """Periodically offers this bookie's displaced copies as replacements for listed bookies that lack the ledger.
+
+    Args:
+        displaced: Returns the ledgers that this bookie stores although their closed records assign them to other
+            bookies.
+        found_elsewhere: Called for each displaced ledger that all of its listed bookies have.
     """
 
     def __init__(
@@ -83,7 +87,7 @@ class DisplacedCopies:
                 log.exception("looking for displaced copies failed", bookie=self._bookie_id)
 
     async def offer(self) -> None:
-        """One pass. Raises MetadataUnavailable, DamagedRecord."""
+        """Runs one pass over the displaced ledgers. Raises MetadataUnavailable or DamagedRecord."""
         for ledger_id in sorted(self._displaced()):
             if sum(not task.problem.startswith(NO_SOURCE) for task in self._replicator.tasks()) >= TASKS_MAX:
                 return
@@ -101,7 +105,7 @@ class DisplacedCopies:
                 await self._order(ledger, task)
 
     async def _take_over(self, ledger: StoredLedger) -> bool:
-        """Makes this bookie the target of the copy in progress, if that finds no source, and the entries are here."""
+        """Makes this bookie the target of the copy in progress, if that copy has no source and the entries are here."""
         record = ledger.record
         if record.copy is None:
             return False
@@ -117,7 +121,11 @@ class DisplacedCopies:
         return (await self._store.txn(txn.compares, txn.operations)).succeeded
 
     async def _order(self, ledger: StoredLedger, task: CopyTask) -> None:
-        """Another task of this replica slot comes first, unless the bookie there found no copy to complete its own."""
+        """Stores the task.
+
+        An existing task for the same replica slot takes precedence, unless it is trying to complete the listed bookie's
+        own copy and has found no source.
+        """
         found = await self._store.get(self._keyspace.copy(task.ledger_id, task.replica_slot))
         if found is None:
             txn = copies.create_task(self._keyspace, ledger, task)
@@ -129,13 +137,13 @@ class DisplacedCopies:
         await self._store.txn(txn.compares, txn.operations)
 
     async def _missing(self, record: LedgerRecord) -> set[str]:
-        """The bookies that the record names and that lack the ledger, or do not answer."""
+        """Returns the bookies listed in the record that lack the ledger or do not respond."""
         return {
             slot for slot in record.bookies() if not await _has(self._bookies.rpc(slot), record, _ends(record, slot))
         }
 
     async def _replacement(self, record: LedgerRecord, missing: Collection[str]) -> CopyTask | None:
-        """The task by which this bookie replaces one that lacks the ledger, one of its own rack if possible."""
+        """Returns a task in which this bookie replaces a bookie that lacks the ledger, preferably in its own rack."""
         racks = {bookie.bookie_id: bookie.rack for bookie in self._bookies.registered()}
         own_rack = racks.get(self._bookie_id)
         for slot in sorted(missing & racks.keys(), key=lambda name: (racks[name] != own_rack, name)):
@@ -148,7 +156,7 @@ class DisplacedCopies:
 
 
 def _ends(record: LedgerRecord, slot: str) -> tuple[int, ...]:
-    """The first and the last entry that the bookie in this replica slot stores; empty if it stores none."""
+    """Returns the first and last entry that the bookie in the replica slot stores, or an empty tuple if it has none."""
     runs = list(runs_of(record, CopyTask(record.ledger_id, slot, slot, CopyReason.REBALANCE)))
     return (runs[0].first, runs[-1].last) if runs else ()
 

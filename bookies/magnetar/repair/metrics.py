@@ -8,7 +8,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 
 
 class RepairMetrics:
-    """Made by `of`, because a registry accepts each metric only once."""
+    """The metrics of repair. Obtain an instance with `of`, because a registry accepts each metric only once."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         def counter(name: str, text: str, *labels: str) -> Counter:

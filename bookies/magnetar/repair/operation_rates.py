@@ -1,7 +1,9 @@
-"""The rate at which a bookie makes the copies of each rebalancing: its share of the operation's rate. Pure.
+"""Computes the rate at which a bookie makes the copies of each rebalancing operation.
 
-All targets with tasks of an operation share its rate evenly. A rebalancing has a throttle of its own: its copies do not
-count against the rate of repair, and repair does not count against the rate of the operation.
+An operation's rate is divided evenly among all targets that have tasks of the operation. Each rebalancing has its own
+throttle: its copies do not count against the repair rate, and repair does not count against the operation's rate.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -12,11 +14,11 @@ from magnetar.metadata.model.records import CopyOperation, CopyTask, Operation
 from magnetar.repair.throttle import Throttle
 
 CATCH_UP_S = 3.0
-"""A copy that waited for a busy disk may catch up on this time, so that the operation's rate is reached on average."""
+"""How much time a copy may make up after waiting for a busy disk, so that the operation reaches its average rate."""
 
 
 class OperationRates:
-    """The throttles of all stored operations. `keep` and `forget` follow the changes of the store."""
+    """The throttles of all stored operations. Call `keep` and `forget` as operations change in the metadata store."""
 
     def __init__(self) -> None:
         self._bytes_per_s: dict[str, int] = {}
@@ -35,7 +37,10 @@ class OperationRates:
         self._throttles.clear()
 
     def throttle(self, operation_id: str, tasks: Iterable[CopyTask], now: float) -> Throttle | None:
-        """The operation's throttle at its current rate; None for an unknown operation. `tasks`: all with operations."""
+        """Returns the operation's throttle, set to this bookie's current share, or None for an unknown operation.
+
+        `tasks` must contain all tasks that belong to an operation.
+        """
         rate = self._bytes_per_s.get(operation_id)
         if rate is None:
             return None

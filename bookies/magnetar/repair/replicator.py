@@ -1,17 +1,17 @@
-"""The replicator of a bookie: makes the copies that have this bookie as target, a few at a time, at a limited rate.
+"""The replicator, which makes the copies whose target is this bookie, a few at a time and at a limited rate.
 
-For each task (`metadata/txns/copies.py` has the rules):
+Each task goes through these steps (see `metadata/txns/copies.py` for the rules):
 
-1. Read the task and the ledger's record. If one of them does not exist, the copy is not needed.
-2. Claim the copy, unless the bookie only completes its own. The claim compares the record in which the racks were
-   checked, and a ledger with a claim is not changed by other copies. So a rebalancing never loses a rack, whatever was
-   repaired since the move was planned. A move that would lose one is given up; a move that has members without a
-   session waits for them.
-3. Copy (`copying.py`).
-4. Finish: one transaction changes the fragments, ends the claim and deletes the task.
+1. Read the task and the ledger's record. If either does not exist, the copy is not needed.
+2. Claim the copy, unless the bookie is only completing its own copy. The claim is conditional on the record against
+   which the racks were checked, and other copies cannot change a claimed ledger. A rebalancing therefore never reduces
+   the number of racks, whatever has been repaired since the move was planned. A move that would reduce it is abandoned.
+   If members of the ledger have no session, the move waits for them.
+3. Copy the entries (see `copying.py`).
+4. Finish with one transaction that updates the fragments, releases the claim and deletes the task.
 
-After an error the claim stays. The copy is retried after a growing pause, and continues where it stopped. The task
-records why it stalls. Only the auditor assigns it to another bookie.
+The claim is kept after an error. The copy is retried with a growing delay and resumes where it stopped. The task
+records why it is stalled. Only the auditor can assign the task to another bookie.
 """
 
 from __future__ import annotations
@@ -45,18 +45,21 @@ from magnetar.repair.throttle import Throttle
 COPIES_AT_ONCE = 2
 UNREPLICATED_DELAY_US = 10_000_000
 RATE_CHECK_S = 0.25
-"""How often a copy that waits for the rate checks whether the rate has changed."""
+"""How often a throttled copy checks whether the rate limit has changed."""
 MARK_BYTES = 16
 
 log = structlog.get_logger("magnetar.repair")
 
 
 class TaskChanged(Exception):
-    """Task or ledger have changed since they were read: read them again."""
+    """The task or the ledger has changed since it was read. Read both again."""
 
 
 class Replicator:
-    """See the module. Call `start` after the bookie has registered, and `stop` before it stops."""
+    """Watches the copy tasks and executes the tasks whose target is this bookie.
+
+    Call `start` after the bookie has registered, and `stop` before the bookie stops.
+    """
 
     def __init__(
         self,
@@ -82,7 +85,7 @@ class Replicator:
         self.settings = RepairSettings()
         self._tasks: dict[Key, CopyTask] = {}
         self._moves: dict[Key, CopyTask] = {}
-        """The tasks of rebalancings among these, which are few."""
+        """The subset of `_tasks` that belongs to rebalancing operations. It is small."""
         self._queue = CopyQueue()
         """The copies that this bookie has to make."""
         self._running: dict[Key, asyncio.Task[None]] = {}
@@ -102,7 +105,7 @@ class Replicator:
         self._root = asyncio.create_task(self._run(), name=f"replicator {self._bookie_id}")
 
     async def stop(self) -> None:
-        """Interrupts running copies: they continue when this bookie has started again."""
+        """Stops the replicator. Interrupted copies resume when this bookie is restarted."""
         tasks = [task for task in (self._root, *self._running.values()) if task is not None]
         for task in tasks:
             task.cancel()
@@ -111,12 +114,14 @@ class Replicator:
             await follower.close()
 
     def tasks(self) -> Sequence[CopyTask]:
-        """The tasks of this bookie, started or not."""
+        """Returns the tasks whose target is this bookie, whether or not they have started."""
         return [self._tasks[key] for key in self._queue]
 
     def rollout_problems(self) -> list[str]:
-        """Why no other bookie should stop yet: copies that this one lacks, and gets now. Those that cannot be made at
-        present do not count, or a lasting fault would block every upgrade."""
+        """Returns the reasons why no other bookie should be stopped yet: this bookie is still fetching missing copies.
+
+        Copies that cannot be made at present do not count, because a lasting fault would otherwise block every upgrade.
+        """
         if not self._is_following:
             return ["the bookie does not know yet which copies it lacks"]
         lacking = sum(task.reason in WANTING and not task.problem for task in self.tasks())
@@ -151,8 +156,8 @@ class Replicator:
         if task is not None:
             self._tasks[key] = task
             if before is not None and replace(before, problem="") == replace(task, problem=""):
-                return  # only its problem changed
-        # Other copies of the ledger may have waited for the end of this one.
+                return  # Only the task's `problem` has changed.
+        # Other copies of the ledger may have been waiting for this copy to finish.
         self._queue.resume(key[0])
         if task is None or task.target != self._bookie_id:
             self._queue.remove(key)
@@ -220,26 +225,31 @@ class Replicator:
         return self.settings.enabled and len(self._running) < COPIES_AT_ONCE
 
     def _next(self) -> Key | None:
-        """The most urgent task that can start. Never a second one of the same ledger, because it could not claim it."""
+        """Returns the most urgent task that can start. Ledgers with a running copy are skipped, as a claim would
+        fail."""
         busy = {ledger_id for ledger_id, _ in self._running}
         return self._queue.next(self._now(), busy) if self._may_begin else None
 
     def _delay(self, key: Key, task: CopyTask) -> None:
-        """Delays a copy that was created when its ledger was closed. After a takeover many ledgers are closed at once,
-        and slow members often still catch up."""
+        """Delays a copy that was created when its ledger was closed.
+
+        After a takeover, many ledgers are closed at once, and slow members often still catch up by themselves.
+        """
         delay_us = task.created_us + UNREPLICATED_DELAY_US - self._now_us()
         if task.reason is CopyReason.UNREPLICATED and delay_us > 0:
             self._queue.pause(key, self._now() + min(delay_us, UNREPLICATED_DELAY_US) / 1e6)
 
     def _until_next_pause_ends(self) -> float | None:
-        """None: only a change lets another copy begin, or the end of one."""
+        """Returns the seconds until the next pause ends, or None if only a change or a finished copy can start
+        another."""
         end = self._queue.next_end() if self._may_begin else None
         return None if end is None else max(0.01, end - self._now())
 
     # --- one task ---
 
     async def _work(self, key: Key, task: CopyTask) -> None:
-        """The root of the asyncio task. The copy task may have changed or ended since it was scheduled."""
+        """Runs one copy as the body of an asyncio task. The copy task may have changed or gone since it was
+        scheduled."""
         try:
             await self._do(key)
         except CopyStalled as stalled:
@@ -282,7 +292,10 @@ class Replicator:
         await self._finish(key, ledger, task)
 
     def _loses_rack(self, record: LedgerRecord, task: CopyTask) -> bool:
-        """Raises CopyStalled while the answer is unknown, because the rack of a bookie without a session is unknown."""
+        """Returns whether the move would make the ledger span fewer racks.
+
+        Raises CopyStalled if this cannot be determined, because the rack of a bookie without a session is unknown.
+        """
         racks = {bookie.bookie_id: bookie.rack for bookie in self._bookies.registered()}
         if task.target not in racks or (away := ensemble.unknown_racks(record, task.replica_slot, task.target, racks)):
             names = ", ".join(sorted(away)) if task.target in racks else task.target
@@ -316,13 +329,18 @@ class Replicator:
             pause_s = self._throttle_of(task).wait_s(self._now())
 
     def _throttle_of(self, task: CopyTask) -> Throttle:
-        """The throttle of the task's operation, or of repair if it belongs to none."""
+        """Returns the throttle of the task's operation, or the repair throttle if the task belongs to no operation."""
         current = self._tasks.get((task.ledger_id, task.replica_slot), task)
         own = self._operation_rates.throttle(current.operation, self._moves.values(), self._now())
         return self._throttle if own is None else own
 
     async def _claim(self, ledger: StoredLedger, task: StoredTask) -> StoredLedger:
-        """The ledger with the claim. Raises CopyStalled while another copy of it is in progress, TaskChanged."""
+        """Claims the copy and returns the ledger with the claim.
+
+        Raises:
+            CopyStalled: Another copy of the ledger is in progress.
+            TaskChanged: The claim was not stored.
+        """
         if not copies.can_claim(ledger.record, task.task):
             assert ledger.record.copy is not None
             raise CopyStalled(f"another copy of this ledger is in progress target=`{ledger.record.copy.target}`")
@@ -344,14 +362,14 @@ class Replicator:
         return found
 
     async def _finish(self, key: Key, ledger: StoredLedger, task: StoredTask) -> None:
-        """Raises TaskChanged, without any effect, if ledger or task have changed meanwhile."""
+        """Commits the finished copy. Raises TaskChanged, without any effect, if the ledger or the task has changed."""
         try:
             await self._send(copies.finish(self._keyspace, ledger, task))
         except TaskChanged:
             current = await self._read_task(key)
             if current is None or replace(current.task, problem="") != replace(task.task, problem=""):
                 raise
-            # Only the task's problem has changed, which this bookie writes itself.
+            # Only the task's `problem` has changed, and this bookie writes that field itself.
             await self._send(copies.finish(self._keyspace, ledger, current))
         self._count(task.task, "done")
         log.info(
@@ -363,7 +381,7 @@ class Replicator:
         )
 
     async def _store_problem(self, key: Key, problem: str) -> None:
-        """Stores why the task stalls, unless it is stored already."""
+        """Records in the task why it is stalled, unless the same reason is already stored."""
         try:
             task = await self._read_task(key)
             if task is not None and task.task.target == self._bookie_id and task.task.problem != problem:
@@ -376,8 +394,12 @@ class Replicator:
     # --- the store ---
 
     async def _send(self, txn: CopyTxn) -> None:
-        """Raises TaskChanged if a comparison failed, MetadataUnavailable if the outcome is unknown. Read again after
-        both."""
+        """Runs the transaction. After either exception, the caller must read the records again.
+
+        Raises:
+            TaskChanged: A condition of the transaction failed.
+            MetadataUnavailable: The outcome is unknown.
+        """
         if not (await self._store.txn(txn.compares, txn.operations)).succeeded:
             raise TaskChanged("task or ledger changed meanwhile")
 

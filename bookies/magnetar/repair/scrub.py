@@ -1,16 +1,15 @@
-"""The scrub of a bookie: slowly reads all entries that it must have, and creates copy tasks for missing or damaged
-ones.
+"""The scrub: slowly reads every entry that a bookie should have, and creates copy tasks for missing or damaged entries.
 
-1. The index has the ledgers in which this bookie has a role. Every entry of the closed ones is read, at a rate too low
-   to disturb others. The bookie verifies what it reads and returns only the headers.
-2. If entries are missing, a task is created to complete this range from the other members. The replicator does the
+1. The index lists the ledgers in which this bookie has a role. The scrub reads every entry of the closed ledgers, at a
+   rate low enough not to disturb other work. The bookie verifies what it reads and returns only the headers.
+2. If entries are missing, the scrub creates a task to copy that range from the other members. The replicator does the
    rest.
-3. A bookie with an incomplete store, because it lost its directory or its last writes, does not know what it lacks. Its
-   first pass begins at once, at the rate of repair, and restores its copies. Ledgers that are open are checked again
-   until their owners have closed them. When each gap has a copy task, the bookie notes that: until then, its copies of
-   older ledgers do not count in `magnetar cluster health`.
+3. A bookie with an incomplete store, which has lost its directory or its last writes, does not know what it lacks. Its
+   first pass starts immediately, runs at the repair rate, and restores its copies. Open ledgers are checked repeatedly
+   until their owners have closed them. Once every gap has a copy task, the bookie records that fact. Until then, its
+   copies of older ledgers are not counted in `magnetar cluster health`.
 
-A false alarm is harmless: the task finds that every entry is valid, and ends.
+A false alarm is harmless: the task finds that every entry is valid, and finishes.
 """
 
 from __future__ import annotations
@@ -44,13 +43,16 @@ TASKS_MAX = 64
 """The scrub pauses while this bookie has more copy tasks."""
 CHECK_EVERY_S = 1.0
 UNSETTLED_EVERY_S = 10.0
-"""How often the first pass of an incomplete store looks at open ledgers again."""
+"""How often the first pass over an incomplete store checks open ledgers again."""
 
 log = structlog.get_logger("magnetar.repair")
 
 
 class ScrubResult(Enum):
-    """What a scrub of a copy of a ledger has found. UNSETTLED: it is open, or another copy task is in the way."""
+    """The result of scrubbing one copy of a ledger.
+
+    UNSETTLED means that the ledger is open, or that another copy task prevents the creation of a new one.
+    """
 
     WHOLE = "whole"
     HAS_TASK = "has a copy task for all that it lacks"
@@ -59,11 +61,12 @@ class ScrubResult(Enum):
 
 @dataclass(slots=True)
 class _ScrubPass:
-    """A pass takes days, and goes on where it was after an interruption.
+    """The state of a pass. A pass can take days, and resumes where it stopped after an interruption.
 
-    position    the index key of the last ledger that it has looked at
-    incomplete  ledgers that must be completed
-    unsettled   about as many ledgers as are open
+    Attributes:
+        position: The index key of the last ledger that was checked.
+        incomplete: The number of ledgers whose copies must be completed.
+        unsettled: The ledgers to check again. There are about as many as there are open ledgers.
     """
 
     position: str = ""
@@ -72,10 +75,11 @@ class _ScrubPass:
 
 
 class Scrubber:
-    """Call `start` after that of the bookie's replicator, whose settings also apply here.
+    """Scrubs one bookie's entries. Start it after the bookie's replicator, whose settings also apply to the scrub.
 
-    unknown_below   entries of ledgers with lower ids may be missing, and have no copy task; 0 = none are
-    note_gaps       is called when each of them has one; False = it must be called again
+    Args:
+        unknown_below: Ledgers with lower ids may have missing entries that have no copy task. 0 if there are none.
+        note_gaps: Called once all those missing entries have a copy task. It returns False if it must be called again.
     """
 
     def __init__(
@@ -98,7 +102,8 @@ class Scrubber:
         self._keyspace = keyspace
         self._records = ClusterRecords(store, keyspace)
         self._metrics = metrics
-        metrics.scrub_findings.labels(bookie_id)  # An alert sees the first one only if the series was there before.
+        # An alert only detects the first increment if the series already exists.
+        metrics.scrub_findings.labels(bookie_id)
         self._unknown_below = unknown_below
         self._note_gaps = note_gaps
         self._now_us = now_us
@@ -121,7 +126,7 @@ class Scrubber:
                 await self._finish(current)
                 unsettled, current = current.unsettled, _ScrubPass()
                 self._metrics.last_scrub.labels(self._bookie_id).set(self._now_us() / 1e6)
-                # One that waits for an operator does not keep the others from being checked.
+                # A ledger that is waiting for an operator must not prevent the other ledgers from being checked.
                 with suppress(TimeoutError):
                     async with asyncio.timeout(PASS_EVERY_S):
                         if self._unknown_below:
@@ -136,9 +141,9 @@ class Scrubber:
                 await asyncio.sleep(RETRY_S)
 
     async def scrub(self) -> int:
-        """A whole pass, apart from those that `start` makes. Returns how many ledgers must be completed.
+        """Runs a full pass, independently of the background passes. Returns how many ledgers must be completed.
 
-        Raises MetadataUnavailable, DamagedRecord.
+        Raises MetadataUnavailable or DamagedRecord.
         """
         whole = _ScrubPass()
         await self._finish(whole)
@@ -154,7 +159,7 @@ class Scrubber:
             current.position = item.key
 
     async def _wait_for_copy_tasks(self, unsettled: list[int]) -> None:
-        """Returns when each gap in older ledgers has a copy task, and the bookie has noted that."""
+        """Waits until every gap in the older ledgers has a copy task and the bookie has recorded that fact."""
         while unsettled:
             await asyncio.sleep(UNSETTLED_EVERY_S)
             with suppress(MetadataUnavailable):
@@ -168,7 +173,7 @@ class Scrubber:
     async def _scrub_ledger(self, ledger_id: int) -> ScrubResult:
         ledger = await self._records.closed_ledger(ledger_id)
         if ledger is None:
-            # Its record is elsewhere while it is open. Without a role here it was deleted.
+            # An open ledger's record is stored elsewhere. If this bookie has no role either, the ledger was deleted.
             has_role = await self._store.get(self._keyspace.index(self._bookie_id, ledger_id)) is not None
             return ScrubResult.UNSETTLED if has_role else ScrubResult.WHOLE
         if self._bookie_id not in ledger.record.bookies():
@@ -183,7 +188,7 @@ class Scrubber:
         )
         txn = copies.create_task(self._keyspace, ledger, task)
         if not (await self._store.txn(txn.compares, txn.operations)).succeeded:
-            # The ledger has changed, or has a task already: unless that one is as good, it is checked again.
+            # The ledger has changed or already has a task. Check it again later unless that task covers the gap.
             return ScrubResult.HAS_TASK if await self._has_task(ledger_id, *missing) else ScrubResult.UNSETTLED
         self._metrics.scrub_findings.labels(self._bookie_id).inc()
         log.warning(
@@ -195,7 +200,7 @@ class Scrubber:
         return ScrubResult.HAS_TASK
 
     async def _has_task(self, ledger_id: int, first_entry: int, last_entry: int) -> bool:
-        """There is a task that completes this bookie's copy by these entries."""
+        """Returns whether a task exists that adds these entries to this bookie's copy."""
         found = await self._store.get(self._keyspace.copy(ledger_id, self._bookie_id))
         if found is None:
             return False
@@ -203,7 +208,7 @@ class Scrubber:
         return task.completes and task.first_entry <= first_entry and last_entry <= task.last_entry
 
     async def _missing(self, record: LedgerRecord, task: CopyTask) -> tuple[int, int] | None:
-        """The range from the first to the last missing or damaged entry; None = all are valid."""
+        """Returns the range from the first to the last missing or damaged entry, or None if all entries are valid."""
         span: tuple[int, int] | None = None
         for run in runs_of(record, task):
             following = run.first

@@ -1,13 +1,16 @@
-"""A limit in bytes a second that can change at any time. Pure: `now` in seconds is an argument.
+"""A rate limit in bytes per second that can be changed at any time.
 
-Bytes are spent after they were moved, because their number is known only then. So the balance may fall below zero, and
-the next move waits until it is positive again. The rate holds over any period that is long compared to BURST_S.
+Bytes are charged after they have been transferred, because their number is only known then. The balance can therefore
+become negative, and the next transfer waits until it is positive again. The rate holds over any period that is long
+compared to BURST_S.
+
+Pure: the current time, in seconds, is passed as the argument `now`.
 """
 
 from __future__ import annotations
 
 BURST_S = 0.05
-"""How long unused bytes can be saved up, by default."""
+"""By default, unused budget accumulates for at most this long."""
 
 
 class Throttle:
@@ -20,12 +23,12 @@ class Throttle:
         self._at = now
 
     def set_rate(self, bytes_per_s: int, now: float) -> None:
-        """Applies at once, also to a negative balance."""
+        """Changes the rate immediately. The new rate also applies to paying off a negative balance."""
         self._earn(now)
         self.bytes_per_s = bytes_per_s
 
     def wait_s(self, now: float) -> float:
-        """How long to wait before more may be moved; look again then, or when the rate has changed."""
+        """Returns how long to wait before transferring more. Call it again after that time or after a rate change."""
         self._earn(now)
         return max(0.0, -self._balance / self.bytes_per_s)
 

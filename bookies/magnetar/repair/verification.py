@@ -1,7 +1,7 @@
-"""Compares the copies of a closed ledger: every entry on every bookie that must have it, by its checksum.
+"""Verifies a closed ledger by comparing the checksum of every entry on every bookie that should have it.
 
-Bookies read and verify what they store, and return only the headers. For one (ledger, entry) only one byte string
-exists, and its header has the checksum of the rest: equal headers are equal entries.
+Bookies read and verify their stored entries and return only the headers. Only one byte string ever exists for a
+(ledger, entry) pair, and its header contains the checksum of the rest, so equal headers mean equal entries.
 """
 
 from __future__ import annotations
@@ -17,18 +17,19 @@ from magnetar.wire.envelope import HEADER_SIZE, DamagedEnvelope, peek
 
 CHUNK_ENTRIES = 2_000
 READ_BYTES = 1 << 20
-"""Size of the entries, not of the headers, that a bookie reads at once."""
+"""The total size of the entries (not just their headers) that a bookie reads per request."""
 PROBLEMS_MAX = 20
-"""Listed one by one; further ones are only counted."""
+"""The maximum number of problems that are listed individually. Further problems are only counted."""
 
 
 @dataclass(slots=True)
 class Verification:
-    """The result of a comparison.
+    """The result of a verification.
 
-    next_entry   the first entry that was not compared; 0 = all were
-    copies       of entries: verified by their bookie, and equal to all other copies
-    problems     texts that name what is missing, damaged or different
+    Attributes:
+        next_entry: The first entry that was not compared, or 0 if all entries were compared.
+        copies: The number of entry copies that their bookie verified and that equal all other copies.
+        problems: Descriptions of what is missing, damaged or different.
     """
 
     next_entry: int = 0
@@ -52,7 +53,8 @@ class Verification:
 
 
 async def verify(record: LedgerRecord, bookies: Bookies, first_entry: int, enough: Callable[[], bool]) -> Verification:
-    """Compares from `first_entry` to the end of the ledger, or to the end of a chunk after which `enough` is true."""
+    """Compares the copies from `first_entry` to the ledger's end. Stops early after a chunk if `enough` returns
+    True."""
     found = Verification()
     following = first_entry
     while following <= record.last_entry:
@@ -101,7 +103,7 @@ def _payload_bytes(record: LedgerRecord) -> int:
 async def _headers(
     record: LedgerRecord, bookies: Bookies, member: str, first: int, last: int
 ) -> dict[int, bytes | str]:
-    """The header of each entry that the member must have, or a text that says what is wrong with it."""
+    """Returns, for each entry that the member should have, its header or a description of the problem."""
     held: dict[int, bytes | str] = {}
     for run in _runs(record, member, first, last):
         following = run.first

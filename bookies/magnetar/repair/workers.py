@@ -1,6 +1,6 @@
-"""What a bookie does beside storing: it makes copies, scrubs its entries, and is a candidate for the auditor.
+"""A bookie's background work: making copies, scrubbing its entries and standing for election as the auditor.
 
-The elected auditor's process also runs the rebalancing operations of bookies.
+The process of the elected auditor also runs the operations that rebalance bookies.
 """
 
 from __future__ import annotations
@@ -22,10 +22,9 @@ from magnetar.runtime.clock import wall_clock_us
 
 
 class RepairWorkers:
-    """The repair tasks of one bookie. `start` them once it is registered; `stop` them before it stops.
+    """The repair tasks of one bookie. Call `start` once the bookie is registered, and `stop` before it stops.
 
-    unknown_below, note_gaps   see `Scrubber`
-    displaced, found_elsewhere see `DisplacedCopies`
+    See `Scrubber` for `unknown_below` and `note_gaps`, and `DisplacedCopies` for `displaced` and `found_elsewhere`.
     """
 
     def __init__(

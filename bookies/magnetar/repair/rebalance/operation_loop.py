@@ -1,8 +1,8 @@
-"""The loop that runs operations, which rebalancings of bookies and of brokers share.
+"""The loop that runs rebalancing operations, shared by bookie rebalancing and broker rebalancing.
 
-One elected process of the cluster runs each kind. It keeps only a cache of what is in the metadata store, so that the
-next elected process can continue. An operation is read again when an operator has changed it (paused, cancelled or
-throttled), and when a comparison in one of its transactions fails.
+Each kind of operation is run by one elected process in the cluster. That process only caches what is in the metadata
+store, so the next elected process can take over. An operation is read again when an operator has paused, cancelled or
+throttled it, and when a condition in one of its transactions fails.
 """
 
 from __future__ import annotations
@@ -41,7 +41,13 @@ class HeldOperation(Generic[CoreT]):
 
 
 class OperationLoop(ABC, Generic[OperationT, MoveT, CoreT]):
-    """Runs operations of the class `operations`, which have moves of the class `moves`. `core` makes their core."""
+    """The base class for running one kind of rebalancing operation.
+
+    Args:
+        operations: The class of the operations to run.
+        moves: The class of their moves.
+        core: Creates the state machine for an operation from its record and its pages of moves.
+    """
 
     def __init__(
         self,
@@ -65,14 +71,17 @@ class OperationLoop(ABC, Generic[OperationT, MoveT, CoreT]):
 
     @abstractmethod
     async def _advance_all(self, live: Sequence[StoredOperation[OperationT]], leader: Compare) -> float | None:
-        """Advances these operations. Returns the pause until the next pass; None = until an operation changes."""
+        """Advances the operations. Returns the delay until the next pass, or None to wait until an operation
+        changes."""
 
     @abstractmethod
     def _report(self, live: Sequence[StoredOperation[OperationT]]) -> None:
         """Sets the gauges for these operations."""
 
     async def run(self, leader: Compare) -> None:
-        """Runs until it is cancelled, and retries after errors. `leader` holds while this process is elected."""
+        """Runs until cancelled, retrying after errors. `leader` is a condition that holds while this process is
+        elected.
+        """
         follower = Follower(self._store, self._keyspace.operations_prefix(), self._on_listed, self._on_changed)
         self._running.clear()
         try:
@@ -96,7 +105,7 @@ class OperationLoop(ABC, Generic[OperationT, MoveT, CoreT]):
         self._changed.set()
 
     async def _wait(self, pause_s: float | None) -> None:
-        """Waits for the pause; without one, until an operation changes."""
+        """Sleeps for `pause_s`, or until an operation changes if `pause_s` is None."""
         if pause_s is not None:
             await asyncio.sleep(pause_s)
         else:
@@ -131,7 +140,8 @@ class OperationLoop(ABC, Generic[OperationT, MoveT, CoreT]):
         return held
 
     async def _store_progress(self, held: HeldOperation[CoreT], leader: Compare) -> bool:
-        """False: the operation was changed meanwhile, and is read again in the next pass."""
+        """Stores the operation's progress. Returns False if it changed concurrently; the next pass then reads it
+        again."""
         core = held.core
         pages = {number: core.pages[number] for number in sorted(core.changed)}
         txn = store_progress(self._keyspace, core.operation, held.revision, pages, held.page_revisions, leader)

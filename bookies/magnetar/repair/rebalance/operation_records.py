@@ -1,4 +1,4 @@
-"""Reads the operations of rebalancings, and the snapshots that they are decided upon."""
+"""Reads rebalancing operations, and the metadata snapshots on which decisions about them are based."""
 
 from __future__ import annotations
 
@@ -35,15 +35,16 @@ from magnetar.repair.rebalance.planner import LedgerSnapshot
 from magnetar.repair.rebalance.progress import MoveT
 
 MOVE_PAGES = 8
-"""Read at once. A page of moves has at most some hundred kilobytes."""
+"""The number of pages read per request. A page of moves is at most a few hundred kilobytes."""
 
 
 @dataclass(slots=True)
 class BookieListing:
-    """The bookies, and what is being copied.
+    """A listing of the bookies and the copy tasks.
 
-    revision   of the store when the listing began: anything that changed later has a higher one
-    sessions   the revision at which the session of each bookie began
+    Attributes:
+        revision: The store's revision when the listing began. Anything that changed later has a higher revision.
+        sessions: The revision at which each bookie's session began.
     """
 
     revision: int
@@ -55,12 +56,12 @@ class BookieListing:
     tasks: list[StoredTask] = field(default_factory=list)
 
     def snapshot(self) -> LedgerSnapshot:
-        """Without ledgers."""
+        """Returns the listing as a LedgerSnapshot without any ledgers."""
         return LedgerSnapshot(self.revision, self.bookies, self.sessions, (), {}, self.draining)
 
 
 class OperationRecords:
-    """Like ClusterRecords: every call reads all that it is asked for, or raises."""
+    """Reads the records of rebalancing. As in ClusterRecords, each call returns a complete result or raises."""
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
         self._store = store
@@ -85,7 +86,7 @@ class OperationRecords:
         return cluster
 
     async def operations(self) -> list[StoredOperation[Operation]]:
-        """All, the oldest first."""
+        """Returns all operations, oldest first."""
         prefix = self._keyspace.operations_prefix()
         found = [StoredOperation(decode_operation(i.value), i.mod_revision) async for i in self._records.under(prefix)]
         return sorted(found, key=number)
@@ -95,7 +96,7 @@ class OperationRecords:
         return None if found is None else StoredOperation(decode_operation(found.value), found.mod_revision)
 
     async def pages(self, operation_id: str) -> list[tuple[tuple[Move, ...], int]]:
-        """The moves of each page, and the revision of its key."""
+        """Returns the moves of each page, together with the revision of the page's key."""
         prefix = self._keyspace.moves_prefix(operation_id)
         found = listing.items(self._store, prefix, page_keys=MOVE_PAGES)
         return [(decode_moves(item.value), item.mod_revision) async for item in found]
@@ -104,7 +105,7 @@ class OperationRecords:
         return [move for moves, _ in await self.pages(operation_id) for move in moves]
 
     async def pending_moves(self, operations: type[Operation], moves: type[MoveT]) -> list[tuple[str, MoveT]]:
-        """The moves that operations of this kind have yet to make, each with its operation's id."""
+        """Returns the pending moves of the operations of this kind, each with its operation's id."""
         found: list[tuple[str, MoveT]] = []
         for stored in await self.operations():
             operation = stored.operation
@@ -115,7 +116,7 @@ class OperationRecords:
         return found
 
     async def snapshot(self) -> LedgerSnapshot:
-        """The input of the planner."""
+        """Reads the snapshot that the planner takes as input."""
         cluster = await self.cluster()
         busy = {one.task.ledger_id: "it is waiting to be copied" for one in cluster.tasks}
         under_way = {one.task.ledger_id: _move_of(one.task) for one in cluster.tasks if one.task.target}
@@ -136,7 +137,7 @@ class OperationRecords:
 
 
 def of_kind(moves: Sequence[Move], kind: type[MoveT]) -> list[MoveT]:
-    """The moves, typed. All moves of an operation are of the same kind; raises DamagedRecord if they are not."""
+    """Returns the moves narrowed to the type `kind`. Raises DamagedRecord if any move is of another kind."""
     found = [move for move in moves if isinstance(move, kind)]
     if len(found) != len(moves):
         raise DamagedRecord(f"a stored operation has moves of the wrong kind: expected=`{kind.__name__}`")

@@ -1,12 +1,15 @@
-"""The transactions of rebalancing operations, for operators' requests and for the process that runs them. Pure.
+"""Builds the transactions of rebalancing operations, both for admin requests and for the process that runs them.
 
-1. One transaction stores an operation with all pages of its moves, so that there is never a part of one. Its id is the
-   next free number: of two operations that are created at once, one finds its id taken, and its moves are checked
-   again against those of the other.
-2. Operators' changes (state, rate) and the progress share one record. Both compare its revision; the one that fails
-   reads the record again.
-3. Transactions that create tasks compare the operation's record: none is created after a pause or a cancellation.
-4. Operations that ended long ago are deleted when new ones are created.
+1. A single transaction stores an operation with all pages of its moves, so a partial operation never exists. Its id is
+   the next free number. If two operations are created concurrently, one of them finds its id taken, and its moves are
+   checked again against the other operation's moves.
+2. An operator's changes (state and rate) and the progress are stored in the same record. Both kinds of update are
+   conditional on the record's revision, and the writer whose update fails reads the record again.
+3. Transactions that create tasks are conditional on the operation's record, so no task is created after a pause or a
+   cancellation.
+4. Operations that finished long ago are deleted when new operations are created.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from magnetar.metadata.txns.copies import CopyTxn, StoredLedger, create_task
 from magnetar.repair.rebalance.progress import OperationT, paged
 
 KEPT_MAX = 50
-"""Ended operations that are kept."""
+"""The number of finished operations that are kept."""
 ID_PREFIX = "rebalance-"
 TASKS_PER_TXN = (COMPARES_MAX - 2) // 2
 FORGOTTEN_PER_TXN = 10
@@ -39,7 +42,7 @@ class StoredOperation(Generic[OperationT]):
 
 
 def number(stored: StoredOperation[Operation]) -> int:
-    """Orders operations by their creation, which the clocks of several brokers cannot."""
+    """Returns the number in the operation's id. It gives the creation order, which the brokers' clocks cannot."""
     return int(stored.operation.operation_id.removeprefix(ID_PREFIX))
 
 
@@ -66,7 +69,7 @@ def create_operation(
 
 
 def change_operation(keyspace: Keyspace, old: StoredOperation[Operation], new: Operation) -> CopyTxn:
-    """An operator's change: another state or another rate."""
+    """Returns the transaction for an operator's change to the state or the rate of an operation."""
     key = keyspace.operation(new.operation_id)
     return CopyTxn([unchanged(key, old.revision)], [Put(key, encode_operation(new))])
 
@@ -79,7 +82,7 @@ def store_progress(
     revisions: Mapping[int, int],
     leader: Compare,
 ) -> CopyTxn:
-    """Stores the record and the pages that have changed. `revisions`: at which the pages were read."""
+    """Stores the record and the changed pages. `revisions` holds the revision at which each page was read."""
     name = operation.operation_id
     key = keyspace.operation(name)
     compares = [leader, unchanged(key, revision)]

@@ -1,24 +1,27 @@
-"""Decides the next step of a running rebalancing: which copies to start, which to withdraw, and its progress. Pure.
+"""Decides the next step of a running rebalancing: which copies to start or withdraw, and what progress to record.
 
-An operation's moves are stored in pages in the metadata store, so that the next elected process can continue it. A move
-becomes a copy task (`copies/<ledger>/<source>`), which the target's replicator handles like any other. The outcome of a
-move is read from the ledger's record, never remembered.
+An operation's moves are stored in pages in the metadata store, so that the next elected process can continue the
+operation. Each move becomes a copy task (`copies/<ledger>/<source>`), which the target's replicator handles like any
+other task. The outcome of a move is always read from the ledger's record rather than kept in memory.
 
-A step, in this order:
+A step does the following, in order:
 
-1. For each target, examine the first LOOK_MAX moves that are not done, with their tasks and, where there is something
-   to decide, the records of their ledgers.
-2. A move without a task is done if its ledger names the target and not the source. It is skipped, with the reason, if
-   it is impossible: the ledger was trimmed, another task moved the copy, or the target is lost for good.
-3. RUNNING: give each target tasks for the next FEED_S seconds at the operation's rate. Pass over moves that must wait,
-   because their ledger is copied for another reason or their target has no session or no disk space, and report them
-   as problems of the operation.
-4. PAUSED: withdraw tasks that no bookie has claimed; let claimed ones finish.
-5. CANCELLED: withdraw all tasks, with their claims. A move that is done stays done.
-6. The operation has ended when it has no tasks, and no moves left to make or was cancelled.
+1. For each target, examine the first LOOK_MAX unfinished moves and their tasks. Where there is something to decide,
+   also examine the records of their ledgers.
+2. A move without a task is done if its ledger lists the target and not the source. If the move has become impossible,
+   it is skipped and the reason is recorded: the ledger was trimmed, another task moved the copy, or the target is
+   permanently lost.
+3. RUNNING: Give each target enough tasks for the next FEED_S seconds at the operation's rate. Pass over the moves that
+   must wait, because their ledger is being copied for another reason or their target has no session or no disk space,
+   and report them as problems of the operation.
+4. PAUSED: Withdraw the tasks that no bookie has claimed, and let claimed tasks finish.
+5. CANCELLED: Withdraw all tasks, along with their claims. Completed moves are not undone.
+6. The operation is finished when it has no tasks and either has no moves left or was cancelled.
 
-Tasks are only created for moves that are examined, and a move only leaves that list when it is finished: so every task
-is examined in every step.
+Tasks are only created for examined moves, and a move stays among the examined moves until it is finished. Every task is
+therefore examined in every step.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -41,21 +44,22 @@ from magnetar.repair.rebalance.planner import LedgerSnapshot, objection
 from magnetar.repair.rebalance.progress import MoveIndex, OperationProgress
 
 LOOK_MAX = 64
-"""Moves of one target that a step examines, and so the maximum number of its tasks from one operation."""
+"""The number of moves per target that a step examines. This also limits a target's tasks from one operation."""
 FEED_S = 4.0
-"""Each target has tasks for this time, so that it does not run out of work between two steps."""
+"""Each target gets this many seconds' worth of tasks, so that it does not run out of work between two steps."""
 FEED_TASKS_MIN = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """The input of a step. Tasks are read before ledgers.
+    """The input of a step. The tasks are read before the ledgers.
 
-    snapshot   without ledgers
-    given_up   lost bookies that the auditor has stopped waiting for
-    enabled    whether repair is switched on
-    tasks      all tasks of the cluster
-    ledgers    those of `to_read`, None = it does not exist
+    Attributes:
+        snapshot: A snapshot of the cluster, without ledgers.
+        given_up: The lost bookies that the auditor has stopped waiting for.
+        enabled: Whether repair is enabled.
+        tasks: All copy tasks of the cluster.
+        ledgers: The ledgers that `to_read` asked for. None means that the ledger does not exist.
     """
 
     now_us: int
@@ -68,11 +72,12 @@ class Observed:
 
 @dataclass(slots=True)
 class OperationStep:
-    """What the shell must do.
+    """The actions that the caller must carry out for one step.
 
-    create     tasks to create, each with its ledger as it was read
-    withdraw   tasks to delete, with their claims
-    orphans    tasks to delete because their ledgers do not exist
+    Attributes:
+        create: The tasks to create, each with its ledger as it was read.
+        withdraw: The tasks to delete, along with their claims.
+        orphans: The tasks to delete because their ledgers do not exist.
     """
 
     create: list[tuple[StoredLedger, CopyTask]] = field(default_factory=list)
@@ -81,10 +86,11 @@ class OperationStep:
 
 
 class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
-    """One operation that has not ended.
+    """The state machine for one unfinished operation.
 
-    _pending    the moves of each target that are not done, in order
-    _begun      moves that had a task in the last step: their ledgers must be read
+    Attributes:
+        _pending: The unfinished moves of each target, in order.
+        _begun: The moves that had a task in the last step, whose ledgers must therefore be read.
     """
 
     def __init__(self, operation: CopyOperation, pages: Iterable[Sequence[CopyMove]]) -> None:
@@ -92,11 +98,11 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
         self._pending: dict[str, dict[MoveIndex, None]] = {}
         for index in self.pending():
             self._pending.setdefault(self.move(index).target, {})[index] = None
-        # The process that ran it before may have begun any of the examined moves.
+        # The process that previously ran the operation may have started any of the examined moves.
         self._begun = {index for indexes in self._examined().values() for index in indexes}
 
     def to_read(self, observed: Observed) -> list[int]:
-        """The ledgers whose records the next step needs. Ignores `observed.ledgers`."""
+        """Returns the ledgers whose records the next step needs. Ignores `observed.ledgers`."""
         wanted: list[int] = []
         mine = self._mine(observed.tasks)
         for target, indexes in self._examined().items():
@@ -142,7 +148,7 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
         observed: Observed,
         step: OperationStep,
     ) -> list[str]:
-        """Decides these moves to one target; returns the problems that stop them."""
+        """Decides on the given moves to one target, and returns the problems that block them."""
         problems: list[str] = []
         wait_reason = _wait_reason(target, observed)
         feed = _TargetTasks(self._feed_bytes())
@@ -178,7 +184,7 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
             step.withdraw.append((ledger, task))
 
     def _is_finished(self, index: MoveIndex, ledger: StoredLedger | None, observed: Observed) -> bool:
-        """Whether a move without a task is done, or is impossible and skipped."""
+        """Finishes a move without a task if it is done or has become impossible. Returns whether it was finished."""
         move = self.move(index)
         if ledger is None:
             return self._finish(index, MoveState.SKIPPED, "the ledger was trimmed or deleted")
@@ -194,7 +200,7 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
         return bool(reason) and self._finish(index, MoveState.SKIPPED, reason)
 
     def _feed_bytes(self) -> float:
-        """The size of the tasks that each target should have at a time."""
+        """Returns the total size of the tasks that each target should have at any time."""
         targets = sum(1 for indexes in self._pending.values() if indexes)
         return FEED_S * self.operation.bytes_per_s / max(1, targets)
 
@@ -235,7 +241,7 @@ class RunningOperation(OperationProgress[CopyOperation, CopyMove]):
 
 
 def _lost_reason(target: str, observed: Observed) -> str:
-    """A text if the target will never accept its moves; empty if it may still do so."""
+    """Returns why the target will never accept its moves, or an empty string if it still may."""
     bookie = observed.snapshot.bookies.get(target)
     if bookie is None:
         return f"{target} is lost" if target in observed.given_up else ""
@@ -245,7 +251,7 @@ def _lost_reason(target: str, observed: Observed) -> str:
 
 
 def _wait_reason(target: str, observed: Observed) -> str:
-    """A text if the target cannot start a copy now; empty if it can."""
+    """Returns why the target cannot start a copy now, or an empty string if it can."""
     if not observed.enabled:
         return "repair is switched off, so no copy starts: switch it on with `magnetar cluster repair --on`"
     bookie = observed.snapshot.bookies.get(target)

@@ -1,12 +1,12 @@
-"""Runs the rebalancings of bookies, in the process of the elected auditor.
+"""Runs the operations that rebalance bookies, in the process of the elected auditor.
 
-A pass over each operation that has not ended (`operation_loop.py`):
+A pass (see `operation_loop.py`) does the following for each unfinished operation:
 
-1. Read the bookies and all copy tasks, then the records of the ledgers that the step needs.
-2. Decide the step (`operations.py`).
+1. Read the bookies and all copy tasks, and then the records of the ledgers that the step needs.
+2. Decide the step (see `operations.py`).
 3. Store the progress.
-4. Withdraw and create tasks. Each transaction compares the records that it was decided on; if one fails, the next pass
-   decides again.
+4. Withdraw and create tasks. Each transaction is conditional on the records on which the decision was based. If a
+   transaction fails, the next pass decides again.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ log = structlog.get_logger("magnetar.repair")
 
 
 class OperationsTask(OperationLoop[CopyOperation, CopyMove, RunningOperation]):
-    """See the module. Call `run` while this process is elected."""
+    """Runs bookie rebalancing operations by turning their moves into copy tasks. Call `run` while elected."""
 
     def __init__(
         self,
@@ -93,7 +93,7 @@ class OperationsTask(OperationLoop[CopyOperation, CopyMove, RunningOperation]):
             await self._send(txn)
 
     async def _send(self, txn: CopyTxn) -> None:
-        """A failed comparison means that a record has changed: the next pass decides again."""
+        """Runs the transaction. A failed condition means that a record has changed, and the next pass decides again."""
         result = await self._store.txn(txn.compares, txn.operations)
         if not result.succeeded:
             log.info("a step of a rebalancing met a concurrent change: it is repeated")

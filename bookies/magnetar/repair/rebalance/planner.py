@@ -1,42 +1,47 @@
-"""Plans moves of closed ledgers, to spread each over all racks that it can use, and to load every bookie evenly. Pure:
-a function of one metadata snapshot.
+"""Plans moves of closed ledgers that spread each ledger over as many racks as possible and load the bookies evenly.
 
-Words:
+Terms:
 
-load        of a bookie: its copies of closed ledgers, in bytes (goal bytes) or as their number (goal segments)
-even share  of a bookie: its part of the sum of all loads. By bytes it is in proportion to the size of the disk, so that
-            disks of different sizes fill up at the same time; equal disks have equal shares. By segments it is the same
-            number for all. A read-only bookie with less than its share accepts no more: it keeps its load, and the
-            others share the rest
-excess      of a bookie: load - even share; below zero it has a deficit
-skew        the largest |excess| / even share of any counted bookie; 0 = even, 1 = one is empty
-distance    the sum of |excess| over all counted bookies: at least half of it has to move
+- load: A bookie's copies of closed ledgers, measured in bytes (goal "bytes") or by their number (goal "segments").
+- even share: A bookie's fair part of the total load. By bytes, it is proportional to the disk size, so that disks of
+  different sizes fill up at the same time and equal disks have equal shares. By segments, it is the same for all
+  bookies. A read-only bookie with less than its share accepts no more, so it keeps its load and the other bookies share
+  the rest.
+- excess: A bookie's load minus its even share. A negative excess is a deficit.
+- skew: The largest |excess| / even share of any counted bookie. It is 0 if the loads are even, and 1 if a bookie is
+  empty.
+- distance: The sum of |excess| over all counted bookies. At least half of this amount has to move.
 
-Bookies with a session that are not draining are counted; the others are emptied or repaired by other means. Ledgers
-that are being copied, lack a copy, or have one on a draining bookie are left alone: repair moves them.
+A bookie is counted if it has a session and is not draining. Other bookies are emptied or repaired by other means. The
+planner leaves a ledger to repair if the ledger is being copied, lacks a copy, or has a copy on a draining bookie.
 
-Rules of every plan:
+Every plan follows these rules:
 
-1. A move takes the copy of one member to a bookie without a role in that ledger, and changes nothing else: there are as
-   many copies as before, and never two on one bookie.
-2. No fragment of the ledger is in fewer racks than before.
-3. The target is writable for this ledger, is not draining, and keeps FREE_SHARE_MIN of its disk free.
-4. The first moves gain a rack, whatever they do to the shares. A fragment can be in as many racks as it has members, or
-   as the counted bookies have. If it is in fewer, one of two members in the same rack moves its copy to a bookie in a
-   rack that the fragment lacks: the member with the largest excess, to the bookie with the largest deficit. By rule 2
-   no later move undoes that. Bookies without a rack count as one rack, as in placement.
-5. The next moves make the loads even. Each goes from a bookie with an excess to one with a deficit, and one of the two
-   is outside of the tolerance. First come moves smaller than both: each lowers the distance by twice its bytes. When
-   every ledger is larger than what is left, moves follow that still lower the distance by their own bytes. Last come
-   moves from a bookie to one with a larger deficit (or a smaller excess), for cases in which racks or roles allow no
-   others: the distance stays the same, and the two loads get closer. So two bookies of one rack share what the rack
-   must hold, whatever the others have.
-6. A ledger moves once in a plan: no move depends on another one, and there are never more moves than ledgers. If that
-   is not enough (more bookies joined than there were), the next plan continues.
-7. Large ledgers move before those of half their size, newer before older ones, and one source is finished before the
-   next one begins. So there are few moves, and few of ledgers that are trimmed soon. What leaves a bookie was stored
-   side by side in its files, so that whole files disappear, where scattered ledgers would only leave holes. The
-   creation time tells which ledger is newer, not its id: brokers take ids in blocks, and use one for a long time.
+1. A move transfers one member's copy to a bookie that has no role in the ledger, and changes nothing else. The number
+   of copies stays the same, and no bookie ever holds two copies.
+2. No fragment of the ledger ends up in fewer racks than before.
+3. The target is writable for the ledger, is not draining, and keeps FREE_SHARE_MIN of its disk free.
+4. The first moves spread ledgers over more racks, regardless of their effect on the loads. A fragment can span as many
+   racks as it has members, or as the counted bookies have, whichever is smaller. If it spans fewer, one of two members
+   in the same rack moves its copy to a bookie in a rack that the fragment lacks. The source is the member with the
+   largest excess, and the target is the bookie with the largest deficit. By rule 2, no later move undoes this. As in
+   placement, bookies without a rack count as one rack.
+5. The next moves even out the loads. Each move goes from a bookie with an excess to a bookie with a deficit, and at
+   least one of the two is outside the tolerance. Moves that are smaller than both the excess and the deficit come
+   first; each lowers the distance by twice its size. Once every ledger is larger than what remains, the planner adds
+   moves that still lower the distance by their own size. Last come moves to a bookie with a larger deficit (or a
+   smaller excess) than the source, for cases in which racks or roles allow no other moves. These leave the distance
+   unchanged but bring the two loads closer together. Two bookies in one rack thus share what that rack must hold,
+   whatever the loads of the other bookies are.
+6. A ledger moves at most once per plan, so no move depends on another and there are never more moves than ledgers. If
+   that is not enough (because the number of bookies has more than doubled), the next plan continues the work.
+7. Large ledgers move before ledgers of half their size, newer ledgers move before older ones, and one source is
+   finished before the next is started. This keeps the number of moves low and avoids moving ledgers that will soon be
+   trimmed. It also means that the ledgers that leave a bookie were stored side by side, so whole files are freed,
+   whereas scattered ledgers would only leave holes. A ledger's age is taken from its creation time rather than its id,
+   because brokers reserve ids in blocks and use a block for a long time.
+
+Pure: a plan is a function of one metadata snapshot.
 """
 
 from __future__ import annotations
@@ -59,27 +64,30 @@ from magnetar.metadata.model.records import (
 from magnetar.node.wording import by_reason, number_of
 
 TOLERANCE = 0.02
-"""Part of the even share. Nothing moves between bookies that are closer to it, so that a finished plan leaves nothing
-to do."""
+"""A fraction of the even share. Nothing moves between bookies that are within this tolerance of their share, so that a
+finished plan leaves nothing to do.
+"""
 FREE_SHARE_MIN = 0.10
-"""Part of the target's disk that is free after all moves: a fuller bookie would soon be read-only."""
+"""The fraction of the target's disk that must be free after all moves. A fuller bookie would soon be read-only."""
 MOVES_MAX = 40_000
-"""Moves of one plan. All of them are stored in the metadata store."""
+"""The maximum number of moves per plan. All moves are stored in the metadata store."""
 REASONS_MAX = 3
-"""The most frequent reasons why ledgers stay in fewer racks; the others are only mentioned."""
+"""How many of the most frequent reasons for leaving ledgers in fewer racks are listed. Others are only mentioned."""
 
 
 @dataclass(frozen=True, slots=True)
 class LedgerSnapshot:
     """The records of a cluster as of `revision`.
 
-    bookies    those with a session
-    sessions   the revision at which each of these sessions began
-    ledgers    every CLOSED ledger
-    changed    the revision at which each ledger's record was last changed
-    draining   bookies that an operator drains
-    busy       ledgers that a task or operation moves or completes, each with a text that names it
-    under_way  moves of these ledgers whose target is known: loads count as if they were done
+    Attributes:
+        bookies: The bookies that have a session.
+        sessions: The revision at which each of these sessions began.
+        ledgers: Every CLOSED ledger.
+        changed: The revision at which each ledger's record was last changed.
+        draining: The bookies that an operator is draining.
+        busy: The ledgers that a task or an operation is moving or completing, each with a description of that work.
+        under_way: The in-progress moves of busy ledgers whose target is known. Loads are computed as if these moves
+            were done.
     """
 
     revision: int
@@ -98,7 +106,7 @@ class LedgerSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class PlannedBookie:
-    """A bookie's load before and after, and its even share, in bytes or copies as the goal counts."""
+    """A bookie's load before and after the plan, and its even share, in bytes or copies depending on the goal."""
 
     bookie_id: str
     before: int
@@ -108,7 +116,7 @@ class PlannedBookie:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Moves, and what they change. `notes`: texts that say what the plan leaves alone, and why."""
+    """A list of moves and their effect. `notes` explains what the plan leaves unchanged, and why."""
 
     revision: int
     goal: Goal
@@ -131,10 +139,11 @@ def plan(
     shards: Collection[int] | None = None,
     tolerance: float = TOLERANCE,
 ) -> Plan:
-    """The moves that bring the cluster to its goal; none if it is there.
+    """Returns the plan that brings the cluster to its goal. The plan has no moves if the goal is already met.
 
-    max_bytes   the limit for all moves together
-    shards      only ledgers of these shards move; the loads still count all ledgers
+    Args:
+        max_bytes: The limit for the total size of all moves.
+        shards: If given, only ledgers of these shards are moved. The loads still include all ledgers.
     """
     found = _plan(snapshot, goal, max_bytes, shards, tolerance)
     if max_bytes is None or found.moves or found.skew_after <= tolerance:
@@ -149,7 +158,7 @@ def _plan(
     balance = _Balance(snapshot, goal, tolerance, max_bytes)
     movable = [record for record in snapshot.ledgers if _is_movable(snapshot, record)]
     wanted = [record for record in movable if shards is None or record.shard_id in shards]
-    # By segments every move counts the same: small ones first.
+    # When balancing by segments, every move counts the same, so move the small ledgers first.
     sign = 1 if goal is Goal.SEGMENTS else -1
     wanted.sort(key=lambda record: (sign * _size_class(record), -record.created_us, -record.ledger_id))
     before, skew_before = dict(balance.loads), balance.skew()
@@ -171,8 +180,10 @@ def _plan(
 
 
 def _size_class(record: LedgerRecord) -> int:
-    """Grows by one with each doubling of the size. Full segments, about a power of two, are in the middle of a
-    class."""
+    """Returns a size class that grows by one each time the size doubles.
+
+    Full segments, whose size is about a power of two, fall in the middle of a class.
+    """
     return (record.length + record.length // 2).bit_length()
 
 
@@ -184,7 +195,7 @@ def _too_large(max_bytes: int, smallest_bytes: int) -> str:
 
 
 def _gain_racks(balance: _Balance, ledgers: Sequence[LedgerRecord]) -> Counter[str]:
-    """Adds the moves that gain a rack. Returns why other ledgers stay in fewer racks than possible, and how many."""
+    """Adds the moves that spread ledgers over more racks. Returns a count, by reason, of ledgers that stay behind."""
     lacking: Counter[str] = Counter()
     for record in ledgers:
         if lacks_racks(record, balance.racks):
@@ -207,7 +218,7 @@ def _even_out(balance: _Balance, ledgers: Sequence[LedgerRecord]) -> None:
 
 
 class _Step(Enum):
-    """What a move must do to make loads even: see rule 5."""
+    """The three phases of evening out the loads, each with its own condition for a move. See rule 5."""
 
     SHORT_OF_BOTH = 1
     NEARER = 2
@@ -215,14 +226,17 @@ class _Step(Enum):
 
 
 class _Balance:
-    """The loads of the counted bookies while moves are chosen.
+    """Tracks the loads of the counted bookies while moves are being chosen.
 
-    loads, even   by bookie, in the unit of the goal
-    racks, room   by bookie; room: the bytes of moves that its disk has space for
-    moves         those chosen so far, by ledger
-    _left         bytes that may still move
-    _by_deficit   bookies, the one with the largest deficit first; None = must be sorted again
-    _last_source  of the last move
+    Attributes:
+        loads: The load of each bookie, in the unit of the goal.
+        even: The even share of each bookie, in the unit of the goal.
+        racks: The rack of each bookie.
+        capacity: The number of bytes that each bookie's disk can still receive.
+        moves: The moves chosen so far, by ledger.
+        _left: The number of bytes that may still be moved.
+        _by_deficit: The bookies sorted by deficit, largest first, or None if they must be sorted again.
+        _last_source: The source of the last move.
     """
 
     def __init__(self, snapshot: LedgerSnapshot, goal: Goal, tolerance: float, max_bytes: int | None) -> None:
@@ -268,7 +282,7 @@ class _Balance:
         return self._by_deficit
 
     def rack_move(self, record: LedgerRecord) -> CopyMove | str:
-        """A move that gains a rack for a ledger, or a text that says why there is none."""
+        """Returns a move that spreads the ledger over one more rack, or the reason why there is no such move."""
         if self.is_full:
             return "the plan has reached its maximum number of moves"
         held = record.bytes_held()
@@ -287,7 +301,7 @@ class _Balance:
         return reasons[0]
 
     def _rack_gains(self, record: LedgerRecord) -> Iterator[tuple[str, str]]:
-        """Pairs of a source and a target that gain a fragment of the ledger a rack, the best one first."""
+        """Yields the (source, target) pairs that add a rack to a fragment of the ledger, best first."""
         fragments = [[self.racks[name] for name in fragment.bookies] for fragment in record.fragments]
         for source in sorted(record.bookies(), key=lambda name: (-self.excess(name), name)):
             shared = [
@@ -300,8 +314,11 @@ class _Balance:
                     yield source, target
 
     def best_move(self, record: LedgerRecord, step: _Step) -> CopyMove | None:
-        """Moves from the last source, else from the one with the largest excess, to the largest deficit that the rules
-        allow. None if no move of this ledger helps."""
+        """Returns the best move of the ledger, or None if no move helps.
+
+        The preferred source is the source of the last move, followed by the bookie with the largest excess. The target
+        is the bookie with the largest deficit that the rules allow.
+        """
         if record.ledger_id in self.moves:
             return None
         held = record.bytes_held()
@@ -372,7 +389,7 @@ def _capacity(bookie: BookieRegistration) -> float:
 
 
 def _is_movable(snapshot: LedgerSnapshot, record: LedgerRecord) -> bool:
-    """A closed ledger with all of its copies, which no other task or operation moves."""
+    """Returns whether the ledger is closed, has all its copies and is not being moved by another task or operation."""
     if record.state is not LedgerState.CLOSED or record.copy is not None or record.ledger_id in snapshot.busy:
         return False
     if any(VACANT in fragment.bookies for fragment in record.fragments):
@@ -381,7 +398,7 @@ def _is_movable(snapshot: LedgerSnapshot, record: LedgerRecord) -> bool:
 
 
 def objection(snapshot: LedgerSnapshot, record: LedgerRecord, source: str, target: str) -> str:
-    """A text that says why this copy must not move there; empty if it may."""
+    """Returns why the copy on `source` must not move to `target`, or an empty string if it may."""
     bookie = snapshot.bookies.get(target)
     if bookie is None:
         return f"{target} has no session"
@@ -406,9 +423,9 @@ def objection(snapshot: LedgerSnapshot, record: LedgerRecord, source: str, targe
 
 
 def objections(snapshot: LedgerSnapshot, moves: Sequence[CopyMove], revision: int) -> list[str]:
-    """Texts that say why a plan of that revision cannot start: what has changed since, and which moves are forbidden.
+    """Returns the reasons why a plan made at `revision` cannot start: what has changed, and which moves are forbidden.
 
-    Changes of ledgers that it does not move are no objection.
+    Changes to ledgers that the plan does not move are ignored.
     """
     found: list[str] = []
     if revision > snapshot.revision:

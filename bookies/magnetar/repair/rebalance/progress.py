@@ -1,4 +1,7 @@
-"""The progress of an operation: its record and its moves, as the metadata store should have them. Pure."""
+"""Tracks an operation's progress: its record and its moves, as they should be stored in the metadata store.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +24,11 @@ from magnetar.metadata.model.records import (
 MOVES_PER_PAGE = 1000
 RATE_WINDOW_US = 20_000_000
 HEARTBEAT_US = 2_000_000
-"""The record is stored at least this often, to show that a process works on the operation."""
+"""The record is stored at least this often, to show that a process is working on the operation."""
 NEGLECTED_US = 30_000_000
-"""Longer than another process needs to be elected and to continue."""
+"""An operation counts as neglected after this long, which is more than another process needs to take it over."""
 PROBLEMS_MAX = 8
-"""Listed one by one; further ones are only counted."""
+"""The maximum number of problems that are listed individually. Further problems are only counted."""
 
 MoveIndex = tuple[int, int]
 """The number of a move's page, and its position in the page."""
@@ -35,11 +38,12 @@ MoveT = TypeVar("MoveT", CopyMove, ShardMove)
 
 
 class OperationProgress(ABC, Generic[OperationT, MoveT]):
-    """One operation that has not ended.
+    """The progress of one unfinished operation.
 
-    operation   as it should be stored
-    pages       as they should be stored; those in `changed` are not yet
-    _rates      (time, `_done`) of the last RATE_WINDOW_US
+    Attributes:
+        operation: The operation's record, as it should be stored.
+        pages: The pages of moves, as they should be stored. The pages listed in `changed` are not stored yet.
+        _rates: Samples of (time, `_done()`) from the last RATE_WINDOW_US.
     """
 
     def __init__(self, operation: OperationT, pages: Iterable[Sequence[MoveT]]) -> None:
@@ -50,7 +54,7 @@ class OperationProgress(ABC, Generic[OperationT, MoveT]):
 
     @abstractmethod
     def _done(self) -> int:
-        """The finished work, in the unit of the operation's rate."""
+        """Returns the amount of finished work, in the unit of the operation's rate."""
 
     @abstractmethod
     def _with_rate(self, done_per_s: int) -> OperationT: ...
@@ -67,7 +71,7 @@ class OperationProgress(ABC, Generic[OperationT, MoveT]):
         return self.pages[index[0]][index[1]]
 
     def pending(self) -> Iterator[MoveIndex]:
-        """The moves that are neither done nor skipped, in order."""
+        """Yields the moves that are neither done nor skipped, in order."""
         for number, page in enumerate(self.pages):
             for index, move in enumerate(page):
                 if move.state is MoveState.PENDING:
@@ -104,7 +108,7 @@ class OperationProgress(ABC, Generic[OperationT, MoveT]):
 
 
 def neglected(operation: Operation, now_us: int) -> str:
-    """A text if an operation should continue and no process works on it; else empty."""
+    """Returns a warning if the operation should be running but no process is working on it, or else an empty string."""
     idle_us = now_us - max(operation.created_us, operation.updated_us)
     if operation.ended_us or operation.state is OperationState.PAUSED or idle_us < NEGLECTED_US:
         return ""
@@ -117,7 +121,7 @@ def paged(moves: Sequence[Move]) -> list[Sequence[Move]]:
 
 
 def reverse(moves: Iterable[MoveT]) -> list[MoveT]:
-    """The moves that undo what was done, the last one first."""
+    """Returns the moves that undo the completed moves, in reverse order."""
     done = [move for move in moves if move.state is MoveState.DONE]
     return [replace(move, source=move.target, target=move.source, state=MoveState.PENDING) for move in reversed(done)]
 

@@ -1,7 +1,7 @@
-"""Operators' requests about rebalancing: make a plan, start it as an operation, change, show or roll back an operation.
+"""Handles admin requests for rebalancing: creating a plan, and starting, changing, showing or rolling back operations.
 
-A request is stored in the metadata store when the call returns. So any server can answer it; the process that runs the
-operation reads it from there.
+By the time a call returns, the request has been stored in the metadata store. Any server can therefore handle a
+request; the process that runs the operation reads it from the store.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from magnetar.repair.rebalance.progress import MoveT, neglected, reverse
 from magnetar.runtime.backoff import ExponentialBackoff
 
 ATTEMPTS = 20
-"""Attempts of one request, while others change the same records."""
+"""The maximum number of attempts for one request while the same records are being changed concurrently."""
 
 
 class InvalidOperation(Exception):
-    """The request is refused and changed nothing. The message has cause and remedy."""
+    """The request was rejected and changed nothing. The message gives the cause and the remedy."""
 
 
 class UnknownOperation(InvalidOperation):
@@ -48,7 +48,8 @@ class UnknownOperation(InvalidOperation):
 
 @dataclass(frozen=True, slots=True)
 class Ordered:
-    """An operation as it is stored, or would be without the dry run. `notes`: what was left out, and why."""
+    """An operation and its moves, as stored or as a dry run would store them. `notes` says what was left out and
+    why."""
 
     operation: Operation
     moves: tuple[Move, ...]
@@ -56,7 +57,10 @@ class Ordered:
 
 
 class RebalanceRequests:
-    """Every call raises MetadataUnavailable when its outcome is unknown, and can then be repeated."""
+    """Handles admin requests for rebalancing.
+
+    Any call may raise MetadataUnavailable if its outcome is unknown, and can then safely be repeated.
+    """
 
     def __init__(
         self, store: MetadataStore, keyspace: Keyspace, *, now_us: Callable[[], int], rng: random.Random
@@ -68,7 +72,7 @@ class RebalanceRequests:
         self._rng = rng
 
     async def plan(self, goal: Goal, *, max_bytes: int | None = None, shards: Collection[int] | None = None) -> Plan:
-        """The moves that would make the bookies even."""
+        """Returns a plan that would even out the load of the bookies."""
         snapshot = await self._operation_records.snapshot()
         return await asyncio.to_thread(plan, snapshot, goal, max_bytes=max_bytes, shards=shards)
 
@@ -82,9 +86,10 @@ class RebalanceRequests:
         *,
         dry_run: bool = False,
     ) -> Ordered:
-        """Starts a plan as an operation. A repeated request, which has the same `mark`, gets the same answer.
+        """Starts a plan as an operation. A repeated request with the same `mark` gets the same response.
 
-        Raises InvalidOperation for a plan that is out of date, and names what has changed.
+        Raises:
+            InvalidOperation: The plan is out of date. The message says what has changed.
         """
         _check_rate(bytes_per_s)
         check_size(moves)
@@ -97,9 +102,13 @@ class RebalanceRequests:
         return await self.begin(mark, propose, dry_run=dry_run)
 
     async def roll_back(self, operation_id: str, bytes_per_s: int, mark: bytes, *, dry_run: bool = False) -> Ordered:
-        """Starts an operation that moves back what another one moved, by default (0) at the same rate.
+        """Starts an operation that reverses the moves of an earlier operation.
 
-        Leaves out moves that cannot be undone, and notes why. Raises InvalidOperation if the other one has not ended.
+        If `bytes_per_s` is 0, the earlier operation's rate is used. Moves that cannot be undone are left out, with a
+        note that explains why.
+
+        Raises:
+            InvalidOperation: The earlier operation has not finished.
         """
         operation, moves = await self.reversal_of(operation_id, CopyMove)
         assert isinstance(operation, CopyOperation)
@@ -114,7 +123,8 @@ class RebalanceRequests:
         return await self.begin(mark, propose, dry_run=dry_run)
 
     async def reversal_of(self, operation_id: str, kind: type[MoveT]) -> tuple[Operation, list[MoveT]]:
-        """An operation, and the moves that undo what it did. Raises InvalidOperation if it has not ended."""
+        """Returns an operation and the moves that undo it. Raises InvalidOperation if the operation has not
+        finished."""
         stored = await self._existing(operation_id)
         if not stored.operation.ended_us:
             raise InvalidOperation(
@@ -130,8 +140,11 @@ class RebalanceRequests:
         bytes_per_s: int = 0,
         dry_run: bool = False,
     ) -> Operation:
-        """Pauses, resumes, cancels or throttles; durable on return. Raises InvalidOperation if the operation has
-        ended."""
+        """Pauses, resumes, cancels or throttles an operation. The change is durable on return.
+
+        Raises:
+            InvalidOperation: The operation has finished.
+        """
         if state is None:
             _check_rate(bytes_per_s)
         backoff = ExponentialBackoff(self._rng.random)
@@ -146,11 +159,11 @@ class RebalanceRequests:
         raise InvalidOperation(f"too many concurrent changes to this operation; try again operation=`{operation_id}`")
 
     async def operations(self) -> list[Operation]:
-        """All stored operations, the oldest first."""
+        """Returns all stored operations, oldest first."""
         return [self._with_neglect(stored.operation) for stored in await self._operation_records.operations()]
 
     async def operation(self, operation_id: str) -> Ordered:
-        """One operation with its moves. Raises UnknownOperation."""
+        """Returns an operation with its moves. Raises UnknownOperation."""
         stored = await self._existing(operation_id)
         return Ordered(self._with_neglect(stored.operation), tuple(await self._operation_records.moves(operation_id)))
 
@@ -160,7 +173,10 @@ class RebalanceRequests:
         return replace(operation, problems=(*operation.problems, problem)) if problem else operation
 
     async def current(self) -> Ordered:
-        """The newest operation that has not ended, else the newest of all. Raises InvalidOperation if there is none."""
+        """Returns the newest unfinished operation, or the newest operation if all have finished.
+
+        Raises InvalidOperation if there are no operations.
+        """
         operations = await self.operations()
         if not operations:
             raise InvalidOperation(
@@ -170,9 +186,10 @@ class RebalanceRequests:
         return await self.operation((live or operations)[-1].operation_id)
 
     async def begin(self, mark: bytes, propose: Callable[[], Awaitable[Ordered]], *, dry_run: bool = False) -> Ordered:
-        """Starts the operation that `propose` returns; its id and time are set here.
+        """Starts the operation that `propose` returns, after assigning its id and creation time.
 
-        `propose` is called again if another operation starts meanwhile. Raises InvalidOperation if it returns no moves.
+        `propose` is called again if another operation starts in the meantime. Raises InvalidOperation if the proposal
+        has no moves.
         """
         for _ in range(ATTEMPTS):
             known = await self._operation_records.operations()
@@ -208,7 +225,7 @@ def check_size(moves: Sequence[Move]) -> None:
 
 
 def check_fresh(objections: Sequence[str]) -> None:
-    """`objections`: texts that say what has changed since the plan was created."""
+    """Raises InvalidOperation if there are `objections`, which describe what changed since the plan was created."""
     if objections:
         raise InvalidOperation(f"the plan is out of date; create a new one: {'; '.join(objections)}")
 
@@ -259,17 +276,18 @@ def _new_operation(
     )
 
 
-# A cluster may have a million ledgers, and a plan has up to MOVES_MAX moves: threads check them, as they make plans.
+# A cluster may have a million ledgers, and a plan has up to MOVES_MAX moves, so these checks run in a thread, as
+# planning does.
 
 
 def _checked(snapshot: LedgerSnapshot, moves: Sequence[CopyMove], revision: int) -> tuple[CopyMove, ...]:
-    """As `_sized`. Raises InvalidOperation if the plan is out of date."""
+    """Like `_sized`, but raises InvalidOperation if the plan is out of date."""
     check_fresh(objections(snapshot, moves, revision))
     return _sized(snapshot, moves)
 
 
 def _undoable(snapshot: LedgerSnapshot, moves: Sequence[CopyMove]) -> tuple[tuple[CopyMove, ...], tuple[str, ...]]:
-    """See `possible`."""
+    """Returns the reverse moves that are still possible, and the reasons why the others are not."""
     records = _records_of(snapshot, moves)
     return possible(moves, lambda move: _objection_to(snapshot, records.get(move.ledger_id), move))
 
@@ -280,7 +298,7 @@ def _records_of(snapshot: LedgerSnapshot, moves: Sequence[CopyMove]) -> dict[int
 
 
 def _sized(snapshot: LedgerSnapshot, moves: Sequence[CopyMove]) -> tuple[CopyMove, ...]:
-    """The moves with the sizes that the records give, which may differ from those in a saved plan."""
+    """Returns the moves with their sizes taken from the ledger records, which may differ from a saved plan."""
     held = {ledger_id: record.bytes_held() for ledger_id, record in _records_of(snapshot, moves).items()}
     return tuple(replace(move, size_bytes=held[move.ledger_id].get(move.source, 0)) for move in moves)
 
@@ -293,7 +311,7 @@ def _objection_to(snapshot: LedgerSnapshot, record: LedgerRecord | None, move: C
 
 
 def possible(moves: Sequence[MoveT], objection: Callable[[MoveT], str]) -> tuple[tuple[MoveT, ...], tuple[str, ...]]:
-    """The moves without an objection, and the objections to the others."""
+    """Returns the moves to which there is no objection, and the objections to the other moves."""
     kept: list[MoveT] = []
     problems: list[tuple[str, int, str]] = []
     for move in moves:
