@@ -227,7 +227,7 @@ def test_a_silent_bookie_without_a_session_fails_at_once(make: MakeWriter) -> No
     writer = make()
     writer.add(b"0")
     writer.register(gone="c")
-    reason = "NO_ANSWER gone, and it is not registered"
+    reason = "NO_RESPONSE gone, and it is not registered"
     assert writer.response("c", AddStatus.NO_RESPONSE, "gone") == [failed("c", 2, reason)]
 
 
@@ -293,7 +293,7 @@ def test_a_failed_member_is_tried_at_once_when_it_registers_again(make: MakeWrit
     assert writer.register(registration("b")) == [Send(4, "b", group((0, -1, 1, b"0")))]
     writer.response("a")
     assert writer.response("b") == [
-        Report(ReportKind.MEMBER_BACK, "b", "NO_ANSWER, and it is not registered"),
+        Report(ReportKind.MEMBER_BACK, "b", "NO_RESPONSE, and it is not registered"),
         Confirmed(0),
     ]
 

@@ -100,12 +100,12 @@ class Script:
     def _apply(self, name: str) -> None:
         self._writer_named(name).apply_commit()
 
-    def _response(self, name: str) -> None:
+    def _answer(self, name: str) -> None:
         self._writer_named(name).response_commit()
 
     def _commit(self, name: str) -> None:
         self._apply(name)
-        self._response(name)
+        self._answer(name)
 
     def _claim(self, *same: str) -> None:
         self.world.claim(raise_epoch=not same)
