@@ -110,8 +110,7 @@ class Bookie:
         self._forecast = DiskForecast()
         self._measured_at = 0.0
         self._unmeasured_bytes = 0
-        """The size of the groups admitted since the last measurement. It is limited to the maximum size of one group.
-        """
+        """The size of the groups admitted since the last measurement, at most the maximum size of one group."""
         self._state_changed = asyncio.Event()
         self._draining = False
         self._drain = Follower(metadata, keyspace.bookie_drain(settings.id), self._drain_listed, self._drain_changed)
@@ -266,23 +265,20 @@ class Bookie:
         )
 
     def _disk_full_in_s(self) -> int:
-        """Returns the forecast time until the disk is full, or 0 if it is not expected to fill up or is already
-        full."""
+        """Returns the forecast seconds until the disk is full, or 0 if it is full or not expected to fill up."""
         left_s = self._forecast.gone_in_s(self._disk.left_bytes) if self._disk.left_bytes else None
         return 0 if left_s is None else max(1, int(left_s))
 
     @property
     def unknown_below(self) -> int:
-        """Ledgers with lower ids may have missing entries on this bookie that have no copy task. 0 if there are
-        none."""
+        """The ledger id below which missing entries may have no copy task, or 0 if there are no such entries."""
         return 0 if self.identity.gaps_known else self.identity.incomplete_below
 
     async def note_gaps(self) -> bool:
-        """Durably records that every entry missing from this bookie has a copy task. Returns False if it must be
-        retried.
+        """Durably records that every entry missing from this bookie has a copy task.
 
-        Nothing is recorded if the cluster's metadata was deleted by mistake, because such metadata lists no ledgers and
-        therefore shows no gaps.
+        Returns False if the call must be retried. Nothing is recorded if the cluster's metadata was deleted by mistake,
+        because such metadata lists no ledgers and therefore shows no gaps.
         """
         try:
             await self.collector.is_own_cluster()

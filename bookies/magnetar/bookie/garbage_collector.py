@@ -280,8 +280,10 @@ class Collector:
                 self.collecting.discard(ledger_id)
 
     async def _is_unnamed(self, ledger_id: int, revision: int, holds: Sequence[Compare]) -> bool:
-        """Returns whether the bookie still has no role. A new role is written to the record and the index
-        atomically."""
+        """Returns whether the bookie still has no role in the ledger.
+
+        A new role is written to the record and the index in a single transaction.
+        """
         index = self._keyspace.index(self._bookie_id, ledger_id)
         result = await self._compare(absent(index), unchanged(self._keyspace.ledger(ledger_id), revision), *holds)
         return result.succeeded

@@ -102,8 +102,9 @@ class LedgerClient:
         self._slow = SlowBookies()
 
     def lowest_id(self) -> int:
-        """Returns the lowest ledger id that every bookie accepts. A bookie with an incomplete store rejects older
-        ledgers.
+        """Returns the lowest ledger id that every bookie accepts.
+
+        A bookie with an incomplete store rejects older ledgers.
         """
         return max((bookie.ledger_floor for bookie in self._bookies.registered()), default=0)
 

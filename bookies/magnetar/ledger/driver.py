@@ -33,8 +33,7 @@ log = structlog.get_logger("magnetar.ledger")
 
 
 def response_of(response: PendingResult[T], instead: T) -> T:
-    """Returns the response, or `instead` if there is none because the process is stopping or the transport has a
-    bug."""
+    """Returns the response, or `instead` if the process is stopping or the transport has a bug."""
     try:
         return response.result()
     except asyncio.CancelledError:

@@ -36,8 +36,7 @@ class Holdings:
 
     @property
     def last_entry(self) -> int:
-        """The last entry id: taken from the record if the ledger is closed, otherwise the highest that a bookie
-        holds."""
+        """The last entry id, from the record if the ledger is closed, or else the highest id on any bookie."""
         if self.record.state is LedgerState.CLOSED:
             return self.record.last_entry
         return max((last for _, last in self._anywhere), default=NO_ENTRY)

@@ -13,8 +13,10 @@ from magnetar.ledger.effects import Report, ReportKind
 
 
 class PlainCounter(Collector):
-    """A counter for hot paths. `value` is a plain number that is read at each scrape; only the event loop updates
-    it."""
+    """A counter for hot paths.
+
+    `value` is a plain number that is read at each scrape. Only the event loop updates it.
+    """
 
     def __init__(self, name: str, text: str, registry: CollectorRegistry) -> None:
         self.value = 0
@@ -34,8 +36,10 @@ class PlainCounter(Collector):
 
 
 class LedgerMetrics:
-    """The metrics of the ledger layer. Obtain an instance with `of`, because a registry accepts each family only
-    once."""
+    """The metrics of the ledger layer.
+
+    Obtain an instance with `of`, because a registry accepts each metric family only once.
+    """
 
     def __init__(self, registry: CollectorRegistry) -> None:
         def counter(name: str, text: str, *labels: str) -> Counter:

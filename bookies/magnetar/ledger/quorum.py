@@ -77,8 +77,7 @@ class Quorum:
         return all(self._covers(mask, known, filled) for mask in self._write_masks)
 
     def _covers(self, write_mask: int, answered: int, filled: int) -> bool:
-        """Returns whether F - Qa + 1 of the F members responded. At least one is required, even if F is less than
-        Qa."""
+        """Returns whether F - Qa + 1 of the F members responded. At least one must respond, even if F < Qa."""
         needed = (write_mask & filled).bit_count() - self.ack_quorum + 1
         return (write_mask & filled & answered).bit_count() >= max(needed, 1)
 

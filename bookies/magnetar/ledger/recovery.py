@@ -449,9 +449,7 @@ class RecoveryCore:
         return True
 
     def _may_respond(self, witness: _Witness) -> bool:
-        """Returns whether a request to the bookie is in flight, or the bookie has attempts left after UNKNOWN
-        responses.
-        """
+        """Returns whether a request to the bookie is in flight or the bookie has attempts left."""
         return witness.bookie != VACANT and (witness.asked != 0 or witness.attempts < self.limits.attempts_max)
 
     def _check_decidable(self, reason: str) -> None:

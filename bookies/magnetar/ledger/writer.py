@@ -369,8 +369,10 @@ class WriterCore:
         return self._take()
 
     def seal(self) -> None:
-        """Stops accepting entries. Entries that were already added are still confirmed, with new members if
-        necessary."""
+        """Stops accepting entries.
+
+        Entries that were already added are still confirmed, with new members if necessary.
+        """
         if self.phase is _OPEN:
             self.phase = Phase.SEALED
 
@@ -560,8 +562,10 @@ class WriterCore:
             self._resend(member)
 
     def _fail(self, member: Member, reason: str, now: float, *, lasting: bool = False) -> None:
-        """Marks the member as failed. Its unacknowledged entries count as missing; late acknowledgements are
-        ignored."""
+        """Marks the member as failed.
+
+        Its unacknowledged entries count as missing, and late acknowledgements are ignored.
+        """
         for sent in list(member.outstanding.values()):
             self._drop(sent)
         if not member.probes:

@@ -225,8 +225,10 @@ class Replicator:
         return self.settings.enabled and len(self._running) < COPIES_AT_ONCE
 
     def _next(self) -> Key | None:
-        """Returns the most urgent task that can start. Ledgers with a running copy are skipped, as a claim would
-        fail."""
+        """Returns the most urgent task that can start.
+
+        A ledger that already has a running copy is skipped, because a second copy could not claim it.
+        """
         busy = {ledger_id for ledger_id, _ in self._running}
         return self._queue.next(self._now(), busy) if self._may_begin else None
 
@@ -240,16 +242,20 @@ class Replicator:
             self._queue.pause(key, self._now() + min(delay_us, UNREPLICATED_DELAY_US) / 1e6)
 
     def _until_next_pause_ends(self) -> float | None:
-        """Returns the seconds until the next pause ends, or None if only a change or a finished copy can start
-        another."""
+        """Returns the seconds until the next pause ends.
+
+        Returns None if another copy can only start after a change or after a running copy finishes.
+        """
         end = self._queue.next_end() if self._may_begin else None
         return None if end is None else max(0.01, end - self._now())
 
     # --- one task ---
 
     async def _work(self, key: Key, task: CopyTask) -> None:
-        """Runs one copy as the body of an asyncio task. The copy task may have changed or gone since it was
-        scheduled."""
+        """Runs one copy as the body of an asyncio task.
+
+        The copy task may have been changed or removed since it was scheduled.
+        """
         try:
             await self._do(key)
         except CopyStalled as stalled:

@@ -53,8 +53,10 @@ class Verification:
 
 
 async def verify(record: LedgerRecord, bookies: Bookies, first_entry: int, enough: Callable[[], bool]) -> Verification:
-    """Compares the copies from `first_entry` to the ledger's end. Stops early after a chunk if `enough` returns
-    True."""
+    """Compares the copies from `first_entry` to the end of the ledger.
+
+    The comparison stops early if `enough` returns True after a chunk.
+    """
     found = Verification()
     following = first_entry
     while following <= record.last_entry:

@@ -191,8 +191,10 @@ async def repair_identity(metadata: MetadataStore, keyspace: Keyspace, bookie_id
 
 
 async def _ledger_counter(metadata: MetadataStore, keyspace: Keyspace) -> int:
-    """Returns the current ledger counter. With a stale value as its floor, the bookie would deny entries it has
-    lost."""
+    """Returns the current value of the ledger counter.
+
+    With a stale value as its ledger floor, the bookie would deny having entries of ledgers that it has lost.
+    """
     key = keyspace.counter(COUNTER_LEDGER)
     while True:
         found = await metadata.get(key)

@@ -109,8 +109,7 @@ CHUNK_ENTRIES_MAX = 256
 CHUNK_GROWTH = 4
 
 SMALL_GROUP_ITEMS = 16
-"""The maximum number of entries, or of marks, in a small group. A broker failure fences thousands of ledgers at once.
-"""
+"""The maximum number of entries or marks in a small group. A broker failure fences thousands of ledgers at once."""
 SMALL_GROUP_BYTES = 64 << 10
 """The maximum size of the entries in a small group. Writing this much takes a tenth of a millisecond."""
 
@@ -589,8 +588,10 @@ def _entries_options(memory_bytes: int, cache: Any) -> Any:
 
 
 def _get(family: Any, keys: list[bytes]) -> list[bytes | Damaged | None]:
-    """Reads several keys. A multi-get releases the GIL, but one damaged value fails it, so it is then retried per
-    key."""
+    """Reads several keys with one multi-get, which releases the GIL.
+
+    One damaged value fails the whole multi-get. In that case, each key is read separately.
+    """
     try:
         values: list[bytes | Damaged | None] = family.get(keys)
         return values

@@ -200,8 +200,9 @@ class BookieDirectory:
             self._drop_connection(self._lost.popitem(last=False)[0])
 
     async def _notify(self) -> None:
-        """Calls the callbacks if anything relevant changed. If it is cancelled, the next call notifies all of them
-        again.
+        """Calls the callbacks if anything relevant has changed.
+
+        If this call is cancelled, the next call notifies all callbacks again.
         """
         if _matters(self._notified, self._registered):
             news = dict(self._registered)

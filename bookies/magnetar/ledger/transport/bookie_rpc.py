@@ -176,8 +176,10 @@ class Bookies(Protocol):
         ...
 
     def rpc(self, bookie_id: str) -> BookieRpc:
-        """Returns the connection to a bookie. Never fails; calls to an unregistered bookie get NO_RESPONSE or
-        UNKNOWN."""
+        """Returns the connection to a bookie.
+
+        This method never fails. Calls to an unregistered bookie complete with NO_RESPONSE or UNKNOWN.
+        """
         ...
 
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:

@@ -110,8 +110,10 @@ def adds_from_frame(frame: pb.AddEntriesRequest) -> list[AddGroup]:
 
 
 def frame_of_add_results(responses: Iterable[tuple[int, Sequence[AddResult]]]) -> bytes:
-    """Returns a response frame for whole request frames, each given as its first request id and its results in
-    order."""
+    """Returns one response frame for one or more whole request frames.
+
+    Each request frame is given as its first request id and its results, in order.
+    """
     frame = pb.AddEntriesResponse()
     stored = []
     for first_request, results in responses:

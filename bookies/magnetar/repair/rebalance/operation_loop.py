@@ -71,16 +71,19 @@ class OperationLoop(ABC, Generic[OperationT, MoveT, CoreT]):
 
     @abstractmethod
     async def _advance_all(self, live: Sequence[StoredOperation[OperationT]], leader: Compare) -> float | None:
-        """Advances the operations. Returns the delay until the next pass, or None to wait until an operation
-        changes."""
+        """Advances the operations.
+
+        Returns the delay until the next pass, or None to wait until an operation changes.
+        """
 
     @abstractmethod
     def _report(self, live: Sequence[StoredOperation[OperationT]]) -> None:
         """Sets the gauges for these operations."""
 
     async def run(self, leader: Compare) -> None:
-        """Runs until cancelled, retrying after errors. `leader` is a condition that holds while this process is
-        elected.
+        """Runs until cancelled, retrying after errors.
+
+        `leader` is a transaction condition that holds while this process is elected.
         """
         follower = Follower(self._store, self._keyspace.operations_prefix(), self._on_listed, self._on_changed)
         self._running.clear()
@@ -140,8 +143,10 @@ class OperationLoop(ABC, Generic[OperationT, MoveT, CoreT]):
         return held
 
     async def _store_progress(self, held: HeldOperation[CoreT], leader: Compare) -> bool:
-        """Stores the operation's progress. Returns False if it changed concurrently; the next pass then reads it
-        again."""
+        """Stores the operation's progress.
+
+        Returns False if the operation was changed concurrently. The next pass then reads it again.
+        """
         core = held.core
         pages = {number: core.pages[number] for number in sorted(core.changed)}
         txn = store_progress(self._keyspace, core.operation, held.revision, pages, held.page_revisions, leader)

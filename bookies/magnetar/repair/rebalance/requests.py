@@ -48,8 +48,10 @@ class UnknownOperation(InvalidOperation):
 
 @dataclass(frozen=True, slots=True)
 class Ordered:
-    """An operation and its moves, as stored or as a dry run would store them. `notes` says what was left out and
-    why."""
+    """An operation and its moves, as stored or as a dry run would store them.
+
+    `notes` explains which moves were left out, and why.
+    """
 
     operation: Operation
     moves: tuple[Move, ...]
@@ -123,8 +125,7 @@ class RebalanceRequests:
         return await self.begin(mark, propose, dry_run=dry_run)
 
     async def reversal_of(self, operation_id: str, kind: type[MoveT]) -> tuple[Operation, list[MoveT]]:
-        """Returns an operation and the moves that undo it. Raises InvalidOperation if the operation has not
-        finished."""
+        """Returns an operation and the moves that undo it. Raises InvalidOperation if it has not finished."""
         stored = await self._existing(operation_id)
         if not stored.operation.ended_us:
             raise InvalidOperation(
