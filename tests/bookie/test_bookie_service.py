@@ -329,7 +329,7 @@ async def test_a_call_without_an_answer_in_time_ends_without_one(bookie: Any, he
         """On a busy machine a call may take longer than this client waits."""
         async with asyncio.timeout(30):
             while (status := (await client.add(writer(7).add(entry))).status) is not AddStatus.OK:
-                assert status is AddStatus.NO_RESPONSE
+                assert status is AddStatus.NO_ANSWER
 
     await store(0)
     held_disk.hold()
@@ -338,7 +338,7 @@ async def test_a_call_without_an_answer_in_time_ends_without_one(bookie: Any, he
         client.read(writer(8).read(0, 0, fence=True)),
         client.read_lac(writer(9).lac(fence=True)),
     )
-    assert add.status is AddStatus.NO_RESPONSE
+    assert add.status is AddStatus.NO_ANSWER
     assert fence.responses[0].outcome is EntryOutcome.UNKNOWN
     assert lac.outcome is EntryOutcome.UNKNOWN
     held_disk.release()
@@ -349,12 +349,12 @@ async def test_a_call_without_an_answer_in_time_ends_without_one(bookie: Any, he
 async def test_an_unreachable_bookie_answers_at_once_with_no_answer(writer: Any) -> None:
     client = GrpcBookie("unknown", "127.0.0.1:1", timeout_s=20)
     async with asyncio.timeout(10):
-        assert (await client.add(writer(7).add(0))).status is AddStatus.NO_RESPONSE
+        assert (await client.add(writer(7).add(0))).status is AddStatus.NO_ANSWER
         read = await client.read(writer(7).read(0, 9))
         assert [response.outcome for response in read.responses] == [EntryOutcome.UNKNOWN]
         assert (await client.read_lac(writer(7).lac())).outcome is EntryOutcome.UNKNOWN
     await client.close()
-    assert (await client.add(writer(7).add(0))).status is AddStatus.NO_RESPONSE
+    assert (await client.add(writer(7).add(0))).status is AddStatus.NO_ANSWER
 
 
 @pytest.mark.parametrize(("bookie_id", "cluster"), [("bookie1", "magnetar"), ("bookie0", "another")])
@@ -363,7 +363,7 @@ async def test_another_bookie_at_the_address_gets_no_entries(
 ) -> None:
     client = GrpcBookie(bookie_id, bookie.address, cluster=cluster)
     result = await client.add(writer(7).add(0))
-    assert result.status is AddStatus.NO_RESPONSE
+    assert result.status is AddStatus.NO_ANSWER
     assert "another bookie answers at this address: id=`bookie0` cluster=`magnetar`" in result.message
     read = await client.read(writer(7).read(0, 0))
     assert [response.outcome for response in read.responses] == [EntryOutcome.UNKNOWN]
@@ -380,8 +380,8 @@ async def test_closing_a_client_completes_waiting_calls(bookie: Any, held_disk: 
     await held_disk.syncing.wait()
     late = client.add(writer(7).add(1))
     await client.close()
-    assert (await add).status is AddStatus.NO_RESPONSE
-    assert (await late).status is AddStatus.NO_RESPONSE
+    assert (await add).status is AddStatus.NO_ANSWER
+    assert (await late).status is AddStatus.NO_ANSWER
 
 
 async def test_calls_that_wait_for_a_bookie_are_limited_and_answered_busy_beyond(
@@ -423,9 +423,9 @@ async def test_a_client_survives_the_kill_of_its_bookie_and_reconnects(tmp_path:
     process.send_signal(signal.SIGKILL)
     results = {e: await add for e, add in adds.items()}
     acked = {e for e, result in results.items() if result.status is AddStatus.OK}
-    assert {result.status for result in results.values()} <= {AddStatus.OK, AddStatus.NO_RESPONSE, AddStatus.BUSY}
+    assert {result.status for result in results.values()} <= {AddStatus.OK, AddStatus.NO_ANSWER, AddStatus.BUSY}
     await process.wait()
-    assert (await client.add(writer(7).add(5000))).status is AddStatus.NO_RESPONSE
+    assert (await client.add(writer(7).add(5000))).status is AddStatus.NO_ANSWER
     process, _ = await started(tmp_path, int(address.rpartition(":")[2]))
     async with asyncio.timeout(15):
         while (await client.add(writer(7).add(5001))).status is not AddStatus.OK:

@@ -354,5 +354,5 @@ async def test_an_add_that_waits_for_room_is_answered_at_its_deadline(node: Node
     ledger = writer()
     held_disk.hold()
     responses = [local.add(ledger.add(entry, payload=bytes(MIB))) for entry in range(12)]
-    assert {result.status for result in await asyncio.gather(*responses)} == {AddStatus.NO_RESPONSE}
+    assert {result.status for result in await asyncio.gather(*responses)} == {AddStatus.NO_ANSWER}
     local.close()

@@ -201,7 +201,7 @@ def test_violations_are_reported_with_the_answer_of_the_bookie(
 def test_a_silent_member_is_sent_the_same_bytes_again_and_then_later_entries(make: MakeWriter) -> None:
     writer = make()
     writer.add(b"0")
-    assert writer.response("c", AddStatus.NO_RESPONSE) == []
+    assert writer.response("c", AddStatus.NO_ANSWER) == []
     assert [effect.bookie for effect in writer.add(b"1") if isinstance(effect, Send)] == ["a", "b"]
     assert writer.tick(0.02) == [Send(3, "c", group((0, -1, 1, b"0"))), Send(6, "c", group((1, -1, 2, b"1")))]
     assert writer.response("c", AddStatus.BUSY, "full") == []
@@ -227,8 +227,8 @@ def test_a_silent_bookie_without_a_session_fails_at_once(make: MakeWriter) -> No
     writer = make()
     writer.add(b"0")
     writer.register(gone="c")
-    reason = "NO_RESPONSE gone, and it is not registered"
-    assert writer.response("c", AddStatus.NO_RESPONSE, "gone") == [failed("c", 2, reason)]
+    reason = "NO_ANSWER gone, and it is not registered"
+    assert writer.response("c", AddStatus.NO_ANSWER, "gone") == [failed("c", 2, reason)]
 
 
 def test_a_member_that_lags_too_far_behind_the_others_has_failed(make: MakeWriter) -> None:
@@ -285,15 +285,15 @@ def test_a_failed_member_is_tried_at_once_when_it_registers_again(make: MakeWrit
     writer = make()
     writer.add(b"0")
     writer.register(gone="b c")
-    writer.response("b", AddStatus.NO_RESPONSE)
-    writer.response("c", AddStatus.NO_RESPONSE)
+    writer.response("b", AddStatus.NO_ANSWER)
+    writer.response("c", AddStatus.NO_ANSWER)
     stalled = writer.core.stalled or ""
     assert "b FAILED" in stalled
     assert "c FAILED" in stalled
     assert writer.register(registration("b")) == [Send(4, "b", group((0, -1, 1, b"0")))]
     writer.response("a")
     assert writer.response("b") == [
-        Report(ReportKind.MEMBER_BACK, "b", "NO_RESPONSE, and it is not registered"),
+        Report(ReportKind.MEMBER_BACK, "b", "NO_ANSWER, and it is not registered"),
         Confirmed(0),
     ]
 

@@ -344,7 +344,7 @@ async def test_no_copy_starts_while_repair_is_switched_off(world: RepairWorld) -
     await world.check_complete(5)
 
 
-@pytest.mark.parametrize("status", [AddStatus.READ_ONLY, AddStatus.NO_RESPONSE])
+@pytest.mark.parametrize("status", [AddStatus.READ_ONLY, AddStatus.NO_ANSWER])
 async def test_a_target_that_refuses_leaves_the_record_as_it_was(world: RepairWorld, status: AddStatus) -> None:
     await world.start("abcd", replicate=False)
     await world.put_ledger(closed_ledger(5, 20, (0, ("a", "b", "c"))))

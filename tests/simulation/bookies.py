@@ -164,7 +164,7 @@ class _ShardProducer:
 
 
 def _no_add(message: str) -> AddResult:
-    return AddResult(AddStatus.NO_RESPONSE, message)
+    return AddResult(AddStatus.NO_ANSWER, message)
 
 
 def _no_read(message: str) -> ReadResult:

@@ -209,7 +209,7 @@ class Call:
     def unanswered(self) -> Result:
         match self.request:
             case AddGroup():
-                return AddResult(AddStatus.NO_RESPONSE, "connection lost")
+                return AddResult(AddStatus.NO_ANSWER, "connection lost")
             case ReadGroup():
                 return ReadResult((EntryReply(EntryOutcome.UNKNOWN),), "connection lost")
             case LacQuery():

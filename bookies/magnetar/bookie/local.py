@@ -84,7 +84,7 @@ def _response(future: asyncio.Future[AddResult], done: asyncio.Future[AddResult]
 
 
 def _late_add() -> AddResult:
-    return AddResult(AddStatus.NO_RESPONSE, "the bookie did not answer in time")
+    return AddResult(AddStatus.NO_ANSWER, "the bookie did not answer in time")
 
 
 def _late_read() -> ReadResult:

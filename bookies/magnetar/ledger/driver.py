@@ -22,7 +22,7 @@ from magnetar.ledger.transport.bookie_rpc import (
 
 T = TypeVar("T")
 
-NO_ADD_RESPONSE = AddResult(AddStatus.NO_RESPONSE, "the call was cancelled")
+NO_ADD_RESPONSE = AddResult(AddStatus.NO_ANSWER, "the call was cancelled")
 NO_READ_RESPONSE = ReadResult((EntryReply(EntryOutcome.UNKNOWN),), "the call was cancelled")
 NO_LAC_RESPONSE = LacResult(EntryOutcome.UNKNOWN, message="the call was cancelled")
 

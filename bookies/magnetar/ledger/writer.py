@@ -113,7 +113,7 @@ class Phase(Enum):
 _OPEN = Phase.OPEN
 _WRITING = (_OPEN, Phase.SEALED)
 _OK = AddStatus.OK
-_RETRIED = frozenset({AddStatus.BUSY, AddStatus.NO_RESPONSE})
+_RETRIED = frozenset({AddStatus.BUSY, AddStatus.NO_ANSWER})
 _LOSING = {AddStatus.FENCED: LostReason.FENCED, AddStatus.STALE_EPOCH: LostReason.STALE_EPOCH}
 _LASTING = frozenset({AddStatus.REFUSED, AddStatus.CONFLICT, AddStatus.WRONG_TOKEN})
 _VIOLATIONS = {AddStatus.CONFLICT: ReportKind.CONFLICT, AddStatus.WRONG_TOKEN: ReportKind.WRONG_TOKEN}
@@ -449,7 +449,7 @@ class WriterCore:
     def _resend_later(self, sent: Outstanding, result: AddResult, now: float) -> None:
         member = sent.member
         reason = f"{result.status.name} {result.message}".rstrip()
-        if result.status is AddStatus.NO_RESPONSE and member.bookie not in self._registered:
+        if result.status is AddStatus.NO_ANSWER and member.bookie not in self._registered:
             self._fail(member, f"{reason}, and it is not registered", now)
             return
         sent.waiting = True

@@ -141,7 +141,7 @@ async def test_an_unknown_bookie_does_not_answer(world: Directory) -> None:
     rpc = world.directory.rpc("unknown")
     record = ledger_record(("unknown",), "1/1/1")
     add = await rpc.add(AddGroup(record.ledger_id, 1, record.token, (b"",)))
-    assert add.status is AddStatus.NO_RESPONSE
+    assert add.status is AddStatus.NO_ANSWER
     read = await rpc.read(ReadGroup(record.ledger_id, 1, record.token, 0, 0))
     assert [response.outcome for response in read.responses] == [EntryOutcome.UNKNOWN]
     assert (await rpc.read_lac(LacQuery(record.ledger_id, 1, record.token))).outcome is EntryOutcome.UNKNOWN

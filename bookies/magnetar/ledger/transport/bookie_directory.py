@@ -244,7 +244,7 @@ def _decode(item: KeyValue) -> BookieRegistration | None:
 
 
 class Unreachable:
-    """Stands in for a bookie that is not registered. All calls complete immediately with NO_RESPONSE or UNKNOWN."""
+    """Stands in for a bookie that is not registered. All calls complete immediately with NO_ANSWER or UNKNOWN."""
 
     def __init__(self, bookie_id: str) -> None:
         self._bookie_id = bookie_id
@@ -254,7 +254,7 @@ class Unreachable:
         return self._bookie_id
 
     def add(self, group: AddGroup) -> asyncio.Future[AddResult]:
-        return _done(AddResult(AddStatus.NO_RESPONSE, "bookie is not registered"))
+        return _done(AddResult(AddStatus.NO_ANSWER, "bookie is not registered"))
 
     def read(self, group: ReadGroup) -> asyncio.Future[ReadResult]:
         return _done(ReadResult((EntryReply(EntryOutcome.UNKNOWN),), "bookie is not registered"))

@@ -34,7 +34,7 @@ class AddStatus(Enum):
     WRONG_TOKEN = 8
     MALFORMED = 9
     IO_ERROR = 10
-    NO_RESPONSE = 11
+    NO_ANSWER = 11
     """The connection was lost or the call timed out. The entries may or may not have been stored."""
 
 
@@ -178,7 +178,7 @@ class Bookies(Protocol):
     def rpc(self, bookie_id: str) -> BookieRpc:
         """Returns the connection to a bookie.
 
-        This method never fails. Calls to an unregistered bookie complete with NO_RESPONSE or UNKNOWN.
+        This method never fails. Calls to an unregistered bookie complete with NO_ANSWER or UNKNOWN.
         """
         ...
 

@@ -38,9 +38,7 @@ _ITEMS_FIELD = 2
 _ADDED_ENTRIES_FIELD = 8
 _READ_ENTRIES_FIELD = 3
 
-_STATUSES: Mapping[int, AddStatus] = {
-    status.value: status for status in AddStatus if status is not AddStatus.NO_RESPONSE
-}
+_STATUSES: Mapping[int, AddStatus] = {status.value: status for status in AddStatus if status is not AddStatus.NO_ANSWER}
 _OUTCOMES: Mapping[int, EntryOutcome] = {outcome.value: outcome for outcome in EntryOutcome}
 
 

@@ -127,7 +127,7 @@ class _Kind(Generic[ItemT, ResultT]):
 
 
 def _no_add(message: str) -> AddResult:
-    return AddResult(AddStatus.NO_RESPONSE, message)
+    return AddResult(AddStatus.NO_ANSWER, message)
 
 
 def _busy(message: str) -> AddResult:

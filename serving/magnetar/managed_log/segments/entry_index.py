@@ -36,11 +36,11 @@ class EntryIndex:
         self._ids: list[int] = [0]
         self._offsets: list[int] = [first_offset]
         self._times: list[int] = [0]
-        self._yield_budget = 1
+        self._spacing = 1
         self._recent: OrderedDict[int, int] = OrderedDict()
 
     def add(self, entry_id: int, first_offset: int, publish_time_us: int) -> None:
-        if entry_id % self._yield_budget:
+        if entry_id % self._spacing:
             return
         at = bisect_left(self._ids, entry_id)
         if at < len(self._ids) and self._ids[at] == entry_id:
@@ -81,8 +81,8 @@ class EntryIndex:
         return self._times[max(0, bisect_right(self._offsets, offset) - 1)]
 
     def _thin(self) -> None:
-        self._yield_budget *= 2
-        kept = [at for at, entry_id in enumerate(self._ids) if entry_id % self._yield_budget == 0]
+        self._spacing *= 2
+        kept = [at for at, entry_id in enumerate(self._ids) if entry_id % self._spacing == 0]
         self._ids = [self._ids[at] for at in kept]
         self._offsets = [self._offsets[at] for at in kept]
         self._times = [self._times[at] for at in kept]
