@@ -1,4 +1,4 @@
-"""Deletions to which the store does not answer in time."""
+"""Handles deletions for which the metadata store does not respond in time."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 
 @asynccontextmanager
 async def deleting(store: MetadataStore, key: str) -> AsyncIterator[None]:
-    """Around the transaction that deletes this key. Raises MetadataUnavailable unless the key is gone.
+    """Wraps the transaction that deletes `key`, and suppresses MetadataUnavailable if the key is gone.
 
-    Otherwise the caller would try again although it is gone, and get the error that there is nothing to delete.
+    Without this, the caller would retry a deletion that succeeded and get an error saying that there is nothing to
+    delete.
     """
     try:
         yield

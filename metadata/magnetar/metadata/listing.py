@@ -1,4 +1,4 @@
-"""Lists all keys under a prefix of the metadata store, page by page. A listing is complete, or raises."""
+"""Lists all keys under a prefix of the metadata store, page by page. A listing either completes or raises."""
 
 from __future__ import annotations
 
@@ -8,24 +8,27 @@ from magnetar.metadata.store import KeyValue, MetadataStore, MetadataUnavailable
 
 PAGE_KEYS = 500
 PAGES_MAX = 100_000
-"""A longer listing raises instead of returning a part."""
+"""The maximum number of pages. A longer listing raises an error instead of returning a partial result."""
 
 
 class IncompleteListing(MetadataUnavailable):
-    """The listing does not end: keys that it has not shown may still exist."""
+    """The listing did not reach its end, so there may be keys that it has not returned."""
 
 
 class StaleListing(MetadataUnavailable):
-    """The store answered with the state of an earlier revision."""
+    """The store responded with data from a revision older than the required one."""
 
 
 async def pages(
     store: MetadataStore, prefix: str, *, after: str = "", page_keys: int = PAGE_KEYS, at_least: int = 0
 ) -> AsyncIterator[RangeResult]:
-    """At least one page. Only a caller that iterates to the end has seen all keys.
+    """Yields the keys under a prefix in pages, always at least one page.
 
-    A key that changes meanwhile is returned as it is when its page is read, and never as it was before the revision
-    `at_least`. Raises MetadataUnavailable.
+    The caller has seen all keys only if it iterates to the end. A key that changes during the listing is returned in
+    the state it has when its page is read, and never in a state older than revision `at_least`.
+
+    Raises:
+        MetadataUnavailable: The store did not respond, or the listing is stale or incomplete.
     """
     for _ in range(PAGES_MAX):
         page = await store.range(prefix, after=after, limit=page_keys)
@@ -46,7 +49,7 @@ async def pages(
 async def items(
     store: MetadataStore, prefix: str, *, after: str = "", page_keys: int = PAGE_KEYS, at_least: int = 0
 ) -> AsyncIterator[KeyValue]:
-    """The keys of `pages`, one by one."""
+    """Yields the keys from `pages` one at a time."""
     async for page in pages(store, prefix, after=after, page_keys=page_keys, at_least=at_least):
         for item in page.items:
             yield item

@@ -1,16 +1,19 @@
 """The interface of the metadata store: a small, ordered, transactional key-value store with leases and watches.
 
-It is the common part of etcd v3 and an MVCC table in SQLite. Rules that every engine keeps:
+The interface covers what etcd v3 and an MVCC table in SQLite have in common. Every engine follows these rules:
 
-1. Revisions grow by one with each transaction that changes something; every key knows the revision that created it
-   (`create_revision`) and the last one that changed it (`mod_revision`).
-2. A transaction compares revisions and applies all of its operations, or none. It is durable when it returns.
-3. A watch delivers every change after its start revision, in order, grouped by revision, or an explicit `Reset`.
-4. A call that raises `MetadataUnavailable` has an *unknown* outcome: it may still take effect. Read again.
-5. A read may be stale: etcd has answered from the past after a pause or a change of its leader. A transaction with
-   operations never is, even if it only deletes a key that does not exist. One without any is answered like a read.
+1. The revision increases by one with each transaction that changes something. Every key records the revision that
+   created it (`create_revision`) and the last revision that changed it (`mod_revision`).
+2. A transaction compares revisions and applies either all of its operations or none. It is durable when the call
+   returns.
+3. A watch delivers every change after its start revision, in order and grouped by revision, or an explicit `Reset`.
+4. A call that raises `MetadataUnavailable` has an *unknown* outcome and may still take effect. The caller must read
+   again.
+5. A read may be stale: etcd can return old data after a pause or a leader change. A transaction with operations is
+   never stale, even if it only deletes a key that does not exist. A transaction without operations is served like a
+   read.
 
-Nothing here proves ownership: a lease or a watch is a hint, a compare inside a transaction decides.
+Leases and watches are only hints and do not prove ownership. Only a compare inside a transaction is authoritative.
 """
 
 from __future__ import annotations
@@ -25,19 +28,19 @@ OPERATIONS_MAX = 100
 COMPARES_MAX = 100
 VALUE_BYTES_MAX = 1 << 20
 TXN_BYTES_MAX = 1_400_000
-"""Keys and values of a transaction together: etcd takes requests of 1.5 MiB."""
+"""The maximum total size of the keys and values in a transaction. etcd accepts requests of up to 1.5 MiB."""
 
 
 class MetadataError(Exception):
-    """The store refuses a request, or cannot serve it."""
+    """The store rejected a request or cannot serve it."""
 
 
 class MetadataUnavailable(MetadataError):
-    """No answer: the outcome of the call is unknown. Read again before concluding anything."""
+    """The store did not respond, so the outcome of the call is unknown. Read again before drawing conclusions."""
 
 
 class LeaseExpired(MetadataError):
-    """The lease of an operation does not exist."""
+    """The lease that an operation refers to does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +54,13 @@ class KeyValue:
 
 @dataclass(frozen=True, slots=True)
 class RangeResult:
-    """Keys in ascending order, as of `revision`. `more`: the limit was reached; continue after the last key."""
+    """The result of a range read.
+
+    Attributes:
+        items: The keys in ascending order.
+        revision: The revision at which the keys were read.
+        more: Whether the limit was reached. If so, continue reading after the last key.
+    """
 
     items: tuple[KeyValue, ...]
     revision: int
@@ -65,7 +74,10 @@ class CompareTarget(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """True if the key's revision is (or, with `equal=False`, is not) `revision`. An absent key has revision 0."""
+    """A condition that holds if the key's revision equals `revision` (or differs from it, with `equal=False`).
+
+    An absent key has revision 0.
+    """
 
     key: str
     target: CompareTarget
@@ -74,7 +86,7 @@ class Compare:
 
 
 def unchanged(key: str, mod_revision: int) -> Compare:
-    """The key was last changed at `mod_revision`; 0 = it does not exist."""
+    """Returns a compare that holds if the key was last changed at `mod_revision`, or for 0, does not exist."""
     return Compare(key, CompareTarget.MOD, mod_revision)
 
 
@@ -87,12 +99,15 @@ def exists(key: str) -> Compare:
 
 
 def created_at(key: str, create_revision: int) -> Compare:
-    """The key exists and was created at `create_revision`: so a session still exists."""
+    """Returns a compare that holds if the key exists and was created at `create_revision`.
+
+    This is used to check that a session is still alive.
+    """
     return Compare(key, CompareTarget.CREATE, create_revision)
 
 
 def not_created_at(key: str, create_revision: int) -> Compare:
-    """The session that created this key at `create_revision` has ended."""
+    """Returns a compare that holds if the session that created the key at `create_revision` has ended."""
     return Compare(key, CompareTarget.CREATE, create_revision, equal=False)
 
 
@@ -118,7 +133,12 @@ Operation = Put | Delete | DeletePrefix
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
-    """`revision` is that of the change if it succeeded, else the store's at the time of comparing."""
+    """The result of a transaction.
+
+    Attributes:
+        succeeded: Whether all compares held.
+        revision: The revision of the change on success, otherwise the store's revision at the time of the comparison.
+    """
 
     succeeded: bool
     revision: int
@@ -126,7 +146,7 @@ class TxnResult:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One key's change. `current` is None when it was deleted."""
+    """A change to one key. `current` is None if the key was deleted."""
 
     key: str
     current: KeyValue | None
@@ -135,7 +155,7 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """All watched changes of one or more whole revisions, the last of them `revision`."""
+    """All watched changes from one or more complete revisions. `revision` is the last of these revisions."""
 
     changes: tuple[Change, ...]
     revision: int
@@ -143,15 +163,18 @@ class Changes:
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """The history after the watch's position is not kept: list again, and watch from there."""
+    """The store no longer has the history after the watch's position. List the keys again and start a new watch."""
 
 
 WatchEvent = Changes | Reset
 
 
 def check_txn(compares: Sequence[Compare], operations: Sequence[Operation]) -> None:
-    """Raises ValueError for what no engine accepts: more than the limits, or two operations that change the same
-    key."""
+    """Validates a transaction against the rules that apply to every engine.
+
+    Raises:
+        ValueError: The transaction exceeds a limit, or two of its operations change the same key.
+    """
     if len(compares) > COMPARES_MAX or len(operations) > OPERATIONS_MAX:
         raise ValueError(f"a transaction is too large: compares=`{len(compares)}` operations=`{len(operations)}`")
     size_bytes = sum(len(_check_key(compare.key).encode()) for compare in compares)
@@ -184,12 +207,12 @@ def _size_bytes(operation: Operation) -> int:
 def _check_key(key: str) -> str:
     if not key:
         raise ValueError("a key must not be empty")
-    key.encode()  # a lone surrogate has no stored form: UnicodeEncodeError is a ValueError
+    key.encode()  # A lone surrogate cannot be stored. The resulting UnicodeEncodeError is a ValueError.
     return key
 
 
 class Watch(Protocol):
-    """An endless iterator of events, until it is closed. After a Reset it ends."""
+    """An iterator of watch events that continues until it is closed or has yielded a Reset."""
 
     def __aiter__(self) -> AsyncIterator[WatchEvent]: ...
 
@@ -197,7 +220,7 @@ class Watch(Protocol):
 
 
 class Lease(Protocol):
-    """Keeps itself alive in the background until it is revoked or lost."""
+    """A lease that renews itself in the background until it is revoked or lost."""
 
     @property
     def lease_id(self) -> int: ...
@@ -207,34 +230,48 @@ class Lease(Protocol):
 
     @property
     def lost(self) -> bool:
-        """True from when the store may have deleted the lease's keys. Decided locally, before the store does it."""
+        """Whether the store may have deleted the lease's keys.
+
+        This is determined locally, and becomes true before the store deletes the keys.
+        """
         ...
 
     async def wait_lost(self) -> None: ...
 
     async def revoke(self) -> None:
-        """Ends the lease and deletes its keys. A lost or unknown lease is not an error."""
+        """Revokes the lease and deletes its keys. Revoking a lost or unknown lease is not an error."""
         ...
 
 
 class MetadataStore(Protocol):
-    """See the module's rules. Every call raises MetadataUnavailable when its outcome is unknown."""
+    """An ordered, transactional key-value store that follows the rules in the module docstring.
+
+    Every call raises MetadataUnavailable when its outcome is unknown.
+    """
 
     async def get(self, key: str) -> KeyValue | None: ...
 
     async def range(self, prefix: str, *, after: str = "", limit: int = 0) -> RangeResult:
-        """The keys that start with `prefix`, in order, those greater than `after` only; `limit` 0 = all of them."""
+        """Returns the keys that start with `prefix` and are greater than `after`, in order.
+
+        A `limit` of 0 means no limit.
+        """
         ...
 
     async def txn(self, compares: Sequence[Compare], operations: Sequence[Operation]) -> TxnResult:
-        """Applies the operations if every compare holds. Durable when it returns.
+        """Applies the operations if every compare holds. The changes are durable when the call returns.
 
-        Raises ValueError for what `check_txn` refuses, LeaseExpired if the lease of a put does not exist.
+        Raises:
+            ValueError: `check_txn` rejects the transaction.
+            LeaseExpired: The lease of a put does not exist.
         """
         ...
 
     def watch(self, prefix: str, *, from_revision: int) -> Watch:
-        """Changes of keys under `prefix` at revisions >= `from_revision` (use a range's revision + 1)."""
+        """Watches the keys under `prefix` for changes at revisions >= `from_revision`.
+
+        To continue from a range read, pass the range's revision + 1.
+        """
         ...
 
     async def grant_lease(self, ttl_s: float) -> Lease: ...

@@ -1,6 +1,6 @@
-"""Follows a prefix of the metadata store: its keys, then every change, through resets and outages.
+"""Tracks a prefix of the metadata store: lists its keys, then reports every change, across resets and outages.
 
-The result is a hint, as old as the store's last answer. It proves nothing.
+The result is only a hint, because it is no more recent than the store's last response.
 """
 
 from __future__ import annotations
@@ -15,27 +15,32 @@ from magnetar.metadata.listing import pages
 from magnetar.metadata.store import Change, KeyValue, MetadataError, MetadataStore, Reset
 
 RETRY_S = 0.2
-"""Pause after the store did not answer."""
+"""The delay before a retry after the store did not respond."""
 
 UNREADABLE_MAX_S = 10.0
-"""The longest pause after a record that cannot be decoded: each new attempt lists all of them."""
+"""The maximum retry delay after a record could not be decoded. Each retry lists all records again."""
 
 LISTED_AGAIN_S = 300.0
-"""Some versions of etcd drop an event now and then. A listing shows what a watch has missed for so long."""
+"""The interval between full listings, which pick up the events that some versions of etcd occasionally drop."""
 
 log = structlog.get_logger("magnetar.follow")
 
 
 class Follower:
-    """Calls `listed` with all keys under the prefix, at first and after each gap, and `changed` with the changes
-    between.
+    """Reports the keys under a prefix, and the changes to them, to two callbacks.
 
-    With `list_keys=False` the keys are not read, and `listed` is called without any: enough to invalidate a cache.
-    Changes may repeat what a listing showed. The changes of one key come in order.
+    `listed` is called with all keys at the start and after each gap in the watch. `changed` is called with the changes
+    between listings. A change may repeat what a listing has already shown. The changes to one key arrive in order.
 
-    parse      what `listed` gets for each key; None: the key itself. It is called as the pages arrive, so that others
-               are served between them: there may be hundred thousands of keys, which are listed again and again
-    revision   `listed` has shown all changes up to this one
+    Args:
+        list_keys: If false, the keys are not read and `listed` is called with no keys, which is enough to invalidate a
+            cache.
+        parse: Converts each key into the value passed to `listed`; None passes the key itself. It is called as the
+            pages arrive, so that other tasks can run between pages. This matters because there may be hundreds of
+            thousands of keys, and they are listed repeatedly.
+
+    Attributes:
+        revision: The revision up to which `listed` has reported all changes.
     """
 
     def __init__(
@@ -68,7 +73,10 @@ class Follower:
             await asyncio.gather(self._task, return_exceptions=True)
 
     async def _list(self) -> int:
-        """Returns the revision after which changes must be watched: that of the first page, so that none is missed."""
+        """Lists the keys and returns the revision after which to watch for changes.
+
+        This is the revision of the first page, so that no change is missed.
+        """
         if not self._list_keys:
             revision = (await self._store.range(self._prefix, limit=1)).revision
             self._listed(())
@@ -86,13 +94,13 @@ class Follower:
         while True:
             try:
                 revision = await self._list() if listed_at is None else listed_at
-                listed_at = None  # Whatever ends the watch: a change that it has shown may not have been applied.
+                listed_at = None  # List again however the watch ends: a delivered change may not have been applied.
                 pause_s = RETRY_S
                 await self._watch(revision)
             except MetadataError:
                 await asyncio.sleep(RETRY_S)
             except Exception:
-                # A record that cannot be decoded must not stop the changes of all others: list again, a little later.
+                # One undecodable record must not block changes to all the others, so list again after a delay.
                 log.exception("following a metadata prefix failed: listing it again", prefix=self._prefix)
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, UNREADABLE_MAX_S)

@@ -1,4 +1,4 @@
-"""Stored bytes and messages of grants, tokens and the access mode."""
+"""Converts grants, tokens and the access mode to and from stored bytes and protobuf messages."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def decode_grant(data: bytes) -> GrantRecord:
 
 
 def token_to_message(token: TokenRecord) -> pb.Token:
-    """Without what proves it: for those who list tokens."""
+    """Converts a token to a message without its credentials, for use in token listings."""
     return pb.Token(
         token_id=token.token_id,
         name=token.name,
@@ -78,7 +78,10 @@ def token_to_message(token: TokenRecord) -> pb.Token:
 
 
 def decode_known_permissions(data: bytes) -> GrantRecord:
-    """Without the actions of a newer version, which allow nothing here. To change a grant, decode all of it."""
+    """Decodes a grant, dropping actions from newer versions, which allow nothing on this server.
+
+    To modify a grant, use `decode_grant` instead, so that no action is lost.
+    """
     message = _parsed(pb.Grant(), data)
     known = [action for action in message.actions if action in _ACTION_OF]
     del message.actions[:]

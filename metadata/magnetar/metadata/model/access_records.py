@@ -1,4 +1,7 @@
-"""What is stored about access: grants, tokens, and the mode in which brokers apply them. Pure."""
+"""The access control records: grants, tokens, and the mode in which brokers apply them.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from enum import Enum
 
 
 class Action(Enum):
-    """What a grant allows on its topics, or with the cluster."""
+    """An action that a grant allows on its topics or on the cluster."""
 
     PRODUCE = "produce"
     CONSUME = "consume"
@@ -17,24 +20,25 @@ class Action(Enum):
 
 
 OF_THE_CLUSTER = frozenset({Action.VIEW, Action.OPERATE})
-"""Granted on all topics alone, and only by who may operate."""
+"""Cluster-wide actions. They can be granted only on all topics, and only by a caller with `operate`."""
 
 
 class AccessMode(Enum):
     OFF = "off"
     """Every caller may do everything."""
     OBSERVE = "observe"
-    """The same, but what ENFORCE would refuse is logged and counted."""
+    """Like OFF, but calls that ENFORCE would reject are logged and counted."""
     ENFORCE = "enforce"
-    """What no grant allows is refused."""
+    """Calls that no grant allows are rejected."""
 
 
 @dataclass(frozen=True, slots=True)
 class GrantRecord:
-    """What a principal may do with some topics. Principal, topics and subscriptions identify it.
+    """A principal's permissions on a set of topics, identified by principal, topics and subscriptions.
 
-    topics          "tenant/namespace/topic"; each part is a name, a beginning such as "in-*", or "*"
-    subscriptions   one such part: for which subscriptions `consume` counts
+    Attributes:
+        topics: A "tenant/namespace/topic" pattern. Each part is a name, a prefix pattern such as "in-*", or "*".
+        subscriptions: A single pattern part that selects the subscriptions to which `consume` applies.
     """
 
     principal: str
@@ -47,7 +51,7 @@ class GrantRecord:
 
 @dataclass(frozen=True, slots=True)
 class ScramKeys:
-    """What a server needs to check, by RFC 5802, that a client knows a token."""
+    """The SCRAM keys (RFC 5802) that a server needs to verify that a client knows a token."""
 
     salt: bytes = field(repr=False)
     rounds: int
@@ -57,9 +61,10 @@ class ScramKeys:
 
 @dataclass(frozen=True, slots=True)
 class TokenRecord:
-    """A token that was created here. Its principal is "token:<name>"; several tokens may have one name.
+    """A token issued by this cluster. Its principal is "token:<name>", and several tokens may share a name.
 
-    digest   SHA-256 of the secret part, which is not stored
+    Attributes:
+        digest: The SHA-256 hash of the token's secret part. The secret itself is not stored.
     """
 
     token_id: str

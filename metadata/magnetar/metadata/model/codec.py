@@ -1,7 +1,7 @@
-"""The stored form of the records: each record's encoder and decoder, side by side.
+"""Encodes and decodes the stored form of each metadata record.
 
-The form is the protobuf of `metadata.proto`. Decoding is strict: everything but a whole, valid record raises
-DamagedRecord. Unknown fields of a newer version are accepted and dropped.
+Records are stored as the protobuf messages in `metadata.proto`. Decoding is strict: anything other than a complete,
+valid record raises DamagedRecord. Unknown fields from a newer version are accepted and dropped.
 """
 
 from __future__ import annotations
@@ -335,7 +335,7 @@ def decode_repair(data: bytes) -> RepairSettings:
 
 
 def encode_operation(operation: Operation) -> bytes:
-    """Both kinds have one stored form: GOAL_BROKERS and no sizes make it a ShardOperation."""
+    """Encodes either kind of operation. A ShardOperation is stored with GOAL_BROKERS and without sizes."""
     message = pb.Operation(
         operation_id=operation.operation_id,
         state=cast("pb.OperationState", operation.state.value),
@@ -399,7 +399,7 @@ def decode_operation(data: bytes) -> Operation:
 
 
 def encode_moves(moves: Sequence[Move]) -> bytes:
-    """Stores each name once: a page has a thousand moves between a few bookies or brokers."""
+    """Encodes a page of moves. Each name is stored once, because a page has a thousand moves among a few servers."""
     names = sorted({name for move in moves for name in (move.source, move.target)})
     numbers = {name: number for number, name in enumerate(names)}
     return pb.MovePage(bookies=names, moves=[_move_to_message(move, numbers) for move in moves]).SerializeToString(
@@ -604,7 +604,7 @@ def start_position_to_message(start: StartPosition) -> pb.StartPosition:
 
 
 def start_position_from_message(message: pb.StartPosition) -> StartPosition:
-    """The position; one that names nothing is LATEST."""
+    """Converts a message to a start position. A message with no position set means LATEST."""
     kind = message.WhichOneof("position")
     if kind == "offset":
         return AtOffset(message.offset)
@@ -795,14 +795,14 @@ def encode_counter(next_number: int) -> bytes:
 
 
 def decode_counter(data: bytes) -> int:
-    """The next free number, from 1."""
+    """Decodes a counter, which holds the next free number, starting at 1."""
     if not 0 < len(data) <= COUNTER_DIGITS_MAX or not data.isdigit() or data.startswith(b"0"):
         raise DamagedRecord(f"a stored counter is not a number: value=`{data[:COUNTER_DIGITS_MAX]!r}`")
     return int(data)
 
 
 def encode_text(text: str) -> bytes:
-    """An instance id, or the name of an elected leader."""
+    """Encodes an instance id or the name of an elected leader."""
     return text.encode()
 
 

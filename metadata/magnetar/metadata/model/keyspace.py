@@ -63,7 +63,7 @@ NUMBER_MAX = (1 << 64) - 1
 NAME = "*"
 NUMBER = "#"
 VACANT_SLOT = "-"
-"""A vacant replica slot in the key of a copy. Ids of bookies never are "-": they begin with a letter, digit or `_`."""
+"""Stands for a vacant replica slot in a copy's key. Bookie ids begin with a letter, digit or `_`, so none is "-"."""
 _NUMBER_DIGITS = 16
 _NUMBER_ALPHABET = frozenset("0123456789abcdef")
 
@@ -119,14 +119,14 @@ _KINDS_OF = {word: [kind for kind in KeyKind if kind.value[0] == word] for word 
 
 
 def number(value: int) -> str:
-    """The form of a number in keys; raises ValueError unless it has at most 64 bits and no sign."""
+    """Formats a number for use in a key. Raises ValueError unless it is an unsigned 64-bit value."""
     if not 0 <= value <= NUMBER_MAX:
         raise ValueError(f"a number in a key must be unsigned with at most 64 bits: number=`{value}`")
     return f"{value:0{_NUMBER_DIGITS}x}"
 
 
 def cluster_of(key: str) -> str:
-    """The cluster that a key belongs to; empty for a key of no cluster."""
+    """Returns the cluster that a key belongs to, or an empty string if it belongs to none."""
     return key.removeprefix(CLUSTERS_PREFIX).partition("/")[0] if key.startswith(CLUSTERS_PREFIX) else ""
 
 
@@ -156,7 +156,7 @@ def _part(shape: str, value: str | int) -> str:
 
 
 def _render(kind: KeyKind, values: tuple[str | int, ...]) -> str:
-    """The key up to the last of these values; the whole key if they are complete."""
+    """Returns the key up to the last of the given values, or the whole key if all values are given."""
     parts: list[str] = []
     used = 0
     for shape in kind.value:
@@ -172,8 +172,11 @@ def _render(kind: KeyKind, values: tuple[str | int, ...]) -> str:
 
 
 class Keyspace:
-    """Builds and parses the keys of one cluster. Builders raise ValueError for invalid parts, parsers UnknownKey for
-    keys of another kind. Every `*_prefix` ends in `/`, and so matches whole parts only."""
+    """Builds and parses the keys of one cluster.
+
+    Builders raise ValueError for invalid parts. Parsers raise UnknownKey for keys of another kind. Every `*_prefix`
+    ends in `/`, so it matches only whole parts.
+    """
 
     __slots__ = ("cluster", "root")
 
@@ -191,7 +194,7 @@ class Keyspace:
         return self.root + _render(kind, values) + "/"
 
     def parse(self, key: str) -> tuple[KeyKind, tuple[str | int, ...]]:
-        """The key's kind and the values of its names and numbers; raises UnknownKey."""
+        """Returns the key's kind and the values of its names and numbers. Raises UnknownKey."""
         if key.startswith(self.root):
             parts = key[len(self.root) :].split("/")
             for kind in _KINDS_OF.get(parts[0], ()):
@@ -218,7 +221,7 @@ class Keyspace:
         return self._key(KeyKind.INSTANCE)
 
     def restored(self) -> str:
-        """Exists while ledgers may exist that the metadata does not know, because it comes from a backup."""
+        """Returns the key that exists while metadata restored from a backup may be unaware of some ledgers."""
         return self._key(KeyKind.RESTORED)
 
     def level(self) -> str:
@@ -239,7 +242,7 @@ class Keyspace:
         return self._prefix(KeyKind.COPY, *(() if ledger_id is None else (ledger_id,)))
 
     def parse_copy(self, key: str) -> tuple[int, str]:
-        """(ledger, replica_slot)"""
+        """Returns (ledger id, replica slot)."""
         replica_slot = self._names(KeyKind.COPY, key)[0]
         return self._numbers(KeyKind.COPY, key)[0], VACANT if replica_slot == VACANT_SLOT else replica_slot
 
@@ -297,7 +300,7 @@ class Keyspace:
         return self._prefix(KeyKind.SUBSCRIPTION, *_topic_parts(topic))
 
     def parse_subscription(self, key: str) -> tuple[str, str]:
-        """(topic, subscription)"""
+        """Returns (topic, subscription)."""
         *topic, name = self._names(KeyKind.SUBSCRIPTION, key)
         return "/".join(topic), name
 
@@ -308,20 +311,20 @@ class Keyspace:
         return self._prefix(KeyKind.PRODUCER, *_topic_parts(topic))
 
     def policy(self, namespace: str) -> str:
-        """`namespace` is tenant/namespace; "" = that of the cluster."""
+        """Returns the policy key of `namespace` (tenant/namespace), or of the cluster if `namespace` is empty."""
         if not namespace:
             return self._key(KeyKind.CLUSTER_POLICY)
         tenant, _, name = namespace.partition("/")
         return self._key(KeyKind.POLICY, tenant, name)
 
     def policies_prefix(self) -> str:
-        """The prefix of the policies of all namespaces, and of that of the cluster."""
+        """Returns the prefix of all namespace policies and the cluster policy."""
         return self._prefix(KeyKind.POLICY)
 
     # Access.
 
     def access_prefix(self) -> str:
-        """Grants, tokens and the mode."""
+        """Returns the prefix of the grants, the tokens and the access mode."""
         return f"{self.root}access/"
 
     def access_mode(self) -> str:
@@ -334,7 +337,7 @@ class Keyspace:
         return self._prefix(KeyKind.TOKEN)
 
     def grant(self, principal: str, topics: str, subscriptions: str) -> str:
-        """The principal is percent-encoded; `topics` and `subscriptions` may be patterns."""
+        """Returns a grant's key. `principal` is percent-encoded; `topics` and `subscriptions` may be patterns."""
         return self._key(KeyKind.GRANT, principal, *_topic_parts(topics), subscriptions)
 
     def grants_prefix(self, principal: str = "") -> str:
@@ -347,7 +350,7 @@ class Keyspace:
         return self._prefix(KeyKind.DRAINED, *(() if shard_id is None else (shard_id,)))
 
     def parse_drained(self, key: str) -> tuple[int, int]:
-        """(shard, subscription id)"""
+        """Returns (shard id, subscription id)."""
         shard_id, subscription_id = self._numbers(KeyKind.DRAINED, key)
         return shard_id, subscription_id
 
@@ -363,7 +366,7 @@ class Keyspace:
         return self._key(KeyKind.SCHEMA_NEXT)
 
     def schema_settings(self, subject: str) -> str:
-        """The key of the settings of a subject; "" = of the cluster."""
+        """Returns the key of a subject's settings, or of the cluster-wide settings if `subject` is empty."""
         return self._key(KeyKind.SCHEMA_SETTINGS, subject) if subject else self._key(KeyKind.ALL_SCHEMA_SETTINGS)
 
     def subject_version(self, subject: str, version: int) -> str:
@@ -373,7 +376,7 @@ class Keyspace:
         return self._prefix(KeyKind.SUBJECT_VERSION, *_given(subject))
 
     def parse_subject_version(self, key: str) -> tuple[str, int]:
-        """(subject, version)"""
+        """Returns (subject, version)."""
         return self._names(KeyKind.SUBJECT_VERSION, key)[0], self._numbers(KeyKind.SUBJECT_VERSION, key)[0]
 
     # Shards and ledgers.
@@ -382,12 +385,14 @@ class Keyspace:
         return self._key(KeyKind.SHARD, shard_id)
 
     def shard_prefix(self, shard_id: int) -> str:
-        """The shard's record and the records of its ledgers that are not CLOSED."""
+        """Returns the prefix of the shard's record and the records of its ledgers that are not CLOSED."""
         return self._prefix(KeyKind.SHARD, shard_id).removesuffix("record/")
 
     def shard_neighbours(self, shard_id: int) -> str:
-        """The common beginning of `shard_prefix` for the 16 shards whose numbers differ in the last digit only. It ends
-        within a part."""
+        """Returns the common prefix of the 16 shards whose ids differ only in the last hexadecimal digit.
+
+        Unlike the other prefixes, this prefix ends in the middle of a key part.
+        """
         return self.shard_prefix(shard_id).removesuffix("/")[:-1]
 
     def shards_prefix(self) -> str:
@@ -397,7 +402,7 @@ class Keyspace:
         return self._key(KeyKind.SHARD_LEDGER, shard_id, ledger_id)
 
     def parse_shard_ledger(self, key: str) -> tuple[int, int]:
-        """(shard, ledger)"""
+        """Returns (shard id, ledger id)."""
         shard_id, ledger_id = self._numbers(KeyKind.SHARD_LEDGER, key)
         return shard_id, ledger_id
 
@@ -417,7 +422,7 @@ class Keyspace:
         return self._prefix(KeyKind.INDEX, *_given(bookie_id))
 
     def parse_index(self, key: str) -> tuple[str, int]:
-        """(bookie, ledger)"""
+        """Returns (bookie id, ledger id)."""
         bookie_id, ledger_id = self._values(KeyKind.INDEX, key)
         return str(bookie_id), int(ledger_id)
 
@@ -433,11 +438,11 @@ class Keyspace:
         return self._names(KeyKind.BROKER, key)[0]
 
     def kafka_node(self, broker_id: str) -> str:
-        """The number by which Kafka clients know the broker. It is never reused."""
+        """Returns the key of the node id by which Kafka clients know the broker. Node ids are never reused."""
         return self._key(KeyKind.KAFKA_NODE, broker_id)
 
     def broker_drain(self, broker_id: str) -> str:
-        """Exists while an operator drains this broker."""
+        """Returns the key that exists while an operator is draining this broker."""
         return self._key(KeyKind.BROKER_DRAIN, broker_id)
 
     def broker_drains_prefix(self) -> str:
@@ -468,19 +473,19 @@ class Keyspace:
         return self._key(KeyKind.OWNED, owner.broker_id, owner.session, shard_id)
 
     def owned_prefix(self, owner: Owner | None = None, *, broker_id: str = "") -> str:
-        """The shards of one session; with `broker_id` those of all sessions of that broker; else all."""
+        """Returns the prefix of the shards owned by one session, by all sessions of `broker_id`, or by any broker."""
         if owner is not None:
             return self._prefix(KeyKind.OWNED, owner.broker_id, owner.session)
         return self._prefix(KeyKind.OWNED, *_given(broker_id))
 
     def parse_owned(self, key: str) -> tuple[Owner, int]:
-        """(owner, shard)"""
+        """Returns (owner, shard id)."""
         broker_id, session, shard_id = self._values(KeyKind.OWNED, key)
         return Owner(str(broker_id), int(session)), int(shard_id)
 
 
 def _given(*names: str) -> tuple[str, ...]:
-    """The leading names that are not empty. Raises ValueError for a name after an empty one."""
+    """Returns the leading non-empty names. Raises ValueError if a non-empty name follows an empty name."""
     kept = tuple(name for name in names if name)
     if kept != names[: len(kept)]:
         raise ValueError(f"a part of a prefix is missing: parts=`{names}`")

@@ -1,10 +1,12 @@
-"""The cluster's level: what servers of all versions in it may store and mean. Pure.
+"""The cluster's feature level, which determines the formats and semantics that servers of any version may use.
 
-1. Each broker lists in its registration the features that it knows.
-2. A feature is used once all registered brokers know it and the cluster's level has reached that of the feature. Before
-   the first use everything that is stored can be read by older versions, so that going back to them is safe.
-3. An operator raises the level, as far as all brokers allow; it never falls. A cluster without a stored level has the
-   first one. A new cluster begins at the level of the version that creates it.
+1. Each broker lists the features that it supports in its registration.
+2. A feature is used once all registered brokers support it and the cluster has reached the feature's level. Until the
+   first use, older versions can read everything that is stored, so a downgrade is safe.
+3. An operator raises the level, up to what all brokers support. The level never decreases. A cluster without a stored
+   level is at the first level. A new cluster starts at the level of the version that creates it.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,13 +19,13 @@ ELASTIC = "elastic"
 """Shards split and merge while their topic is in use."""
 
 LOSSES = "losses"
-"""Readers pass substitutes of lost entries."""
+"""Readers skip the placeholders that substitute for lost entries."""
 
 DELIVERY = "delivery"
 """Brokers store how often messages were delivered, and until when they are delayed."""
 
 ACCESS = "access"
-"""Brokers refuse what no grant allows."""
+"""Brokers reject calls that no grant allows."""
 
 KAFKA = "kafka"
 """Kafka clients publish and read: topics have partitions, and batches in Kafka's format."""
@@ -32,10 +34,10 @@ SCHEMAS = "schemas"
 """Brokers keep schemas of messages."""
 
 VIEW = "view"
-"""A grant can allow to look at the cluster, and no more."""
+"""A grant can give view-only access to the cluster."""
 
 FEATURE_LEVELS = {ELASTIC: 2, LOSSES: 2, DELIVERY: 3, ACCESS: 4, KAFKA: 4, SCHEMAS: 5, VIEW: 6}
-"""The level from which on each feature is used."""
+"""The minimum feature level of each feature."""
 
 FEATURES = tuple(FEATURE_LEVELS)
 NEWEST_LEVEL = max(FEATURE_LEVELS.values())
@@ -43,7 +45,7 @@ NEWEST_LEVEL = max(FEATURE_LEVELS.values())
 
 
 def level_known(features: Collection[str]) -> int:
-    """The highest level, up to NEWEST_LEVEL, of a server that knows these features."""
+    """Returns the highest feature level, up to NEWEST_LEVEL, that a server with these features supports."""
     unknown = [level for feature, level in FEATURE_LEVELS.items() if feature not in features]
     return min(unknown, default=NEWEST_LEVEL + 1) - 1
 
@@ -57,19 +59,20 @@ class Versions:
 
     @property
     def possible_level(self) -> int:
-        """To which the level can be raised."""
+        """The highest level to which the cluster can be raised."""
         return max(self.level, min(map(level_known, self.brokers.values()), default=NEWEST_LEVEL))
 
     def too_old(self, level: int) -> list[str]:
-        """Brokers that do not know this level, or one that is newer than this version."""
+        """Returns the brokers that do not support this level, or all brokers if the level is newer than this
+        version."""
         return sorted(broker for broker, features in self.brokers.items() if level_known(features) < level)
 
     def enabled(self) -> list[str]:
-        """The features that the level allows."""
+        """Returns the features that the cluster's level allows."""
         return [feature for feature, level in FEATURE_LEVELS.items() if level <= self.level]
 
     def obstacle(self, feature: str) -> str:
-        """Why the feature cannot be used, with the remedy; "" if it can."""
+        """Returns why the feature cannot be used and how to fix that, or "" if it can be used."""
         level = FEATURE_LEVELS[feature]
         if old := self.too_old(level):
             more = f" (and {len(old) - 1} more)" if len(old) > 1 else ""

@@ -1,7 +1,9 @@
-"""The records of the metadata store, as the program uses them. Pure.
+"""The in-memory form of the records in the metadata store.
 
-They are frozen values: a change is a new record. `codec.py` converts them to and from their stored form. `keyspace.py`
-has the key of each record, and who writes it.
+Records are immutable, so a change produces a new record. `codec.py` converts them to and from their stored form.
+`keyspace.py` lists the key and the writer of each record.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -56,18 +58,18 @@ class AutoScaling(Enum):
     ON = 1
     OFF = 2
     BY_USE = 3
-    """On for topics that appeared with their first use: no person chose their number of shards."""
+    """Enabled only for topics that were auto-created on first use, since nobody chose their shard count."""
 
 
 class TopicPurpose(Enum):
-    """What a topic is for that clients create beside another one."""
+    """The purpose of an auxiliary topic that clients create alongside another topic."""
 
     DEAD_LETTERS = 1
     SCHEDULE = 2
 
 
 class QuotaAction(Enum):
-    """What happens while a shard has more than its quota that a subscription has not acknowledged."""
+    """What happens while a subscription's unacknowledged backlog in a shard exceeds the quota."""
 
     WAIT = 1
     """Producers wait until the subscription has caught up."""
@@ -85,7 +87,7 @@ class CopyReason(Enum):
     """Why a copy of a closed ledger is needed."""
 
     UNREPLICATED = 1
-    """A member lacked entries when the ledger was closed, or a replica slot is vacant."""
+    """An ensemble member lacked entries when the ledger was closed, or a replica slot is vacant."""
     LOST = 2
     DRAINING = 3
     REBALANCE = 4
@@ -94,14 +96,17 @@ class CopyReason(Enum):
 
 
 class Goal(Enum):
-    """What a rebalancing of bookies makes even: the bytes that they hold, or the number of copies of ledgers."""
+    """What a bookie rebalance evens out: the bytes stored or the number of ledger copies."""
 
     BYTES = 1
     SEGMENTS = 2
 
 
 class OperationState(Enum):
-    """RUNNING <-> PAUSED; from both to CANCELLED or DONE, which are final."""
+    """The state of a rebalance.
+
+    An operation can switch between RUNNING and PAUSED, and go from either to the final states CANCELLED and DONE.
+    """
 
     RUNNING = 1
     PAUSED = 2
@@ -125,7 +130,7 @@ class Owner:
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """One ledger in a shard's chain. Messages, bytes and time are counted when the segment is closed, 0 before."""
+    """One ledger in a shard's chain. The message count, size and time are 0 until the segment is closed."""
 
     ledger_id: int
     first_offset: int
@@ -135,21 +140,25 @@ class Segment:
 
     @property
     def end_offset(self) -> int:
-        """One past its last offset. Meaningful when closed."""
+        """The segment's last offset plus one. Only meaningful once the segment is closed."""
         return self.first_offset + self.messages
 
 
 @dataclass(frozen=True, slots=True)
 class ShardRecord:
-    """A shard. Written by its owner only.
+    """The record of a shard. Only the shard's owner writes it.
 
-    segments      oldest first. While the shard has a ledger open for appending, it is the last one
-    next_ledger   an empty OPEN ledger, created ahead, that becomes the next segment; 0 = none
-    cursor_ledger / next_cursor   0 = none
-    inline_cursors   the cursors after a clean close, which deletes the cursor ledger: one encoded CursorEntry
-    kept_from     messages below are to be deleted, by request, once no subscription needs them
-    lost_ends     grows when the log may have lost its end, because an operator gave it up or restored the metadata from
-                  a backup: offsets are used again then
+    Attributes:
+        segments: The segments, oldest first. If a ledger is open for appending, it is the last segment.
+        next_ledger: An empty OPEN ledger, created in advance, that becomes the next segment; 0 if there is none.
+        cursor_ledger: The cursor ledger; 0 if there is none.
+        next_cursor: The next cursor ledger; 0 if there is none.
+        inline_cursors: The cursors as one encoded CursorEntry, stored by a clean close, which deletes the cursor
+            ledger.
+        kept_from: Deletion was requested for the messages below this offset. They are deleted once no subscription
+            needs them.
+        lost_ends: A counter that increases when the log may have lost its tail, because an operator gave the tail up or
+            restored the metadata from a backup. Offsets are reused in that case.
     """
 
     shard_id: int
@@ -176,7 +185,7 @@ class ShardRecord:
 
 @dataclass(frozen=True, slots=True)
 class Fragment:
-    """These bookies store the ledger's entries from `first_entry` to the next fragment."""
+    """The bookies that store a ledger's entries from `first_entry` up to the next fragment."""
 
     first_entry: int
     bookies: tuple[str, ...]
@@ -184,8 +193,13 @@ class Fragment:
 
 @dataclass(frozen=True, slots=True)
 class CopyClaim:
-    """A copy in progress: `target` may store entries of the ledger, and will replace the bookie `replaces` (VACANT: it
-    will fill a vacant replica slot). `mark` is random, and identifies the claim."""
+    """A claim on a ledger for a copy in progress.
+
+    Attributes:
+        target: The bookie that may store entries of the ledger.
+        replaces: The bookie that the target will replace, or VACANT if it will fill a vacant replica slot.
+        mark: A random value that identifies the claim.
+    """
 
     target: str
     replaces: str
@@ -195,10 +209,14 @@ class CopyClaim:
 
 @dataclass(frozen=True, slots=True)
 class LedgerRecord:
-    """A ledger. last_entry and length (payload bytes of all entries) are meaningful when CLOSED; `copy` only then.
+    """The record of a ledger.
 
-    possible_bookies   not empty: a restore stored this record. Its writer may have replaced bookies after the backup,
-                       so any of these may have confirmed entries
+    Attributes:
+        last_entry: The id of the last entry. Meaningful when the ledger is CLOSED.
+        length: The total payload bytes of all entries. Meaningful when the ledger is CLOSED.
+        copy: The claim of a copy in progress. Only a CLOSED ledger can have a claim.
+        possible_bookies: Non-empty if a restore stored this record. The ledger's writer may have replaced bookies after
+            the backup, so any of these bookies may have confirmed entries.
     """
 
     ledger_id: int
@@ -221,11 +239,11 @@ class LedgerRecord:
         return len(self.fragments[-1].bookies)
 
     def bookies(self) -> frozenset[str]:
-        """Every bookie that any fragment names."""
+        """Returns every bookie that appears in any fragment."""
         return frozenset(b for fragment in self.fragments for b in fragment.bookies if b != VACANT)
 
     def bytes_held(self) -> dict[str, int]:
-        """The bytes that each bookie stores of a CLOSED ledger, estimated from the average size of an entry."""
+        """Returns the bytes of a CLOSED ledger that each bookie stores, estimated from the average entry size."""
         if self.state is not LedgerState.CLOSED or self.last_entry == NO_ENTRY:
             return {}
         held: dict[str, int] = {}
@@ -240,8 +258,10 @@ class LedgerRecord:
         return held
 
     def roles(self) -> frozenset[str]:
-        """Every bookie that may store entries: those that the index names. A claim's target does not count as a
-        copy."""
+        """Returns every bookie that may store entries, which are the bookies with an index key for this ledger.
+
+        This includes the target of a claim, although the target does not yet count as a copy.
+        """
         return self.bookies() if self.copy is None else self.bookies() | {self.copy.target}
 
     def with_state(self, state: LedgerState, epoch: int | None = None) -> LedgerRecord:
@@ -250,7 +270,11 @@ class LedgerRecord:
 
 @dataclass(frozen=True, slots=True)
 class LayoutShard:
-    """born_epoch: the layout epoch of the cut that created it; 0 = created with the topic."""
+    """A shard in a topic's layout.
+
+    Attributes:
+        born_epoch: The layout epoch of the split or merge that created the shard; 0 if it was created with the topic.
+    """
 
     shard_id: int
     first_slot: int
@@ -269,7 +293,11 @@ class ReshardedShard:
 
 @dataclass(frozen=True, slots=True)
 class Reshard:
-    """The transaction that sealed the parents and created the children. `mark`: random, identifies the request."""
+    """A split or merge: the transaction that sealed the parent shards and created the child shards.
+
+    Attributes:
+        mark: A random value that identifies the request.
+    """
 
     time_us: int
     kind: ReshardKind
@@ -281,8 +309,14 @@ class Reshard:
 
 @dataclass(frozen=True, slots=True)
 class Scaling:
-    """When the topic was last split and merged, and how long neighbours must be quiet before they are merged; 0 = the
-    default. `quiet_us`: when that was raised last."""
+    """The auto-scaling state of a topic.
+
+    Attributes:
+        split_us: When the topic was last split.
+        merged_us: When the topic was last merged.
+        quiet_s: How long adjacent shards must be quiet before they are merged; 0 means the default.
+        quiet_us: When `quiet_s` was last increased.
+    """
 
     split_us: int = 0
     merged_us: int = 0
@@ -292,9 +326,12 @@ class Scaling:
 
 @dataclass(frozen=True, slots=True)
 class ScalingPolicy:
-    """When brokers split and merge shards by themselves. A wider policy decides fields without a value (None, 0).
+    """Controls when brokers split and merge shards automatically.
 
-    split_above   bytes per second that are published to a shard
+    Unset fields (None or 0) are inherited from the policy of the enclosing scope.
+
+    Attributes:
+        split_above: The publish rate of a shard, in bytes per second, above which the shard is split.
     """
 
     auto: AutoScaling | None = None
@@ -305,13 +342,16 @@ class ScalingPolicy:
 
 @dataclass(frozen=True, slots=True)
 class RetentionPolicy:
-    """What a topic keeps, and for how long. A wider policy decides fields that are None. 0 = no such rule.
+    """Controls what a topic retains, and for how long.
 
-    retention_us      acknowledged messages are kept so long after they were published,
-    retention_bytes   but not beyond so many bytes of a shard
-    ttl_us            older messages are acknowledged for every subscription
-    quota_bytes       of a shard, that its slowest subscription may leave unacknowledged
-    expire_subscriptions_us   a subscription without a consumer for so long is deleted
+    Fields that are None are inherited from the policy of the enclosing scope. A value of 0 disables the rule.
+
+    Attributes:
+        retention_us: How long acknowledged messages are retained after they were published.
+        retention_bytes: The size per shard beyond which acknowledged messages are not retained.
+        ttl_us: Messages older than this are acknowledged for every subscription.
+        quota_bytes: The bytes per shard that the slowest subscription may leave unacknowledged.
+        expire_subscriptions_us: A subscription that has had no consumer for this long is deleted.
     """
 
     retention_us: int | None = None
@@ -332,12 +372,17 @@ class Policy:
 
 @dataclass(frozen=True, slots=True)
 class TopicRecord:
-    """cuts    the last ones, oldest first: retired shards leave the layout, their history is here
-    by_use  the topic appeared with its first use
-    source  the topic that a topic with a purpose serves
-    partitions      not 0: Kafka clients count its shards, which therefore never split or merge
-    kafka_settings  as Kafka clients gave them, by name
-    exact_retention without a subscription, too, messages are kept no longer than the retention says
+    """The record of a topic.
+
+    Attributes:
+        cuts: The most recent splits and merges, oldest first. They hold the history of retired shards, which are
+            removed from the layout.
+        by_use: Whether the topic was auto-created on first use.
+        source: For a topic with a `purpose`, the topic that it serves.
+        partitions: If not 0, Kafka clients depend on the shard count, so the shards never split or merge.
+        kafka_settings: The settings provided by Kafka clients, by name.
+        exact_retention: Whether the retention policy limits how long messages are kept even if the topic has no
+            subscription.
     """
 
     topic: str
@@ -368,9 +413,10 @@ class AtOffset:
 
 @dataclass(frozen=True, slots=True)
 class AtOffsets:
-    """An offset in each of these shards. Their ancestors begin at the end, all others at the start.
+    """A start position with an offset for each listed shard.
 
-    Clients send it only to brokers that report the feature `delivery`: older versions take it for LATEST.
+    Ancestors of the listed shards start at their end, and all other shards at their beginning. Clients send this
+    position only to brokers that report the `delivery` feature, because older versions treat it as LATEST.
     """
 
     offsets: tuple[tuple[int, int], ...]
@@ -390,12 +436,17 @@ StartPosition = Anchor | AtOffset | AtOffsets | AtTime
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionRecord:
-    """layout_epoch   the topic's, when the subscription was created or last sought as a whole: in shards born later it
-                   begins at the start, in others where `start` says. 0 = before the first cut
-    begun_us       time of the last such seek; 0 = there was none
-    seeks          number of such seeks
-    seek_marks     random marks of the last ones, the newest last, after that of the subscription's creation
-    used_us        when it had a consumer, noted at most once a day while subscriptions expire; 0 = not noted
+    """The record of a subscription.
+
+    Attributes:
+        layout_epoch: The topic's layout epoch when the subscription was created or at its last whole-subscription seek;
+            0 means before the first split or merge. The subscription starts at the beginning of shards created later,
+            and at `start` in the other shards.
+        begun_us: The time of the last whole-subscription seek; 0 if there was none.
+        seeks: The number of whole-subscription seeks.
+        seek_marks: The random marks of the subscription's creation and of the most recent seeks, newest last.
+        used_us: When the subscription last had a consumer. Recorded at most once a day, while subscription expiry is
+            enabled; 0 if not recorded.
     """
 
     topic: str
@@ -413,8 +464,12 @@ class SubscriptionRecord:
 
 @dataclass(frozen=True, slots=True)
 class Drained:
-    """A subscription has acknowledged everything in a sealed shard but for messages of `except_slots`, a bitmap as in
-    `magnetar.wire.selection`. `seeks`: the subscription's seeks that this takes into account."""
+    """Records that a subscription has acknowledged everything in a sealed shard except for some slots.
+
+    Attributes:
+        seeks: The number of the subscription's seeks that this record takes into account.
+        except_slots: The slots that are not fully acknowledged, as a bitmap (see `magnetar.wire.selection`).
+    """
 
     seeks: int = 0
     except_slots: bytes = b""
@@ -430,11 +485,16 @@ class ProducerRecord:
 
 @dataclass(frozen=True, slots=True)
 class BookieRegistration:
-    """ledger_floor   its store may lack entries of ledgers with lower ids; 0 = it lacks none
-    gaps_known     each of these entries that it lacks has a copy task
-    unknown_copies, unknown_bytes  of ledgers that it keeps although restored metadata does not know them
-    keep_deleted_s how long it keeps ledgers that the metadata does not need
-    disk_full_in_s until its disk accepts no more messages, at the rate of the last hours; 0 = this is not foreseen
+    """The registration of a running bookie.
+
+    Attributes:
+        ledger_floor: The bookie may lack entries of ledgers with ids below this value; 0 if it lacks none.
+        gaps_known: Whether every such missing entry has a copy task.
+        unknown_copies: The number of ledgers that the bookie keeps although the restored metadata does not list them.
+        unknown_bytes: The size of those ledgers.
+        keep_deleted_s: How long the bookie keeps ledgers that the metadata no longer needs.
+        disk_full_in_s: The estimated time until the disk accepts no more messages, at the rate of the last few hours; 0
+            if the disk is not expected to fill up.
     """
 
     bookie_id: str
@@ -456,7 +516,7 @@ class BookieRegistration:
     disk_full_in_s: int = 0
 
     def has_unknown_gaps(self, ledger_id: int) -> bool:
-        """It may lack entries of this ledger for which there is no copy task."""
+        """Returns whether the bookie may lack entries of this ledger for which there is no copy task."""
         return ledger_id < self.ledger_floor and not self.gaps_known
 
 
@@ -477,8 +537,10 @@ class BrokerRegistration:
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """The metadata comes from a backup that was made at `copied_us`. Ledgers with ids below `ledgers_below` may exist
-    that it does not know."""
+    """Records that the metadata was restored from a backup made at `copied_us`.
+
+    Ledgers with ids below `ledgers_below` may exist even though the metadata does not list them.
+    """
 
     copied_us: int
     restored_us: int
@@ -486,9 +548,9 @@ class Restored:
 
 
 REPAIRED = "repaired"
-"""The directory id of a bookie whose directory was abandoned: the next empty one replaces it."""
+"""The directory id of a bookie whose directory was abandoned. The next empty directory replaces it."""
 JOINED_LATER = "joined after the backup"
-"""The directory id of a bookie that restored metadata knows only by name: the directory that it has is accepted."""
+"""The directory id of a bookie that restored metadata knows only by name. Its existing directory is accepted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -501,14 +563,16 @@ class Cookie:
 
 @dataclass(frozen=True, slots=True)
 class CopyTask:
-    """A copy of a closed ledger that must be made. A replica slot has at most one.
+    """A pending copy of a closed ledger. A replica slot has at most one task.
 
-    replica_slot   named by the bookie that fills it; VACANT: a vacant one
-    target         "" = not assigned yet; the bookie of the slot = it completes its own copy; else it replaces that
-                   bookie
-    operation      the rebalancing that it belongs to; "" = none
-    first_entry..last_entry   what the bookie is known to lack or to have damaged; empty if last_entry is the lower
-    problem        a text that says why it stalls; empty while it does not
+    Attributes:
+        replica_slot: The slot, identified by the bookie that fills it, or VACANT for a vacant slot.
+        target: The bookie that receives the copy; "" if not assigned yet. If it is the slot's own bookie, that bookie
+            completes its own copy. Otherwise the target replaces the slot's bookie.
+        operation: The rebalance that the task belongs to; "" if none.
+        first_entry: The first entry known to be missing or damaged on the bookie.
+        last_entry: The last such entry. The range is empty if this is less than `first_entry`.
+        problem: Why the task is stalled; empty if it is not.
     """
 
     ledger_id: int
@@ -523,7 +587,7 @@ class CopyTask:
 
     @property
     def completes(self) -> bool:
-        """The target completes its own copy."""
+        """Whether the target completes its own copy instead of replacing another bookie."""
         return self.target != "" and self.target == self.replica_slot
 
 
@@ -537,7 +601,11 @@ class Drain:
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """A bookie without a session since `since_us`. `given_up`: its copies are re-replicated."""
+    """Records that a bookie has had no session since `since_us`.
+
+    Attributes:
+        given_up: Whether the bookie has been given up, so that its copies are re-replicated.
+    """
 
     bookie_id: str
     since_us: int
@@ -546,11 +614,12 @@ class Loss:
 
 @dataclass(frozen=True, slots=True)
 class RepairSettings:
-    """How the cluster repairs itself. The defaults apply until an operator changes them.
+    """The settings for automatic repair. The defaults apply until an operator changes them.
 
-    enabled       off, for maintenance: no copy starts
-    delay_s       how long the auditor waits for a single lost bookie
-    bytes_per_s   the limit for all copies to one bookie together
+    Attributes:
+        enabled: Whether new copies may start. Operators turn this off for maintenance.
+        delay_s: How long the auditor waits for a single lost bookie to return.
+        bytes_per_s: The combined rate limit for all copies to one bookie.
     """
 
     enabled: bool = True
@@ -560,7 +629,7 @@ class RepairSettings:
 
 @dataclass(frozen=True, slots=True)
 class CopyMove:
-    """A ledger's copy at the bookie `source` goes to the bookie `target`. `reason`: why it was skipped."""
+    """The move of a ledger copy from bookie `source` to bookie `target`. `reason` says why it was skipped."""
 
     ledger_id: int
     source: str
@@ -572,7 +641,7 @@ class CopyMove:
 
 @dataclass(frozen=True, slots=True)
 class ShardMove:
-    """The broker `source` hands a shard off to the broker `target`. `reason`: why it was skipped."""
+    """The hand-off of a shard from broker `source` to broker `target`. `reason` says why it was skipped."""
 
     shard_id: int
     source: str
@@ -586,14 +655,18 @@ Move = CopyMove | ShardMove
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """A rebalancing: a CopyOperation or a ShardOperation. Its `moves` moves are stored in `pages` pages.
+    """A rebalance: either a CopyOperation or a ShardOperation.
 
-    state         set by operators, and by the process that runs it when all is done. Moves start in RUNNING only
-    revision      of the metadata that it was planned from
-    mark          random: identifies the request that created it
-    rollback_of   the operation whose moves it undoes; empty = none
-    ended_us      0 while copies of it are in progress, in every state
-    problems      texts that say why it makes no progress; empty while it does
+    Attributes:
+        state: Set by operators, and by the process running the operation once all moves are done. Moves start only in
+            RUNNING.
+        revision: The metadata revision from which the operation was planned.
+        moves: The number of moves.
+        pages: The number of pages in which the moves are stored.
+        mark: A random value that identifies the request that created the operation.
+        rollback_of: The operation whose moves this operation undoes; empty if none.
+        ended_us: When the operation ended. In any state, this is 0 while its copies are still in progress.
+        problems: The reasons why the operation is stalled; empty while it makes progress.
     """
 
     operation_id: str
@@ -613,10 +686,11 @@ class Operation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CopyOperation(Operation):
-    """Moves copies of ledgers between bookies.
+    """A rebalance that moves ledger copies between bookies.
 
-    bytes_per_s          the limit for all its copies together
-    copied_bytes_per_s   measured in the last seconds; of all of it once it has ended
+    Attributes:
+        bytes_per_s: The combined rate limit for all copies of the operation.
+        copied_bytes_per_s: The rate over the last few seconds, or over the whole operation once it has ended.
     """
 
     goal: Goal
@@ -629,6 +703,6 @@ class CopyOperation(Operation):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardOperation(Operation):
-    """Hands shards off between brokers. `shards_per_s`: measured like `copied_bytes_per_s`."""
+    """A rebalance that hands shards off between brokers. `shards_per_s` is measured like `copied_bytes_per_s`."""
 
     shards_per_s: int = 0

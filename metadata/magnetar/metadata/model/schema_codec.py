@@ -1,4 +1,4 @@
-"""Stored bytes and messages of schemas."""
+"""Converts schemas to and from stored bytes and protobuf messages."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def compatibility_to_message(compatibility: Compatibility) -> pb.Compatibility:
 
 
 def compatibility_from_message(number: int) -> Compatibility | None:
-    """None: none is set. Raises DamagedRecord."""
+    """Returns the compatibility mode, or None if it is unset. Raises DamagedRecord."""
     if number == pb.COMPATIBILITY_UNSPECIFIED:
         return None
     if number not in _COMPATIBILITY_OF:

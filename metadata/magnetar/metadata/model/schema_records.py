@@ -1,4 +1,7 @@
-"""What is stored about schemas. Pure."""
+"""The records of the schema registry.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 SCHEMA_ID_MAX = (1 << 31) - 1
-"""Clients read it as a signed number of 4 bytes."""
+"""The largest schema id. Clients read the id as a signed 4-byte integer."""
 
 
 class SchemaType(Enum):
@@ -18,9 +21,12 @@ class SchemaType(Enum):
 
 
 class Compatibility(Enum):
-    """With which earlier versions a new schema is compared, and how. BACKWARD: who has the new one reads what was
-    written with the old one; FORWARD: the other way round; FULL: both. TRANSITIVE: with all versions, else with the
-    newest."""
+    """Determines which earlier versions a new schema is checked against, and how.
+
+    BACKWARD means that a reader with the new schema can read data written with the old schema. FORWARD is the reverse,
+    and FULL requires both. The TRANSITIVE modes check against all versions, and the other modes only against the
+    newest.
+    """
 
     NONE = "NONE"
     BACKWARD = "BACKWARD"
@@ -33,7 +39,10 @@ class Compatibility(Enum):
 
 @dataclass(frozen=True, slots=True)
 class SchemaReference:
-    """Another schema, which the text uses by this name. schema_id: 0 until the registry has found it."""
+    """A reference to another schema, which the schema text uses under `name`.
+
+    `schema_id` is 0 until the registry has resolved the reference.
+    """
 
     name: str
     subject: str
@@ -52,7 +61,7 @@ class SchemaRecord:
 
 @dataclass(frozen=True, slots=True)
 class SubjectVersion:
-    """deleted: it counts no longer, but its number is not used again."""
+    """One version of a subject. A `deleted` version no longer counts, but its number is not reused."""
 
     schema_id: int
     deleted: bool = False

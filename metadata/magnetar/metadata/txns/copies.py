@@ -1,23 +1,29 @@
-"""The transactions that claim, finish and give up a copy of a closed ledger. Pure.
+"""Builds the transactions that claim, finish and abandon a copy of a closed ledger.
 
-Copies of closed ledgers are made by tasks (`copies/<ledger>/<replica slot>`), whatever the reason. The rules:
+Every copy of a closed ledger, whatever its reason, is driven by a task (`copies/<ledger>/<replica slot>`). The rules
+are:
 
-1. Only a CLOSED ledger is copied. Its record is stored at `ledgers/<id>`, and it is never opened again.
-2. Before the first byte, the copy is claimed in the ledger's record. From then on the target has a role and an index
-   key, so that its collector keeps what is written. A ledger has one claim at a time.
-3. The fragments change only in the transaction that ends the claim, after every entry is verified on the target. It
-   replaces the old bookie and never removes it earlier, so that there are never fewer copies than before.
-4. Every transaction compares the revisions of the ledger's record and of the task. So of two processes that work on one
-   ledger at most one succeeds, whatever either believes: a replicator that was stopped and resumes after its copy was
-   assigned to another bookie, an auditor of an earlier term, or the owner that trims the ledger. After a failed
-   comparison, both records are read again.
-5. After a lost reply, read again. A claim is the caller's if it has the caller's mark. A copy is finished if its task
-   does not exist, or is a different one.
+1. Only a CLOSED ledger is copied. Its record is stored at `ledgers/<id>`, and it is never reopened.
+2. The copy is claimed in the ledger's record before the first byte is written. From then on the target bookie has a
+   role in the ledger and an index key, so its garbage collector keeps the copied entries. A ledger has at most one
+   claim at a time.
+3. The fragments change only in the transaction that ends the claim, after every entry has been verified on the target.
+   That transaction replaces the old bookie. The old bookie is never removed earlier, so the number of copies never
+   drops.
+4. Every transaction compares the revisions of the ledger's record and of the task. If two processes work on one ledger,
+   at most one succeeds, even if their views are outdated. The other process may be a replicator that was paused and
+   resumes after its copy was assigned to another bookie, an auditor from an earlier term, or the owner trimming the
+   ledger. After a failed comparison, the caller reads both records again.
+5. After a lost response, the caller reads again. A claim belongs to the caller if it has the caller's mark. A copy is
+   finished if its task no longer exists or has been replaced by a different task.
 
-A replicator that lost its claim does no harm. It may still add entries to its own store, but has no role in the ledger:
-its next collection deletes them, and refuses adds meanwhile. The new target verifies its own copy.
+A replicator that has lost its claim does no harm. It may still add entries to its own store, but it has no role in the
+ledger, so its next garbage collection deletes the entries and rejects adds while doing so. The new target verifies its
+own copy.
 
-A bookie that completes its own copy (`task.completes`) has its role already, and needs no claim.
+A bookie that completes its own copy (`task.completes`) already has a role and needs no claim.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -56,7 +62,7 @@ class CopyTxn:
 
 
 def fragments_to_fill(record: LedgerRecord, replica_slot: str, target: str) -> tuple[int, ...]:
-    """The positions of the fragments in which the target can fill the replica slot: those that do not name it yet."""
+    """Returns the positions of the fragments that contain the replica slot and do not yet include the target."""
     return tuple(
         position
         for position, fragment in enumerate(record.fragments)
@@ -65,9 +71,9 @@ def fragments_to_fill(record: LedgerRecord, replica_slot: str, target: str) -> t
 
 
 def moved(record: LedgerRecord, replica_slot: str, target: str) -> LedgerRecord:
-    """The record with the target in the replica slot of each fragment where this is possible, and without a claim.
+    """Returns the record without its claim and with the target in the replica slot of every eligible fragment.
 
-    In a fragment with several vacant slots the target fills one, because it stores the entries only once.
+    If a fragment has several vacant slots, the target fills only one, because it stores the entries only once.
     """
     fragments = list(record.fragments)
     for position in fragments_to_fill(record, replica_slot, target):
@@ -78,34 +84,38 @@ def moved(record: LedgerRecord, replica_slot: str, target: str) -> LedgerRecord:
 
 
 def is_named(record: LedgerRecord, replica_slot: str) -> bool:
-    """Whether some fragment names this bookie; for VACANT: has a vacant replica slot."""
+    """Returns whether any fragment includes this bookie or, for VACANT, has a vacant replica slot."""
     return any(replica_slot in fragment.bookies for fragment in record.fragments)
 
 
-# Transactions. Every change of copies uses one of them, or that which closes the ledger (`shards.py`).
+# Transactions. Every change to copies uses one of these, or the transaction that closes the ledger (`shards.py`).
 
 
 def create_task(keyspace: Keyspace, ledger: StoredLedger, task: CopyTask) -> CopyTxn:
-    """A new task of a closed ledger."""
+    """Builds the transaction that creates a copy task for a closed ledger."""
     key = keyspace.copy(task.ledger_id, task.replica_slot)
     return CopyTxn([_same(keyspace, ledger), unchanged(key, 0)], [Put(key, encode_copy(task))])
 
 
 def change_task(keyspace: Keyspace, old: StoredTask, new: CopyTask) -> CopyTxn:
-    """Changes only the task: its problem, or its target while there is no claim."""
+    """Builds a transaction that changes only the task: its problem or, while there is no claim, its target."""
     return CopyTxn([_same_task(keyspace, old)], [Put(_task_key(keyspace, old), encode_copy(new))])
 
 
 def drop_orphan(keyspace: Keyspace, old: StoredTask) -> CopyTxn:
-    """Deletes a task whose ledger's record does not exist. The ledger was trimmed: closed ones are never opened
-    again."""
+    """Builds the transaction that deletes a task whose ledger record does not exist.
+
+    The ledger must have been trimmed, because closed ledgers are never reopened.
+    """
     compares = [unchanged(keyspace.ledger(old.task.ledger_id), 0), _same_task(keyspace, old)]
     return CopyTxn(compares, [Delete(_task_key(keyspace, old))])
 
 
 def claim(keyspace: Keyspace, ledger: StoredLedger, task: StoredTask, mark: bytes, now_us: int) -> CopyTxn:
-    """From then on the target may store entries. It may replace its own claim from before a restart, because only one
-    process uses the directory of a bookie."""
+    """Builds the transaction that claims a copy, after which the target may store entries.
+
+    The target may replace its own claim from before a restart, because only one process uses a bookie's directory.
+    """
     target = task.task.target
     assert fragments_to_fill(ledger.record, task.task.replica_slot, target), (
         "the target is already in all fragments of the replica slot"
@@ -120,7 +130,7 @@ def claim(keyspace: Keyspace, ledger: StoredLedger, task: StoredTask, mark: byte
 
 
 def can_claim(record: LedgerRecord, task: CopyTask) -> bool:
-    """Whether no copy of the ledger is in progress, or only this one."""
+    """Returns whether no copy of the ledger is in progress other than this task's copy."""
     return record.copy is None or is_claim_of(record, task)
 
 
@@ -130,8 +140,11 @@ def is_claim_of(record: LedgerRecord, task: CopyTask) -> bool:
 
 
 def finish(keyspace: Keyspace, ledger: StoredLedger, task: StoredTask) -> CopyTxn:
-    """Call it after every entry is verified on the target. If fragments remain that the target could not fill, or that
-    have a second vacant slot, the task stays and needs another target."""
+    """Builds the transaction that finishes a copy. Call this after every entry has been verified on the target.
+
+    The task remains and needs another target if there are fragments that the target could not fill, or that have a
+    second vacant slot.
+    """
     old = ledger.record
     compares = [_same(keyspace, ledger), _same_task(keyspace, task)]
     key = _task_key(keyspace, task)
@@ -149,8 +162,11 @@ def finish(keyspace: Keyspace, ledger: StoredLedger, task: StoredTask) -> CopyTx
 
 
 def give_up(keyspace: Keyspace, ledger: StoredLedger, task: StoredTask, successor: CopyTask | None) -> CopyTxn:
-    """Ends the copy by this target. Removes its claim, if it has one, and replaces the task by `successor` (None: the
-    copy is not needed)."""
+    """Builds the transaction that abandons the copy to the task's current target.
+
+    The transaction removes the target's claim, if there is one, and replaces the task with `successor`. If `successor`
+    is None, the copy is no longer needed and the task is deleted.
+    """
     old = ledger.record
     operations: list[Operation] = []
     if is_claim_of(old, task.task):
@@ -163,7 +179,7 @@ def give_up(keyspace: Keyspace, ledger: StoredLedger, task: StoredTask, successo
 
 
 def drop_stray_claim(keyspace: Keyspace, ledger: StoredLedger) -> CopyTxn:
-    """Removes a claim without a task. None of these transactions leaves one."""
+    """Builds the transaction that removes a claim without a task. No transaction in this module leaves such a claim."""
     old = ledger.record
     assert old.copy is not None
     new = replace(old, copy=None)

@@ -1,8 +1,10 @@
-"""The transactions that change which shards a topic has. Pure.
+"""Builds the transactions that change a topic's set of shards.
 
-Both compare and write the topic's record, as its deletion does. So they have one order, and a transaction that was
-built on an older layout can never be applied. What they do to an existing shard is built by `shard_txns.commit_txn`,
-which compares all of its records.
+Both transactions compare and write the topic's record, as topic deletion does. They are therefore totally ordered, and
+a transaction built on an older layout can never be applied. Changes to an existing shard are built by
+`shards.commit_txn`, which compares all of the shard's records.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -34,13 +36,18 @@ class LayoutTxn:
 
 @dataclass(frozen=True, slots=True)
 class NewShard:
-    """A shard that a cut creates. `ledger`: empty, its first segment; None if there are not enough bookies for one."""
+    """A shard created by a split or merge.
+
+    Attributes:
+        record: The shard's record.
+        ledger: The empty ledger for the shard's first segment, or None if there are not enough bookies for a ledger.
+    """
 
     record: ShardRecord
     ledger: LedgerRecord | None = None
 
     def creation(self, keyspace: Keyspace) -> ShardTxn:
-        """Its part of the transaction."""
+        """Returns the part of the transaction that creates this shard."""
         assert self.record.owner is not None, "children are born with an owner: no other broker claims them"
         compares, operations = shard_creation_operations(keyspace, self.record)
         txn = ShardTxn(self.record, {}, compares, operations)
@@ -60,9 +67,13 @@ def reshard_txn(
     parents: Iterable[ShardTxn],
     children: Iterable[ShardTxn],
 ) -> LayoutTxn:
-    """Seals the parents and creates the children, whose owner's session must be alive (`NewShard.creation`).
+    """Builds the transaction that seals the parent shards and creates the child shards.
 
-    `topic` is the new record, `topic_revision` that of the old one. Raises ValueError if it is too large.
+    The session of the children's owner must be alive (see `NewShard.creation`). `topic` is the new topic record, and
+    `topic_revision` is the revision of the old record.
+
+    Raises:
+        ValueError: The transaction is too large.
     """
     key = keyspace.topic(topic.topic)
     compares: list[Compare] = [unchanged(key, topic_revision)]
@@ -74,14 +85,17 @@ def reshard_txn(
 
 
 def retire_txn(keyspace: Keyspace, topic_revision: int, topic: TopicRecord, shard: ShardTxn) -> LayoutTxn:
-    """Deletes a sealed shard in which nothing is left. `topic`: the new record, without it; `shard`: its deletion."""
+    """Builds the transaction that deletes a sealed shard with no data left.
+
+    `topic` is the new topic record without the shard, and `shard` is the transaction part that deletes the shard.
+    """
     key = keyspace.topic(topic.topic)
     operations = [Put(key, encode_topic(topic)), *shard.operations]
     return _checked([unchanged(key, topic_revision), *shard.compares], operations)
 
 
 def _checked(compares: Iterable[Compare], operations: Sequence[Operation]) -> LayoutTxn:
-    """Equal compares are sent once."""
+    """Removes duplicate compares and checks that the transaction is not too large."""
     distinct = tuple(dict.fromkeys(compares))
     if len(operations) > OPERATIONS_MAX or len(distinct) > COMPARES_MAX:
         raise ValueError(

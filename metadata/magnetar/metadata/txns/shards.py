@@ -1,8 +1,11 @@
-"""The transactions that create, claim and change a shard. Pure.
+"""Builds the transactions that create, claim and change a shard.
 
-Each compares the mod_revision of every record that it changes. Each but creation also compares and puts the shard
-record, even an unchanged one. So all transactions of a shard exclude each other: of two that were built on one snapshot
-at most one can be applied, and the shard record's mod_revision shows whether one was.
+Each transaction compares the mod_revision of every record that it changes. Except for creation, each also compares and
+writes the shard record, even if that record is unchanged. The transactions of a shard are therefore mutually exclusive:
+of two transactions built on the same snapshot, at most one can be applied, and the shard record's mod_revision shows
+whether either was.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -38,21 +41,22 @@ from magnetar.metadata.store import (
 )
 
 CLAIMED_BYTES_MAX = TXN_BYTES_MAX // 2
-"""Limit for the records in a transaction of several claims: the rest is for keys and compares."""
+"""The size limit for the records in a transaction with several claims. The rest is left for keys and compares."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardChange:
-    """A change that the owner makes in one transaction.
+    """A change that a shard's owner makes in one transaction.
 
-    record          the new shard record. Owner None releases the shard. The session of another broker hands it off to
-                    that broker; in the next epoch, so that the new owner needs no claim
-    put_ledgers     new and changed ledgers in their new form; one that is CLOSED moves to `ledgers/`
-    delete_ledgers  open or closed; their index keys are those of the stored record
-    put_pages       (number, segments)
-    put_copies      tasks for ledgers that this change closes: what their replica slots lack
-    delete_shard    also deletes the record, and how far subscriptions are in it; no ledger or page of the shard may
-                    remain
+    Attributes:
+        record: The new shard record. Setting the owner to None releases the shard. Setting it to another broker's
+            session hands the shard off to that broker in the next epoch, so that the new owner needs no claim.
+        put_ledgers: The new records of created and changed ledgers. A CLOSED ledger moves to `ledgers/`.
+        delete_ledgers: Open or closed ledgers to delete. Their index keys are taken from the stored record.
+        put_pages: Pages to write, as (number, segments) pairs.
+        put_copies: Copy tasks for the entries missing from the replica slots of ledgers that this change closes.
+        delete_shard: Whether to also delete the shard record and the subscriptions' progress in the shard. No ledger or
+            page of the shard may remain.
     """
 
     record: ShardRecord
@@ -66,7 +70,7 @@ class ShardChange:
 
 @dataclass(frozen=True, slots=True)
 class ShardSnapshot:
-    """A shard as read by one range. The ledgers are those that are not CLOSED."""
+    """A shard's state from one range read. It includes only the ledgers that are not CLOSED."""
 
     record: ShardRecord
     revision: int
@@ -76,7 +80,7 @@ class ShardSnapshot:
 
     @property
     def newest_ledger(self) -> int:
-        """The newest ledger that is not CLOSED; 0 = all are, and the shard needs no recovery."""
+        """The id of the newest ledger that is not CLOSED, or 0 if all are closed and the shard needs no recovery."""
         return max(self.ledgers, default=0)
 
 
@@ -99,7 +103,7 @@ class ShardTxn:
             self.operations.append(Delete(key))
 
     def checked(self) -> ShardTxn:
-        """Raises ValueError if it is too large for one transaction."""
+        """Returns this transaction, or raises ValueError if it is too large."""
         if len(self.operations) > OPERATIONS_MAX or len(self.compares) > COMPARES_MAX:
             sizes = f"operations=`{len(self.operations)}` compares=`{len(self.compares)}` max=`{OPERATIONS_MAX}`"
             raise ValueError(f"a change to a shard is too large for one transaction: {sizes}")
@@ -107,7 +111,10 @@ class ShardTxn:
 
 
 def parse_snapshot(keyspace: Keyspace, shard_id: int, items: Iterable[KeyValue]) -> ShardSnapshot | None:
-    """The shard in the result of a range over `shard_prefix`; None without a shard record. Raises DamagedRecord."""
+    """Parses the result of a range read over `shard_prefix`.
+
+    Returns None if there is no shard record. Raises DamagedRecord if a record is invalid.
+    """
     found: KeyValue | None = None
     ledgers: dict[int, LedgerRecord] = {}
     revisions: dict[int, int] = {}
@@ -131,7 +138,7 @@ def parse_snapshot(keyspace: Keyspace, shard_id: int, items: Iterable[KeyValue])
 
 
 def snapshot_after(keyspace: Keyspace, before: ShardSnapshot, txn: ShardTxn, revision: int) -> ShardSnapshot:
-    """The shard after `txn`, which was built on `before`, was applied at `revision`."""
+    """Returns the shard's snapshot after `txn`, which was built on `before`, was applied at `revision`."""
     values = dict(before.values)
     ledger_revisions = dict(before.ledger_revisions)
     prefix = keyspace.shard_prefix(txn.record.shard_id)
@@ -148,7 +155,7 @@ def snapshot_after(keyspace: Keyspace, before: ShardSnapshot, txn: ShardTxn, rev
 
 
 def wanted_values(prefix: str, txn: ShardTxn) -> dict[str, bytes | None]:
-    """The values of the keys under `prefix` after the transaction; None = deleted."""
+    """Returns the values that the transaction writes under `prefix`, with None for deleted keys."""
     return {
         operation.key: operation.value if isinstance(operation, Put) else None
         for operation in txn.operations
@@ -160,7 +167,7 @@ def wanted_values(prefix: str, txn: ShardTxn) -> dict[str, bytes | None]:
 
 
 def shard_creation_operations(keyspace: Keyspace, record: ShardRecord) -> tuple[list[Compare], list[Operation]]:
-    """Part of the transaction that creates a topic, or the children of a split."""
+    """Returns the compares and operations that create a shard, as part of creating a topic or splitting a shard."""
     compares = [absent(keyspace.shard(record.shard_id))]
     operations: list[Operation] = [Put(keyspace.shard(record.shard_id), encode_shard(record))]
     if record.owner is not None:
@@ -179,11 +186,15 @@ def _session_is_alive(keyspace: Keyspace, owner: Owner) -> Compare:
 def claim_txn(
     keyspace: Keyspace, snapshot: ShardSnapshot, session: Owner, mark: bytes, *, from_owner_alive: bool
 ) -> ShardTxn:
-    """Raises the epoch, makes `session` the owner, and puts all ledgers that are not CLOSED in recovery in that epoch.
+    """Builds the transaction that claims a shard for `session`.
 
-    It is applied only if `session` is alive, and the session of the old owner is not. With `from_owner_alive` the old
-    owner knows of the claim, and may be alive. `mark` is stored in the `owned/` key: two claims of one session write
-    equal records, and the mark shows which one was applied.
+    The transaction raises the epoch, makes `session` the owner, and puts all ledgers that are not CLOSED into recovery
+    in the new epoch. It is applied only if `session` is alive and the old owner's session is not.
+
+    Args:
+        mark: Stored in the `owned/` key. Two claims by one session write identical records, and the mark shows which
+            claim was applied.
+        from_owner_alive: Whether the old owner knows about the claim and is therefore allowed to be alive.
     """
     old = snapshot.record
     # A recovery without a claim raises a ledger's epoch above the shard's, and bookies refuse any lower epoch.
@@ -205,13 +216,13 @@ def claim_txn(
 
 
 def claims_together(claims: Sequence[ShardTxn]) -> tuple[list[Compare], list[Operation]]:
-    """One transaction of several claims by one session: all are applied, or none. Equal compares are sent once."""
+    """Combines several claims by one session into one atomic transaction, without duplicate compares."""
     compares = dict.fromkeys(compare for claim in claims for compare in claim.compares)
     return list(compares), [operation for claim in claims for operation in claim.operations]
 
 
 def first_together(claims: Sequence[ShardTxn]) -> int:
-    """How many of these claims fit into one transaction, at least one."""
+    """Returns how many of the leading claims fit into one transaction, at least one."""
     operations = compares = size_bytes = 0
     for count, claim in enumerate(claims):
         operations += len(claim.operations)
@@ -226,7 +237,7 @@ def first_together(claims: Sequence[ShardTxn]) -> int:
 
 
 def outside_keys(keyspace: Keyspace, snapshot: ShardSnapshot, change: ShardChange) -> list[str]:
-    """The keys of records that a change needs and that a snapshot does not have. Read them before `commit_txn`."""
+    """Returns the keys of the records that a change needs but a snapshot lacks. Read them before `commit_txn`."""
     shard_id = snapshot.record.shard_id
     closed = [keyspace.ledger(d.ledger_id) for d in change.delete_ledgers if d.ledger_id not in snapshot.ledgers]
     pages = [keyspace.page(shard_id, number) for number, _ in change.put_pages]
@@ -240,9 +251,10 @@ def commit_txn(
     outside: Mapping[str, KeyValue | None],
     mark: bytes,
 ) -> ShardTxn:
-    """The transaction of a change to `snapshot`. `outside` has the values of `outside_keys`.
+    """Builds the transaction that applies a change to `snapshot`. `outside` holds the values of `outside_keys`.
 
-    Raises ValueError for a change that contradicts the snapshot or itself, or that is too large.
+    Raises:
+        ValueError: The change contradicts the snapshot or itself, or is too large.
     """
     _check_change(snapshot, change)
     txn = ShardTxn(change.record, dict(snapshot.ledgers))
@@ -311,10 +323,11 @@ def _delete_ledger(
     outside: Mapping[str, KeyValue | None],
     txn: ShardTxn,
 ) -> None:
-    """Repair may have changed the roles in a closed ledger, so the index keys to delete are those of the stored record.
+    """Adds the deletion of a ledger and its index keys to `txn`.
 
-    A copy in progress then fails, because its claim is deleted with the record. The replicator or the auditor deletes
-    its task when it finds no record.
+    The index keys are taken from the stored record, because repair may have changed the bookies of a closed ledger. A
+    copy in progress then fails, because its claim is deleted with the record. The replicator or the auditor deletes the
+    copy's task when it finds no record.
     """
     ledger_id = ledger.ledger_id
     stored = snapshot.ledgers.get(ledger_id)

@@ -1,11 +1,13 @@
-"""The transactions that seek a subscription as a whole, and that record how far it is in a sealed shard. Pure.
+"""Builds the transactions that seek a whole subscription and that record its progress in a sealed shard.
 
-- Seek: any broker moves the subscription, in all shards of the topic's present layout. It compares the topic's
-  record, as a cut does, so that the two have one order: a shard whose `born_epoch` is above the subscription's
-  `layout_epoch` was created later.
-- Drained: the owner of a sealed shard records what is left. It compares the shard's record, which the claim of another
-  owner changes, and the record that it replaces. So neither a replaced owner nor a late request of this one can undo
-  what was written since.
+- Seek: Any broker can move the subscription in all shards of the topic's current layout. The transaction compares the
+  topic's record, as a split or merge does, so seeks and reshards are totally ordered. A shard whose `born_epoch` is
+  greater than the subscription's `layout_epoch` was created after the seek.
+- Drained: The owner of a sealed shard records what the subscription has left to consume. The transaction compares the
+  shard's record, which changes when another owner claims the shard, and the record that it replaces. As a result,
+  neither a former owner nor a delayed request from the current owner can undo a later write.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ from magnetar.metadata.model.records import (
 from magnetar.metadata.store import Compare, Operation, Put, unchanged
 
 MARKS_KEPT = 32
-"""Marks of seeks in a subscription's record. A request that is sent again, even after newer seeks, repeats nothing."""
+"""The number of seek marks kept in a subscription's record.
+
+The marks ensure that a resent seek request is not applied twice, even after newer seeks.
+"""
 
 Txn = tuple[list[Compare], list[Operation]]
 
@@ -33,11 +38,13 @@ Txn = tuple[list[Compare], list[Operation]]
 def sought(
     record: SubscriptionRecord, topic: TopicRecord, start: StartPosition, mark: bytes, now_us: int
 ) -> SubscriptionRecord:
-    """The record after a seek of the whole subscription. `mark`: random, the same for all requests of this seek.
+    """Returns the subscription's record after a seek of the whole subscription.
 
-    Shards ignore a number that is not above that of their cursors. These may have applied seeks that the record lacks,
-    because it was restored from a backup. So a seek then begins at a number that follows from the layout's epoch, which
-    each restore raises by EPOCHS_SKIPPED.
+    `mark` is a random value shared by all requests for this seek.
+
+    A shard ignores a seek whose number is not greater than the number in its cursor. After a restore from a backup,
+    cursors may have applied seeks that the record lacks. Seek numbers therefore restart from a value derived from the
+    layout epoch, which each restore increases by EPOCHS_SKIPPED.
     """
     restored_seeks = topic.layout_epoch // EPOCHS_SKIPPED * EPOCHS_SKIPPED
     return replace(
@@ -51,15 +58,15 @@ def sought(
 
 
 def is_from_before_restore(subscription_id: int, topic: TopicRecord) -> bool:
-    """Whether the topic was restored from a backup since a subscription got this id.
+    """Returns whether the topic was restored from a backup after a subscription received this id.
 
-    A restore raises the layout's epoch and the counter of ids by as many steps.
+    A restore advances the layout epoch and the id counter by the same number of steps.
     """
     return subscription_id < topic.layout_epoch // EPOCHS_SKIPPED * IDS_SKIPPED
 
 
 def seek_txn(keyspace: Keyspace, subscription_revision: int, topic_revision: int, record: SubscriptionRecord) -> Txn:
-    """`record` is the new one; the revisions are those of the records from which it was made."""
+    """Builds the transaction that stores the new `record`, given the revisions of the records it was derived from."""
     key = keyspace.subscription(record.topic, record.name)
     compares = [unchanged(key, subscription_revision), unchanged(keyspace.topic(record.topic), topic_revision)]
     return compares, [Put(key, encode_subscription(record))]
@@ -73,7 +80,10 @@ def drained_txn(
     drained_revision: int,
     drained: Drained,
 ) -> Txn:
-    """`drained_revision`: of the record that it replaces; 0 = there is none."""
+    """Builds the transaction that records a subscription's progress in a sealed shard.
+
+    `drained_revision` is the revision of the record being replaced, or 0 if there is none.
+    """
     key = keyspace.drained(shard_id, subscription_id)
     compares = [unchanged(keyspace.shard(shard_id), shard_revision), unchanged(key, drained_revision)]
     return compares, [Put(key, encode_drained(drained))]
