@@ -1,8 +1,8 @@
-"""Space that a full disk still has for the metadata database.
+"""Reserves disk space so that the metadata database still works when the disk is full.
 
-Freeing space needs some: deletions are written to SQLite's log first, and opening the database creates that log. So a
-file beside the database takes a little space while there is enough. It is deleted when a write finds none, and made
-again when the disk has room.
+Freeing space takes some space: deletions are first written to SQLite's log, and opening the database creates that log.
+A small file next to the database therefore holds space in reserve while enough is free. The file is deleted when a
+write runs out of space, and recreated when the disk has space again.
 """
 
 from __future__ import annotations
@@ -16,21 +16,24 @@ import structlog
 
 RESERVE_BYTES = 4 << 20
 FREE_BYTES_MIN = 8 * RESERVE_BYTES
-"""With less free space the reserve is not made: it could be what fills the disk."""
+"""The reserve is not created with less free space than this, because the reserve itself could fill the disk."""
 CHECK_S = 10.0
 
 log = structlog.get_logger("magnetar.metadata.disk_reserve")
 
 
 class DiskReserve:
-    """Used by one thread. Its failures are not errors: the database works without a reserve, until the disk is full."""
+    """The reserve file of one database. Only one thread may use it.
+
+    Failures are ignored, because the database works without a reserve until the disk is full.
+    """
 
     def __init__(self, database: Path) -> None:
         self._path = database.with_name(database.name + ".reserve")
         self._check_at = 0.0
 
     def keep(self) -> None:
-        """Makes the reserve if there is none and the disk has room. Cheap to call after each write."""
+        """Creates the reserve if it is missing and the disk has enough space. Cheap enough to call after each write."""
         now = time.monotonic()
         if now < self._check_at:
             return
@@ -48,7 +51,7 @@ class DiskReserve:
                 self._path.unlink()
 
     def release(self) -> bool:
-        """Frees the space. False if there was none: trying again is of no use."""
+        """Frees the reserved space. Returns False if there was no reserve, in which case a retry is pointless."""
         try:
             self._path.unlink()
         except OSError:

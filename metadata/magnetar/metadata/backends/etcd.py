@@ -1,7 +1,7 @@
-"""The metadata store in etcd v3, or in a server that speaks its API.
+"""The metadata store backed by etcd v3 or by a server that implements its API.
 
-Reads are linearizable. They are retried, also at other endpoints, until their time is over. A transaction is sent once:
-if its answer is lost, only the store knows whether it was applied.
+Reads are linearizable. They are retried, including at other endpoints, until their deadline. A transaction is sent only
+once: if its response is lost, only the store knows whether it was applied.
 """
 
 from __future__ import annotations
@@ -62,12 +62,12 @@ RANGE_RESTARTS_MAX = 5
 
 
 def clock_with_suspensions() -> float:
-    """In seconds. It also counts the time in which this system is suspended, as the store does for its leases."""
+    """Returns a time in seconds that keeps advancing while the system is suspended, like the store's lease clock."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class EtcdMetadata:
-    """See `store.MetadataStore`. Made by `open`."""
+    """The etcd implementation of `store.MetadataStore`. Create it with `open`."""
 
     def __init__(self, channel: EtcdChannel) -> None:
         self._channel = channel
@@ -88,11 +88,14 @@ class EtcdMetadata:
     ) -> Self:
         """Connects to the first usable endpoint in `etcd://host:port[,host:port]`.
 
-        tls         returns the newest certificate of this process; `etcds://` needs it
-        known_key   one that this process may read, if etcd has users
+        Args:
+            tls: Returns the current certificate of this process. Required for `etcds://`.
+            known_key: A key that this process may read if etcd has authentication enabled.
 
-        Raises MetadataUnavailable if none is found within `open_s`, NoMetadataStore as soon as it is certain that none
-        will be usable, and MetadataError for other things that an operator has to change.
+        Raises:
+            MetadataUnavailable: No usable endpoint was found within `open_s`.
+            NoMetadataStore: No endpoint will ever be usable. Raised as soon as this is certain.
+            MetadataError: There is another problem that an operator must fix.
         """
         if is_encrypted(url) and tls is None:
             raise MetadataError(f"etcds:// needs a certificate: set tls_dir, or use etcd:// address=`{url}`")
@@ -135,7 +138,7 @@ class EtcdMetadata:
         )
 
     async def snapshot(self, prefix: str) -> AsyncIterator[RangeResult]:
-        """All keys under the prefix as of one revision, page by page. Raises MetadataUnavailable."""
+        """Yields all keys under the prefix as of one revision, page by page. Raises MetadataUnavailable."""
         try:
             async for page in self._pages(prefix, "", 0):
                 yield page
@@ -151,7 +154,10 @@ class EtcdMetadata:
         return RangeResult(tuple(items), page.revision, page.more)
 
     async def _pages(self, prefix: str, after: str, limit: int) -> AsyncIterator[RangeResult]:
-        """At least one page, all as of the revision of the first one. `more` of the last one: the limit was reached."""
+        """Yields at least one page, all as of the first page's revision.
+
+        `more` is set on the last page if the limit was reached.
+        """
         page_keys, revision, count = PAGE_KEYS_FIRST, 0, 0
         while True:
             asked = min(page_keys, limit - count) if limit else page_keys
@@ -188,10 +194,10 @@ class EtcdMetadata:
         return watch
 
     async def grant_lease(self, ttl_s: float) -> EtcdLease:
-        """The time to live is rounded up to whole seconds, and may be longer than `ttl_s`: etcd has a minimum."""
+        """Grants a lease. The TTL is rounded up to whole seconds, and etcd may raise it to its own minimum."""
         check_ttl(ttl_s)
         self._channel.check_open()
-        # A lease without an answer has no keys and expires: another request does no harm.
+        # A retry is harmless: a lease whose response was lost has no keys and expires.
         response, sent_at = await self._channel.ask_timed(
             LEASE_GRANT, pb.LeaseGrantRequest(ttl=math.ceil(ttl_s)), repeatable=True
         )
@@ -220,7 +226,7 @@ class EtcdMetadata:
         await self.close()
 
     async def _await_endpoint(self, open_s: float) -> None:
-        """Raises before the time is over if no endpoint can ever be used."""
+        """Waits for a connection, but raises before the timeout if no endpoint can ever be used."""
         waiting = asyncio.ensure_future(self._channel.connected(open_s))
         try:
             while not (await asyncio.wait({waiting}, timeout=OPEN_POLL_S))[0]:

@@ -1,11 +1,11 @@
-"""The connection to one of etcd's endpoints, and the change to the next one when it fails.
+"""Maintains the connection to one etcd endpoint and fails over to the next endpoint.
 
-One task owns the connection. It checks an endpoint (it must be an etcd of the same cluster as before, with a leader),
-passes the connection to the calls, and checks it again every `ping_s`. It disconnects when a check or a call fails.
-This ends the streams of the connection, and their owners open them again on the next one. Calls in progress get one
-more `attempt_s` for their answer.
+One task owns the connection. The task checks an endpoint (it must be an etcd member of the same cluster as before, and
+have a leader), makes the connection available to calls, and repeats the check every `ping_s`. It disconnects when a
+check or a call fails. Disconnecting closes the connection's streams, and their owners reopen them on the next
+connection. Calls in flight get another `attempt_s` to receive their responses.
 
-A request without an answer may have been applied. Only requests that may be applied twice are repeated.
+A request that got no response may have been applied, so only requests that are safe to apply twice are retried.
 """
 
 from __future__ import annotations
@@ -29,8 +29,10 @@ from magnetar.rpc.channel import CONNECTION_OPTIONS, ChannelTls, Options, open_c
 from magnetar.runtime.tasks import TaskSet
 
 RECEIVE_BYTES_MAX = 16 << 20
-"""A key with its value, a page or a fragment of a watch has at most about 2 MiB, unless values grow between two
-pages."""
+"""The maximum response size.
+
+A key with its value, a page, or a watch fragment is at most about 2 MiB, unless values grow between two pages.
+"""
 SEND_BYTES_MAX = 4 << 20
 REASON_CHARS_MAX = 200
 CALL_S_MIN = 0.001
@@ -42,7 +44,7 @@ CHANNEL_OPTIONS: Options = (
     ("grpc.service_config_disable_resolution", 1),
 )
 METADATA = (("hasleader", "true"),)
-"""With this, a member without a leader refuses calls and ends streams; otherwise it would not answer."""
+"""Makes a member without a leader reject calls and close streams, instead of not responding."""
 
 log = structlog.get_logger("magnetar.metadata.etcd_channel")
 ResponseT = TypeVar("ResponseT", bound=EtcdResponse)
@@ -65,7 +67,7 @@ STATUS = Method("/etcdserverpb.Maintenance/Status", pb.StatusResponse.FromString
 LINEARIZABLE: frozenset[str] = frozenset({RANGE.path, TXN.path})
 LEASE_NOT_FOUND = "lease not found"
 PERMISSIONS_CHANGED = "auth store is old"
-"""In etcd's text for a request that it has not applied, because its users or roles were changed meanwhile."""
+"""Part of etcd's error text for a request that was not applied because users or roles changed concurrently."""
 REFUSALS = (
     grpc.StatusCode.INVALID_ARGUMENT,
     grpc.StatusCode.UNAUTHENTICATED,
@@ -78,15 +80,15 @@ class Times:
     """Time limits, in seconds."""
 
     attempt_s: float = 2.0
-    """For one endpoint to answer a request that can be repeated at another one."""
+    """The timeout for one endpoint to respond to a request that can be retried at another endpoint."""
     call_s: float = 5.0
-    """For a connection, and again for the answer; for a request that can be repeated, for both together."""
+    """The timeout for connecting, and again for the response. For a retryable request, it covers both together."""
     ping_s: float = 2.0
-    """Between two checks of the connected endpoint."""
+    """The interval between checks of the connected endpoint."""
 
 
 class NoResponse(Exception):
-    """The endpoint did not answer, and the message says why. `definite`: waiting longer is useless."""
+    """The endpoint did not respond, for the reason in the message. `definite` means that waiting will not help."""
 
     def __init__(self, reason: str, code: grpc.StatusCode | None = None, *, definite: bool = False) -> None:
         super().__init__(reason)
@@ -103,12 +105,15 @@ class Compacted(MetadataError):
 
 
 class Exhausted(MetadataUnavailable):
-    """The answer is too large to receive, or etcd has no space or capacity for the request."""
+    """The response is too large to receive, or etcd has no space or capacity for the request."""
 
 
 class NotPermitted(MetadataUnavailable):
-    """The users or roles of etcd do not allow the request, and nothing was changed. It is sent again as if there had
-    been no answer: what runs already goes on until an operator has corrected them."""
+    """etcd's users or roles do not allow the request, and nothing was changed.
+
+    The request is retried as if there had been no response, so running servers continue until an operator has corrected
+    the permissions.
+    """
 
 
 _CONNECTION_FAILURES = {
@@ -117,7 +122,7 @@ _CONNECTION_FAILURES = {
     "CERTIFICATE_VERIFY_FAILED": "its certificate is not from the authority in ca.crt of tls_dir, or has ended",
     "Hostname Verification Check failed": "its certificate names other hosts: issue one with --host for this address",
 }
-"""In gRPC's text, and what to do."""
+"""Maps fragments of gRPC's error text to an explanation and a remedy."""
 
 
 def unanswered(error: grpc.aio.AioRpcError) -> NoResponse:
@@ -152,7 +157,7 @@ def remedy_of(refusal: NoResponse) -> str:
 
 
 class EtcdStream(Generic[ResponseT]):
-    """A stream of requests and answers on a connection. One task at a time may use it."""
+    """A stream of requests and responses on a connection. Only one task at a time may use it."""
 
     def __init__(self, connection: Connection, method: Method[ResponseT], call: Any) -> None:
         self._connection = connection
@@ -160,19 +165,19 @@ class EtcdStream(Generic[ResponseT]):
         self._call = call
 
     async def send(self, request: Any) -> None:
-        """Raises Unanswered when the stream has ended."""
+        """Sends a request. Raises NoResponse if the stream has ended."""
         cancels = _cancels()
         try:
             await self._call.write(request.SerializeToString())
         except grpc.aio.AioRpcError as error:
             raise unanswered(error) from error
         except asyncio.InvalidStateError:
-            await self.receive()  # raises what ended it
+            await self.receive()  # Raises the error that ended the stream.
         except asyncio.CancelledError as error:
             raise _closed_or(error, cancels) from None
 
     async def receive(self) -> ResponseT:
-        """Raises Unanswered when the stream has ended, BadResponse."""
+        """Returns the next response. Raises NoResponse if the stream has ended, or BadResponse if it is invalid."""
         cancels = _cancels()
         try:
             data = await self._call.read()
@@ -192,13 +197,16 @@ class EtcdStream(Generic[ResponseT]):
 
 
 def _cancels() -> int:
-    """How many cancellations of the current task are pending."""
+    """Returns the number of pending cancellations of the current task."""
     task = asyncio.current_task()
     return 0 if task is None else task.cancelling()
 
 
 def _closed_or(cancelled: asyncio.CancelledError, cancels_before: int) -> BaseException:
-    """gRPC raises CancelledError for a closed call, as if its task had been cancelled. This finds out which it was."""
+    """Returns `cancelled` if the task was really cancelled, and NoResponse if the call was closed.
+
+    gRPC raises CancelledError in both cases.
+    """
     return cancelled if _cancels() > cancels_before else NoResponse("it was disconnected")
 
 
@@ -215,7 +223,7 @@ class Connection:
         self._calls: set[Any] = set()
 
     async def ask(self, method: Method[ResponseT], request: Any, timeout_s: float) -> ResponseT:
-        """Raises Unanswered, BadResponse."""
+        """Sends a request and returns the response. Raises NoResponse or BadResponse."""
         call = self._channel.unary_unary(method.path)
         cancels = _cancels()
         try:
@@ -231,7 +239,7 @@ class Connection:
         return response
 
     def stream(self, method: Method[ResponseT]) -> EtcdStream[ResponseT]:
-        """Raises Unanswered if it is disconnected."""
+        """Opens a stream. Raises NoResponse if the connection is disconnected."""
         try:
             call = self._channel.stream_stream(method.path)(metadata=METADATA)
         except grpc.aio.UsageError as error:
@@ -246,7 +254,7 @@ class Connection:
         self._streams.discard(stream)
 
     def disconnect(self, grace_s: float) -> asyncio.Task[None]:
-        """Ends the streams at once, and each call when it is answered, or after `grace_s`."""
+        """Closes the streams immediately, and ends each call when its response arrives or after `grace_s`."""
         self.disconnected.set()
         for stream in list(self._streams):
             stream.close()
@@ -254,15 +262,16 @@ class Connection:
 
     async def _close(self, grace_s: float) -> None:
         await self._channel.close(grace_s)
-        # gRPC reports the end of a call to the event loop that began it, which must still run.
+        # gRPC reports the end of a call to the event loop that started the call, so that loop must still be running.
         await asyncio.gather(*(call.code() for call in self._calls))
 
 
 class EtcdChannel:
-    """Sends requests to the connected endpoint, whichever it is.
+    """Sends requests to whichever endpoint is currently connected.
 
-    tls         returns the newest certificate, for each new connection; None: they are plain text
-    known_key   one that the user of etcd may read, if it has users
+    Args:
+        tls: Returns the current certificate for each new connection. If None, connections use plaintext.
+        known_key: A key that the etcd user may read if etcd has authentication enabled.
     """
 
     def __init__(
@@ -305,14 +314,19 @@ class EtcdChannel:
             raise MetadataUnavailable(self.explain()) from None
 
     async def ask(self, method: Method[ResponseT], request: Any, *, repeatable: bool) -> ResponseT:
-        """Sends the request and returns the answer. See `ask_timed`."""
+        """Sends the request and returns the response. See `ask_timed`."""
         return (await self.ask_timed(method, request, repeatable=repeatable))[0]
 
     async def ask_timed(self, method: Method[ResponseT], request: Any, *, repeatable: bool) -> tuple[ResponseT, float]:
-        """Returns the answer, and when its request was sent.
+        """Sends the request, and returns the response and the time at which the request was sent.
 
-        A `repeatable` request may be applied twice. It is repeated, if possible at another endpoint, until its time is
-        over. Raises MetadataUnavailable when the outcome is unknown, LeaseExpired, MetadataError if etcd refuses it.
+        A `repeatable` request is safe to apply twice. It is retried until its deadline, at another endpoint if
+        possible.
+
+        Raises:
+            MetadataUnavailable: The outcome is unknown.
+            LeaseExpired: The request refers to a lease that does not exist.
+            MetadataError: etcd rejected the request.
         """
         deadline = self.clock() + self.times.call_s
         while True:
@@ -335,7 +349,7 @@ class EtcdChannel:
                     raise _unavailable(connection, error) from error
 
     def _classify(self, connection: Connection, error: NoResponse) -> None:
-        """Raises the matching error for a definite answer of etcd. Otherwise disconnects: the outcome is unknown."""
+        """Raises the matching error for a definite response from etcd. Disconnects if the outcome is unknown."""
         reason = f"endpoint=`{connection.endpoint}` reason=`{error}`"
         if self._closed:
             raise MetadataUnavailable("the metadata store was closed before it answered") from error
@@ -379,7 +393,7 @@ class EtcdChannel:
         return self._closed
 
     def explain(self) -> str:
-        """One line that says why there is no connection, with a remedy."""
+        """Returns one line that explains why there is no connection and how to fix it."""
         reasons = [str(self._reasons.get(i, "no answer yet")) for i in range(len(self._choice.endpoints))]
         each = "; ".join(f"{e}: {reason}" for e, reason in zip(self._choice.endpoints, reasons, strict=True))
         tried = f"endpoints=`{each}`"
@@ -391,12 +405,12 @@ class EtcdChannel:
         )
 
     def is_unusable(self) -> bool:
-        """Every endpoint was tried, and none will be usable."""
+        """Returns whether every endpoint has been tried and none will become usable."""
         tried = [self._reasons.get(i) for i in range(len(self._choice.endpoints))]
         return self._connection is None and all(reason is not None and reason.definite for reason in tried)
 
     async def close(self) -> None:
-        """Ends the streams. Requests in progress get no answer."""
+        """Closes the streams and the connection. Requests in flight get no response."""
         self._closed = True
         self._keeper.cancel()
         await asyncio.gather(self._keeper, return_exceptions=True)
@@ -449,14 +463,15 @@ class EtcdChannel:
                 self.disconnect(connection, str(error))
 
     async def _check(self, connection: Connection) -> None:
-        """Checks the endpoint. Raises Unanswered if it cannot be used."""
+        """Checks the endpoint. Raises NoResponse if it cannot be used."""
         try:
             try:
                 status = await connection.ask(STATUS, pb.StatusRequest(), self.times.attempt_s)
             except NoResponse as error:
                 if error.code is not grpc.StatusCode.PERMISSION_DENIED:
                     raise
-                # With users, some releases answer this to root alone. A read needs a member with a leader, too.
+                # With authentication enabled, some etcd releases allow Status only for root. A read also requires a
+                # member with a leader, so it serves as the check.
                 await connection.ask(RANGE, get_request(self._known_key), self.times.attempt_s)
                 return
         except BadResponse as error:

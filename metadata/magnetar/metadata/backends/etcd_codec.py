@@ -1,7 +1,7 @@
-"""Converts requests to etcd and its answers from and to the types of the store.
+"""Converts between the store's types and etcd's requests and responses.
 
-Every answer is checked. `BadResponse` is raised for one that cannot be parsed, has impossible keys or revisions, or
-comes from another store than the answers before. Nothing is concluded from it about the store.
+Every response is validated. `BadResponse` is raised if a response cannot be parsed, has impossible keys or revisions,
+or comes from a different store than earlier responses. No conclusions about the store are drawn from such a response.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ PAGE_BYTES = 1 << 20
 
 
 class BadResponse(Exception):
-    """An answer that etcd would not send. The message says why."""
+    """A response that etcd would not send. The message says what is wrong with it."""
 
 
 class EtcdResponse(Protocol):
@@ -54,10 +54,10 @@ def parse(data: bytes, from_bytes: Callable[[bytes], ResponseT]) -> ResponseT:
 
 
 class StoreIdentity:
-    """The store that answers, and its highest known revision.
+    """The identity of the responding store and its highest known revision.
 
-    The first answer determines the store. Reads are linearizable: if an answer has a lower revision than was known when
-    its request was sent, the store was replaced or restored to an older state.
+    The first response determines the identity. Reads are linearizable, so if a response has a lower revision than was
+    known when its request was sent, the store has been replaced or restored to an older state.
     """
 
     def __init__(self) -> None:
@@ -75,7 +75,7 @@ class StoreIdentity:
         self.cluster_id = header.cluster_id
 
     def check_revision(self, header: pb.ResponseHeader, asked_at: int) -> None:
-        """`asked_at`: the revision that was known when the request was sent."""
+        """Checks that the response is not older than `asked_at`, the revision known when the request was sent."""
         if header.revision < 1:
             raise BadResponse(f"its answer has no revision: revision=`{header.revision}`")
         if header.revision < asked_at:
@@ -90,9 +90,9 @@ class StoreIdentity:
 
 
 def prefix_range(prefix: str) -> tuple[bytes, bytes]:
-    """The `key` and `range_end` of all keys that start with `prefix`.
+    """Returns the `key` and `range_end` that select all keys starting with `prefix`.
 
-    No byte of UTF-8 is 255, so the last one can always be incremented.
+    UTF-8 never contains the byte 255, so the last byte can always be incremented.
     """
     start = prefix.encode()
     if not start:
@@ -101,7 +101,7 @@ def prefix_range(prefix: str) -> tuple[bytes, bytes]:
 
 
 def range_request(prefix: str, after: str, limit: int, revision: int = 0) -> pb.RangeRequest:
-    """A page of the range, as of `revision`, 0 = now."""
+    """Builds the request for one page of the range as of `revision`, where 0 means the current revision."""
     start, end = prefix_range(prefix)
     if after >= prefix and after:
         start = after.encode() + b"\0"
@@ -121,7 +121,7 @@ def get_result(response: pb.RangeResponse, key: str) -> KeyValue | None:
 
 
 def range_result(response: pb.RangeResponse, prefix: str, after: str, limit: int) -> RangeResult:
-    """One page."""
+    """Validates and converts one page of a range."""
     items = tuple(_key_value(kv) for kv in response.kvs)
     before = after
     for i, item in enumerate(items):
@@ -137,7 +137,7 @@ def range_result(response: pb.RangeResponse, prefix: str, after: str, limit: int
 
 
 def next_page_keys(asked: int, found: Sequence[KeyValue]) -> int:
-    """How many keys to request, so that the next page has about PAGE_BYTES if its keys are as large as these."""
+    """Returns how many keys to request for a page of about PAGE_BYTES, assuming they are as large as `found`."""
     size_bytes = sum(len(item.key) + len(item.value) for item in found)
     if not found or not size_bytes:
         return PAGE_KEYS_MAX
@@ -150,7 +150,8 @@ def next_page_keys(asked: int, found: Sequence[KeyValue]) -> int:
 def txn_request(compares: Sequence[Compare], operations: Sequence[Operation]) -> pb.TxnRequest:
     request = pb.TxnRequest(compare=[_compare(c) for c in compares], success=[_operation(o) for o in operations])
     if not operations:
-        # Without an operation, a member compares its own data, which may be old. A linearizable read asks the leader.
+        # Without an operation, a member compares against its local data, which may be stale. A linearizable read makes
+        # it consult the leader.
         read = pb.RequestOp(range=pb.RangeRequest(key=ALL_KEYS, count_only=True))
         request.success.append(read)
         request.failure.append(read)

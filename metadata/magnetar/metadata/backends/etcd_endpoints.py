@@ -13,11 +13,11 @@ ENCRYPTED_SCHEME = "etcds://"
 PORT = 2379
 ENDPOINTS_MAX = 16
 STEADY_S = 5.0
-"""After this time of service, the earlier failures of an endpoint do not count."""
+"""Once an endpoint has served for this long, its earlier failures no longer count toward its backoff."""
 
 
 def parse_endpoints(url: str) -> tuple[str, ...]:
-    """The `host:port` of each endpoint in `etcd://host:port[,host:port]`, in order. Raises MetadataError."""
+    """Returns the `host:port` of each endpoint in `etcd://host:port[,host:port]`, in order. Raises MetadataError."""
     scheme = ENCRYPTED_SCHEME if is_encrypted(url) else SCHEME
     if not url.startswith(scheme):
         raise MetadataError(f"invalid address of a metadata store: use etcd://host:port[,host:port]: address=`{url}`")
@@ -49,9 +49,9 @@ def _parse_endpoint(url: str, part: str) -> str:
 
 
 class EndpointChoice:
-    """Tries the endpoints in their order, and keeps one for as long as it serves.
+    """Tries the endpoints in order, and stays with an endpoint for as long as it works.
 
-    After a failure, an endpoint is not tried again for a pause, which grows with each failure.
+    After a failure, an endpoint is not retried until a backoff delay has passed, which grows with each failure.
     """
 
     def __init__(self, endpoints: Sequence[str], rng: random.Random) -> None:
@@ -64,7 +64,7 @@ class EndpointChoice:
         self._serves_since = [float("inf")] * len(endpoints)
 
     def next(self, now: float) -> tuple[int, float]:
-        """The endpoint to try, and how many seconds to wait before."""
+        """Returns the index of the endpoint to try and the number of seconds to wait first."""
         count = len(self.endpoints)
         order = [(self._first + i) % count for i in range(count)]
         for index in order:

@@ -1,4 +1,4 @@
-"""Leases in etcd: the time for which they certainly live, and the stream that renews them."""
+"""etcd leases: tracks how long a lease is guaranteed to be alive, and renews it over a stream."""
 
 from __future__ import annotations
 
@@ -13,30 +13,34 @@ from magnetar.metadata.backends.etcd_codec import BadResponse
 from magnetar.metadata.store import LeaseExpired, MetadataError, MetadataUnavailable
 
 MARGIN = 0.1
-"""Part of the time to live. A holder considers its lease lost this much earlier than the server, because their clocks
-may run at different speeds."""
+"""The safety margin, as a fraction of the TTL.
+
+A holder considers its lease lost this much earlier than the server does, because their clocks may run at different
+speeds.
+"""
 MARGIN_S_MIN = 0.2
 RENEWALS = 3
-"""Within one time to live."""
+"""The number of renewals per TTL."""
 RESPONSE_WAITS = 4
-"""The time to live, divided by this, is the time limit for the answer to a renewal. After it, the renewal is sent to
-the next endpoint."""
+"""The TTL divided by this is the timeout for a renewal, after which the renewal is sent to the next endpoint."""
 
 REVOKE_S = 1.5
-"""For the store to end a lease. A process that stops gives it no longer, because the lease expires by itself."""
+"""The timeout for revoking a lease. A stopping process waits no longer, because the lease expires anyway."""
 
 CLOCK_LOOK_S = 1.0
-"""How often the clock is read: the event loop's timers stand still while the system is suspended."""
+"""How often the clock is read. Polling is needed because event loop timers stop while the system is suspended."""
 
 log = structlog.get_logger("magnetar.metadata.etcd_lease")
 
 
 class LeaseTerm:
-    """The time for which a lease certainly lives. Pure.
+    """The period during which a lease is guaranteed to be alive.
 
     The server counts from when it handles a renewal, which is after the renewal was sent. The holder counts from when
-    it sent the last answered renewal, less a margin. So the holder's time always ends before the server's. A lost lease
-    stays lost.
+    it sent the last acknowledged renewal, and subtracts a margin. The holder's period therefore always ends before the
+    server's. A lost lease stays lost.
+
+    Pure: this class does no I/O.
     """
 
     def __init__(self, ttl_s: float, sent_at: float) -> None:
@@ -56,15 +60,17 @@ class LeaseTerm:
         self._gone = True
 
     def renewed(self, sent_at: float, ttl_s: float, now: float) -> None:
-        """The renewal that was sent at `sent_at` was answered. `ttl_s`: the remaining time, 0 = the lease does not
-        exist."""
+        """Records the response to the renewal sent at `sent_at`.
+
+        `ttl_s` is the remaining TTL, or 0 if the lease does not exist.
+        """
         if ttl_s <= 0:
             self._gone = True
         elif not self.lost(now) and sent_at + min(ttl_s, self.ttl_s) > self.sent_at + self.ttl_s:
             self.sent_at, self.ttl_s = sent_at, min(ttl_s, self.ttl_s)
 
     def pause_s(self, now: float) -> float:
-        """Until the next renewal is due."""
+        """Returns the time until the next renewal is due."""
         return max(0.0, self.sent_at + self.ttl_s / RENEWALS - now)
 
     @property
@@ -73,7 +79,7 @@ class LeaseTerm:
 
 
 class EtcdLease:
-    """See `store.Lease`."""
+    """The etcd implementation of `store.Lease`."""
 
     def __init__(self, channel: EtcdChannel, lease_id: int, ttl_s: float, sent_at: float) -> None:
         self._channel = channel
@@ -101,7 +107,7 @@ class EtcdLease:
         await self._lost.wait()
 
     async def revoke(self) -> None:
-        """See `store.Lease`. Raises MetadataUnavailable if the lease may live until it expires."""
+        """Revokes the lease. Raises MetadataUnavailable if the lease may remain alive until it expires."""
         await self.end()
         if self._channel.closed:
             return

@@ -1,4 +1,4 @@
-"""Watches in etcd: the meaning of its answers, and the stream that is opened again after each interruption."""
+"""etcd watches: interprets watch responses and reopens the stream after each interruption."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from magnetar.metadata.store import Change, Changes, MetadataError, Reset, Watch
 from magnetar.runtime.backoff import ExponentialBackoff
 
 EVENTS_WAITING_MAX = 16
-"""Events in the queue of a slow reader. Then the stream is not read, and the rest waits at the server."""
+"""The maximum number of events queued for a slow reader. Further events wait at the server."""
 FRAGMENTS_BYTES_MAX = 64 << 20
-"""A larger group of fragments resets the watch."""
+"""A group of fragments larger than this resets the watch."""
 CHANGE_BYTES = 64
-"""Overhead of a change beside its key and value."""
+"""The overhead of a change in addition to its key and value."""
 
 log = structlog.get_logger("magnetar.metadata.etcd_watch")
 
@@ -28,12 +28,14 @@ class WatchCanceled(Exception):
 
 
 class WatchPosition:
-    """The position of a watch, and the meaning of the next answer on its stream. Pure.
+    """Tracks the position of a watch and interprets the responses on its stream.
 
-    1. A stream begins at the revision after the last complete one that was delivered.
-    2. Fragments are kept until the last one has arrived, and dropped if the stream breaks before.
-    3. Only answers for this watch move the position. A progress answer for all watches of a stream does not: etcd
-       before 3.5.8 sends it before events of lower revisions.
+    1. A stream starts at the revision after the last completely delivered revision.
+    2. Fragments are held until the last fragment arrives, and are dropped if the stream breaks first.
+    3. Only responses for this watch advance the position. A stream-wide progress response does not, because etcd before
+       3.5.8 can send it ahead of events with lower revisions.
+
+    Pure: this class does no I/O.
     """
 
     def __init__(self, prefix: str, from_revision: int) -> None:
@@ -44,7 +46,7 @@ class WatchPosition:
         self._held_bytes = 0
 
     def begin(self) -> pb.WatchRequest:
-        """The first request of a new stream."""
+        """Returns the first request for a new stream."""
         self._watch_id = None
         self._drop_held()
         key, range_end = prefix_range(self._prefix)
@@ -63,7 +65,7 @@ class WatchPosition:
         return self._watch_id is not None
 
     def on_response(self, response: pb.WatchResponse) -> WatchEvent | None:
-        """The event to deliver, if any. A Reset is the last one. Raises WatchCanceled, BadResponse."""
+        """Returns the event to deliver, if any. No event follows a Reset. Raises WatchCanceled or BadResponse."""
         if response.compact_revision:
             return Reset()
         if response.canceled:
@@ -111,7 +113,7 @@ class WatchPosition:
 
 
 class EtcdWatch:
-    """See `store.Watch`. One task at a time may iterate it."""
+    """The etcd implementation of `store.Watch`. Only one task at a time may iterate over it."""
 
     def __init__(
         self, channel: EtcdChannel, prefix: str, from_revision: int, on_close: Callable[[EtcdWatch], None]
@@ -121,14 +123,14 @@ class EtcdWatch:
         self._position = WatchPosition(prefix, from_revision)
         self._on_close = on_close
         self._backoff = ExponentialBackoff(channel.rng.random)
-        # None is the end.
+        # None marks the end of the watch.
         self._events: asyncio.Queue[WatchEvent | Exception | None] = asyncio.Queue(EVENTS_WAITING_MAX)
         self._ended = channel.closed
         self._pump = asyncio.create_task(self._run(), name=f"metadata-watch {prefix}")
 
     @property
     def waiting(self) -> int:
-        """Events that have arrived and were not read."""
+        """The number of events that have arrived but have not been read."""
         return self._events.qsize()
 
     def __aiter__(self) -> AsyncIterator[WatchEvent]:
@@ -169,7 +171,7 @@ class EtcdWatch:
             await self._events.put(MetadataError(f"a metadata watch failed: prefix=`{self._prefix}` error=`{error!r}`"))
 
     async def _follow(self) -> bool:
-        """Delivers the events of one stream. True if the watch has ended, False if the stream must be opened again."""
+        """Delivers the events of one stream. Returns True if the watch has ended, False if it needs a new stream."""
         connection = await self._channel.connected(None)
         stream: EtcdStream[pb.WatchResponse] | None = None
         try:

@@ -1,8 +1,8 @@
-"""The newest changes of an engine in this process, and the watches that read them.
+"""The recent changes of an in-process engine, and the watches that read them.
 
-A watch has no changes of its own, only the revision that it has reached. So the history limits the memory, however slow
-a reader is. A watch behind the oldest kept revision receives a Reset and ends. The position of an up-to-date watch also
-moves with changes that it does not watch, so that a quiet prefix never gets a Reset.
+A watch does not buffer changes; it stores only the revision that it has reached. Memory use is therefore bounded by the
+history, however slow a reader is. A watch that falls behind the oldest retained revision receives a Reset and ends. The
+position of an up-to-date watch also advances on changes outside its prefix, so a quiet prefix never gets a Reset.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ HISTORY_CHANGES_MAX = 10_000
 HISTORY_BYTES_MAX = 32 << 20
 REVISIONS_PER_EVENT_MAX = 256
 _KEY_BEGINS = "\n"
-"""A key that has it in the middle wakes a watch in vain, no more."""
+"""The separator before each key. A key that contains it can only cause a harmless spurious wakeup."""
 
 
 class History:
@@ -51,7 +51,7 @@ class History:
             watch.on_append(changes.revision, keys)
 
     def since(self, revision: int) -> list[Changes]:
-        """The changes from `revision` on, of at most REVISIONS_PER_EVENT_MAX revisions."""
+        """Returns the changes of at most REVISIONS_PER_EVENT_MAX revisions, starting at `revision`."""
         start = max(0, revision - self._kept[0].revision) if self._kept else 0
         return list(islice(self._kept, start, start + REVISIONS_PER_EVENT_MAX))
 
@@ -74,7 +74,7 @@ class History:
 
 
 class HistoryWatch:
-    """See `store.Watch`. One task at a time may iterate it."""
+    """A `store.Watch` that reads from a History. Only one task at a time may iterate over it."""
 
     def __init__(self, history: History, prefix: str, from_revision: int) -> None:
         self._history = history
@@ -109,7 +109,11 @@ class HistoryWatch:
         self._notify()
 
     def on_append(self, revision: int, keys: str) -> None:
-        """`keys`: the changed ones, each after _KEY_BEGINS. One search is cheap, however many watches there are."""
+        """Wakes the watch, or advances its position if it is up to date and no changed key matches.
+
+        `keys` holds the changed keys, each preceded by _KEY_BEGINS. Each watch then needs only one substring search,
+        which stays cheap with many watches.
+        """
         if self._next_revision == revision and self._sought not in keys:
             self._next_revision += 1
         else:
@@ -123,7 +127,7 @@ class HistoryWatch:
         return tuple(c for revision in revisions for c in revision.changes if c.key.startswith(self._prefix))
 
     def _take(self) -> WatchEvent | None:
-        """The next event, or None if there is nothing new."""
+        """Returns the next event, or None if there is nothing new."""
         if self._next_revision < self._history.oldest:
             self.end()
             return Reset()

@@ -1,9 +1,9 @@
 """Leases of the engines that run in this process.
 
-A lease of a holder in this process is *held*: it lives until it is revoked or the store closes, because holder and
-store stop and continue together. A lease of a holder elsewhere has a deadline that only `keep_alive` extends. The
-engine checks for expired leases every TICK_S. If a check comes more than LATE_S late, this process was suspended and
-holders could not reach it: every lease gets its full time again.
+A lease whose holder is in this process is *held*: it lives until it is revoked or the store closes, because the holder
+and the store pause and resume together. A lease whose holder is in another process has a deadline that only
+`keep_alive` extends. The engine checks for expired leases every TICK_S. If a check is more than LATE_S late, this
+process was suspended and holders could not reach it, so every lease is reset to its full TTL.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def check_ttl(ttl_s: float) -> None:
 
 
 class HeldLease:
-    """See `store.Lease`. It is lost before its keys are deleted, whatever ends it."""
+    """A `store.Lease` held in this process. However it ends, it is marked as lost before its keys are deleted."""
 
     def __init__(self, lease_id: int, ttl_s: float, revoke: Callable[[int], Awaitable[None]]) -> None:
         self._lease_id = lease_id
@@ -99,12 +99,12 @@ class LeaseTable:
         return entry.ttl_s
 
     def remaining_s(self, lease_id: int, now: float) -> float | None:
-        """None if there is no such lease."""
+        """Returns the remaining TTL of the lease, or None if there is no such lease."""
         entry = self._entries.get(lease_id)
         return None if entry is None else min(entry.ttl_s, max(0.0, entry.deadline - now))
 
     def ttl_s(self, lease_id: int) -> float:
-        """The time to live of a lease that exists."""
+        """Returns the TTL of an existing lease."""
         return self._entries[lease_id].ttl_s
 
     def by_deadline(self) -> list[int]:
@@ -117,7 +117,7 @@ class LeaseTable:
         return lease_id in self._entries
 
     def tick(self, now: float) -> list[int]:
-        """The leases that have expired, in the order of their deadlines."""
+        """Returns the expired leases, ordered by deadline."""
         late = self._ticked_at is not None and now - self._ticked_at > TICK_S + LATE_S
         self._ticked_at = now
         if late:

@@ -1,7 +1,8 @@
-"""The metadata store in one SQLite file, in this process. Not replicated.
+"""The in-process metadata store, backed by one unreplicated SQLite file.
 
-Converts the versions of the engine, which have bytes as keys, to the keys and changes of `store`. Watches run in the
-event loop and read only the newest changes. A slower watch receives a Reset, so no older history is kept.
+This module converts the engine's versions, whose keys are bytes, to the keys and changes of `store`. Watches run in the
+event loop and read only recent changes. A watch that falls further behind receives a Reset, so no older history is
+kept.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ TRIM_REVISIONS = 256
 
 
 class SqliteStore:
-    """See `store.MetadataStore`. Made by `open`."""
+    """The SQLite implementation of `store.MetadataStore`. Create it with `open`."""
 
     def __init__(self, history_changes_max: int) -> None:
         self._feed = _RecentChanges(history_changes_max)
@@ -51,9 +52,12 @@ class SqliteStore:
     ) -> Self:
         """Opens or creates the database and locks it against other processes.
 
-        drop_leases   delete every leased key, because their holders ended with the previous process. Otherwise each
-                      lease gets its full time again
-        Raises MetadataError, in one line, for what an operator has to change.
+        Args:
+            drop_leases: Whether to delete every leased key because the holders exited with the previous process.
+                Otherwise each lease is reset to its full TTL.
+
+        Raises:
+            MetadataError: The database cannot be used. The one-line message tells the operator what to change.
         """
         store = cls(history_changes_max)
         store.engine = await SqliteEngine.open(path, store._feed, drop_leases=drop_leases, clock=clock)
@@ -85,7 +89,7 @@ class SqliteStore:
         return lease
 
     async def grant_remote_lease(self, ttl_s: float) -> int:
-        """A lease for a holder in another process. It expires unless `keep_alive` is called."""
+        """Grants a lease to a holder in another process. The lease expires unless `keep_alive` is called."""
         check_ttl(ttl_s)
         return await self.engine.grant_lease(ttl_s)
 
@@ -94,7 +98,7 @@ class SqliteStore:
         return self.engine.keep_alive(lease_id)
 
     async def revoke_lease(self, lease_id: int) -> None:
-        """Ends any lease and deletes its keys. An unknown one is not an error."""
+        """Revokes a lease of either kind and deletes its keys. An unknown lease is not an error."""
         await self.engine.revoke_lease(lease_id)
 
     async def tick(self) -> None:
@@ -102,7 +106,7 @@ class SqliteStore:
         await self.engine.tick()
 
     async def close(self) -> None:
-        """Completes earlier requests, ends watches and leases, and releases the file. Durable on return."""
+        """Completes earlier requests, ends watches and leases, and releases the file. All data is then durable."""
         await self.engine.close()
         self._feed.history.close()
 
@@ -173,5 +177,5 @@ def _key_value(found: Version) -> KeyValue:
 
 
 def _text(key: bytes) -> str:
-    """The same database may have keys of other programs, which need not be UTF-8."""
+    """Decodes a key. The database may also hold keys from other programs, which need not be UTF-8."""
     return key.decode(errors="surrogateescape")

@@ -1,13 +1,12 @@
-"""The SQLite engine of the embedded store and of the server: one thread that owns the tables, and the leases.
+"""The SQLite engine behind the embedded store and the server: a thread that owns the tables, plus the leases.
 
-The thread takes all waiting requests, runs them one by one in the order of their arrival, and commits them as one
-SQLite transaction with one sync. Then it answers all of them. So a hundred concurrent transactions cost one sync, and
-each still sees the effects of those before it. The event loop reports the changes after the commit and before the
-answers.
+The thread takes all queued requests, runs them in arrival order, and commits them as one SQLite transaction with one
+sync. Then it responds to all of them. A hundred concurrent transactions therefore cost one sync, and each still sees
+the effects of the earlier ones. The event loop reports the changes after the commit and before the responses.
 
-On a full disk the group uses the reserve (`disk_reserve.py`). Once that is used up, it fails, and the engine stays
-usable. After any other disk error the state of the database is
-unknown, because a failed sync cannot be repeated: the engine answers MetadataUnavailable until it is opened again.
+On a full disk, the group of requests uses the reserve (`disk_reserve.py`). Once the reserve is used up, the group
+fails, but the engine remains usable. After any other disk error the state of the database is unknown, because a failed
+sync cannot be retried. The engine then raises MetadataUnavailable until it is reopened.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ class _Request:
 
 
 class DiskFull(MetadataUnavailable):
-    """Nothing was changed. The engine works again when there is space."""
+    """The disk is full and nothing was changed. The engine works again once there is space."""
 
 
 class RevisionListener(Protocol):
@@ -70,7 +69,10 @@ class RevisionListener(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class DatabaseFacts:
-    """Facts of a database when it was opened. The ids are random. `term` counts how often a server has served it."""
+    """Properties of a database when it was opened.
+
+    The ids are random. `term` counts how many times a server has started serving the database.
+    """
 
     cluster_id: int
     member_id: int
@@ -79,7 +81,7 @@ class DatabaseFacts:
 
 
 class SqliteEngine:
-    """Made by `open`."""
+    """Runs requests against the tables in a dedicated thread and manages leases. Create it with `open`."""
 
     opened: DatabaseFacts
 
@@ -112,10 +114,13 @@ class SqliteEngine:
     ) -> Self:
         """Opens or creates the database and locks it against other processes.
 
-        drop_leases   delete every leased key, because their holders ended with the previous process. Otherwise each
-                      lease gets its full time again
-        serving       begin a new term
-        Raises MetadataError, in one line, for what an operator has to change.
+        Args:
+            drop_leases: Whether to delete every leased key because the holders exited with the previous process.
+                Otherwise each lease is reset to its full TTL.
+            serving: Whether to begin a new term.
+
+        Raises:
+            MetadataError: The database cannot be used. The one-line message tells the operator what to change.
         """
         engine = cls(Path(path), feed, clock or asyncio.get_running_loop().time)
         thread = threading.Thread(
@@ -152,7 +157,10 @@ class SqliteEngine:
         return result
 
     async def grant_lease(self, ttl_s: float, lease_id: int = 0) -> int:
-        """A lease for a holder in another process. It expires unless `keep_alive` is called. Id 0: a free one."""
+        """Grants a lease to a holder in another process. The lease expires unless `keep_alive` is called.
+
+        If `lease_id` is 0, an unused id is chosen.
+        """
         return await self.ask(
             lambda tables: tables.grant_lease(ttl_s, lease_id),
             writes=True,
@@ -160,7 +168,7 @@ class SqliteEngine:
         )
 
     def add_lease(self, lease_id: int, ttl_s: float) -> None:
-        """Starts the time of a lease that is durable."""
+        """Starts the TTL countdown of a lease that has been stored durably."""
         self.leases.add(lease_id, ttl_s, self.clock())
 
     def keep_alive(self, lease_id: int) -> float:
@@ -169,9 +177,9 @@ class SqliteEngine:
         return self.leases.keep_alive(lease_id, self.clock())
 
     async def revoke_lease(self, lease_id: int) -> None:
-        """Ends any lease and deletes its keys. An unknown one is not an error.
+        """Revokes a lease of either kind and deletes its keys. An unknown lease is not an error.
 
-        If it raises MetadataUnavailable, the lease is lost all the same, and the engine retries to delete its keys.
+        If this raises MetadataUnavailable, the lease is still lost, and the engine keeps trying to delete its keys.
         """
         if not self._closed:
             self.leases.remove(lease_id)
@@ -190,7 +198,7 @@ class SqliteEngine:
                     raise outcome
 
     async def close(self) -> None:
-        """Completes earlier requests, ends leases, and releases the file. Durable on return."""
+        """Completes earlier requests, ends leases, and releases the file. All data is durable when this returns."""
         if not self._closed:
             self._closed = True
             if self._ticker is not None:
@@ -205,11 +213,11 @@ class SqliteEngine:
 
     @property
     def broken(self) -> str:
-        """Why all requests fail until the database is opened again; empty if they do not."""
+        """The reason why all requests fail until the database is reopened; empty if the engine is healthy."""
         return self._broken
 
     async def until_broken(self) -> str:
-        """Returns `broken` when the database has failed."""
+        """Waits until the database fails and returns `broken`."""
         await self._broke.wait()
         return self._broken
 
@@ -255,7 +263,7 @@ class SqliteEngine:
             try:
                 self._serve(self._open_tables(drop_leases, serving))
             finally:
-                os.close(lock)  # Before the end is reported: the caller may open the database again at once.
+                os.close(lock)  # Unlock before reporting the stop: the caller may reopen the database immediately.
         except MetadataError as error:
             self._call_loop(self._fail_open, error)
         finally:
@@ -314,7 +322,10 @@ class SqliteEngine:
             log.warning("the metadata database did not close cleanly", path=str(self.path), error=str(error))
 
     def _call_loop(self, function: Callable[..., object], *arguments: object) -> bool:
-        """False if the event loop has ended without closing the engine: then no caller waits for an answer."""
+        """Schedules a call in the event loop.
+
+        Returns False if the loop has exited without closing the engine, in which case no caller is waiting.
+        """
         try:
             self._loop.call_soon_threadsafe(function, *arguments)
         except RuntimeError:
@@ -322,7 +333,7 @@ class SqliteEngine:
         return True
 
     def _next_group(self) -> tuple[list[_Request], bool]:
-        """Waits for a request, then takes all waiting ones. True if the engine must close after them."""
+        """Waits for a request, and returns the queued requests and whether the engine must close after them."""
         group: list[_Request] = []
         request = self._requests.get()
         while request is not None:
@@ -398,7 +409,10 @@ def _is_failed_write(error: sqlite3.Error) -> bool:
 
 
 def _is_over_quota(path: Path) -> bool:
-    """SQLite reports a user's full quota as a failed write: a file beside the database shows it."""
+    """Returns whether the user's disk quota is exceeded, by trying to write a file next to the database.
+
+    SQLite reports an exceeded quota only as a failed write.
+    """
     probe = path.with_name(path.name + ".probe")
     try:
         probe.write_bytes(bytes(4096))

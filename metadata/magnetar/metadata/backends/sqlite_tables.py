@@ -1,13 +1,15 @@
-"""The tables of the SQLite engine, and the operations on them. Synchronous; used by one thread.
+"""The tables of the SQLite engine and the operations on them. All calls are synchronous and made by one thread.
 
-versions  every version of every key since the last compaction. `place` is the order in which they were written. A
-          version ends, at revision `until`, when its key is changed or deleted; the current one has no end. A deletion
-          is a version without a value that ends where it begins, so that no read finds it and every watch does
-leases    live leases; their deadlines are only in memory
-facts     format, revision, compacted revision, ids, how often a server has served this database
+- `versions` holds every version of every key since the last compaction. `place` is the order in which they were
+  written. A version ends at revision `until`, when its key is changed or deleted; the current version has no end. A
+  deletion is stored as a version without a value that ends where it begins, so that reads never see it but watches
+  always do.
+- `leases` holds the live leases. Their deadlines are kept only in memory.
+- `facts` holds the format, the revision, the compacted revision, the ids, and the number of times a server has served
+  this database.
 
 At revision R, a key has the version with `revision <= R < until`. Compaction at C deletes the versions that ended at or
-before C: reads and watches from C on lose nothing. It runs in small steps between other requests.
+before C, so reads and watches from C onward lose nothing. Compaction runs in small steps between other requests.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ FORMAT = 2
 FIRST_REVISION = 1
 WAL_BYTES_MAX = 16 << 20
 SWEEP_VERSIONS_MAX = 1024
-"""Compacted versions that are deleted at a time."""
+"""The maximum number of compacted versions deleted in one step."""
 
 _SCHEMA = """
 CREATE TABLE facts (name TEXT PRIMARY KEY, value INTEGER NOT NULL);
@@ -80,7 +82,10 @@ class Version(NamedTuple):
 
 
 class Span(NamedTuple):
-    """The keys from `low` to `high`, without `high` itself; None = to the end. One key k is Span(k, k + zero byte)."""
+    """The keys from `low` (inclusive) to `high` (exclusive, or unbounded if None).
+
+    A single key k is Span(k, k + zero byte).
+    """
 
     low: bytes
     high: bytes | None
@@ -99,7 +104,7 @@ def span_of_prefix(prefix: bytes) -> Span:
 
 
 class KeyChange(NamedTuple):
-    """`current` is None if the key was deleted, `previous` if it did not exist before."""
+    """A change to one key. `current` is None if the key was deleted; `previous` is None if it did not exist."""
 
     key: bytes
     current: Version | None
@@ -146,7 +151,8 @@ class Tables:
         mode = execute("PRAGMA journal_mode = WAL").fetchone()[0]
         if mode != "wal":
             raise MetadataError(f"the file system does not support SQLite's write-ahead log: journal_mode=`{mode}`")
-        # An answered transaction survives power loss only with FULL: NORMAL does not sync the log at commit.
+        # An acknowledged transaction survives power loss only with FULL, because NORMAL does not sync the log at
+        # commit.
         execute("PRAGMA synchronous = FULL")
         execute("PRAGMA fullfsync = ON")
         execute("PRAGMA checkpoint_fullfsync = ON")
@@ -157,8 +163,10 @@ class Tables:
         self._sync_log()
 
     def _sync_log(self) -> None:
-        """A killed process may have left commits that it had not synced: a power loss would take them back after they
-        were read here."""
+        """Syncs commits that a killed process may have left unsynced.
+
+        Otherwise a power loss could undo those commits after this process has read them.
+        """
         try:
             self._connection.execute("PRAGMA wal_checkpoint(FULL)")
         except sqlite3.OperationalError as error:
@@ -219,7 +227,7 @@ class Tables:
         return bool(self._changes)
 
     def end_request(self) -> Revision | None:
-        """Turns the changes since the last call into a revision; None if there are none."""
+        """Turns the changes since the last call into a revision, or returns None if there are none."""
         if not self._changes:
             return None
         self.revision += 1
@@ -235,9 +243,9 @@ class Tables:
         return None if row is None else Version(*row)
 
     def scan(self, span: Span, *, at: int = 0, limit: int = 0, keys_only: bool = False) -> Iterator[Version]:
-        """The keys of `span` in order, as of revision `at` (0 = now), `limit` of them (0 = all).
+        """Iterates in order over at most `limit` keys (0 = all) in `span`, as of revision `at` (0 = current).
 
-        Nothing may be changed before it is exhausted or closed.
+        The tables must not be modified until the iterator is exhausted or closed.
         """
         columns = _COLUMNS.replace("value", "x''") if keys_only else _COLUMNS
         where, values = _visible(span, at)
@@ -250,9 +258,9 @@ class Tables:
         return count
 
     def revisions(self, first: int) -> Generator[Revision, None, None]:
-        """The changes from revision `first` on, oldest first.
+        """Yields the revisions starting at `first`, oldest first.
 
-        Nothing may be changed before it is exhausted or closed.
+        The tables must not be modified until the generator is exhausted or closed.
         """
         query = (
             f"SELECT {', '.join(f'c.{column}' for column in _COLUMNS.split(', '))}, "
@@ -274,7 +282,7 @@ class Tables:
             yield _to_revision(number, changes)
 
     def first_of_newest(self, versions_max: int) -> int:
-        """The first of the newest complete revisions that together have about `versions_max` versions."""
+        """Returns the revision from which the newest complete revisions total about `versions_max` versions."""
         query = "SELECT revision FROM versions INDEXED BY versions_in_order ORDER BY revision DESC LIMIT 1 OFFSET ?"
         row = self._connection.execute(query, (versions_max,)).fetchone()
         return max(self.compacted, 0 if row is None else row[0] + 1)
@@ -287,7 +295,7 @@ class Tables:
         return [row[0] for row in self._connection.execute(query, (lease_id,))]
 
     def size_bytes(self) -> tuple[int, int]:
-        """The size of the file, and of its used part."""
+        """Returns the size of the file and the size of the part in use."""
         page, pages, free = (
             self._connection.execute(f"PRAGMA {name}").fetchone()[0]
             for name in ("page_size", "page_count", "freelist_count")
@@ -311,7 +319,7 @@ class Tables:
             self._connection.execute("RELEASE request")
 
     def put(self, key: bytes, value: bytes, lease_id: int = 0) -> Version | None:
-        """Returns the previous version. The lease must exist."""
+        """Writes a key and returns its previous version. The lease must exist."""
         assert lease_id == 0 or lease_id in self.leases, "the caller checks the lease before its first change"
         previous = self.get(key)
         revision = self.revision + 1
@@ -325,11 +333,14 @@ class Tables:
         return previous
 
     def delete(self, span: Span) -> list[Version]:
-        """Returns the deleted versions."""
+        """Deletes the keys in `span` and returns the deleted versions."""
         return self._delete(list(self.scan(span)))
 
     def grant_lease(self, ttl_s: float, lease_id: int = 0) -> int:
-        """For id 0 an id is chosen that was never used before. The caller checks whether any other id is in use."""
+        """Stores a lease and returns its id.
+
+        If `lease_id` is 0, a never-used id is chosen. Otherwise the caller must check that the id is not in use.
+        """
         assert not lease_id or lease_id not in self.leases
         while not lease_id or lease_id in self.leases:
             lease_id = self._next_lease_id
@@ -344,7 +355,7 @@ class Tables:
             raise LeaseExpired(f"no such lease: lease=`{lease_id:x}` key=`{key}`")
 
     def revoke_lease(self, lease_id: int) -> None:
-        """Ends a lease and deletes its keys. An unknown one is not an error."""
+        """Revokes a lease and deletes its keys. An unknown lease is not an error."""
         if self.leases.pop(lease_id, None) is not None:
             self._connection.execute("DELETE FROM leases WHERE lease_id = ?", (lease_id,))
             self._delete_keys(self.keys_of_lease(lease_id))
@@ -367,7 +378,7 @@ class Tables:
         self._set_fact("compacted", revision)
 
     def sweep(self) -> bool:
-        """Deletes some of the compacted versions. False if none are left."""
+        """Deletes a batch of compacted versions. Returns False if none are left."""
         query = (
             "DELETE FROM versions WHERE place IN (SELECT place FROM versions INDEXED BY ended_versions "
             "WHERE until IS NOT NULL AND until <= ? AND revision < ? LIMIT ?)"
@@ -399,7 +410,7 @@ class Tables:
 
 
 def _visible(span: Span, at: int) -> tuple[str, tuple[bytes | int, ...]]:
-    """The condition, and its values, of the versions of these keys that a read at this revision finds."""
+    """Returns the SQL condition and parameters that select the versions in `span` visible at revision `at`."""
     keys: tuple[bytes, ...] = (span.low,) if span.high is None else (span.low, span.high)
     upper = "" if span.high is None else " AND key < ?"
     if not at:

@@ -1,4 +1,4 @@
-"""The access mode of a cluster, for servers that need nothing else of access control: they follow its key."""
+"""Reads and watches the cluster's access mode, for servers that need no other part of access control."""
 
 from __future__ import annotations
 
@@ -23,7 +23,12 @@ async def read_mode(store: MetadataStore, keyspace: Keyspace) -> AccessMode:
 
 
 class FollowedMode:
-    """`mode` is as old as the store's last answer. `changed` is called after each change."""
+    """Tracks the cluster's access mode.
+
+    Attributes:
+        mode: The mode as of the store's last response.
+        changed: Called after each change.
+    """
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
         self.mode = AccessMode.OFF

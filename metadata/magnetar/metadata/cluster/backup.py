@@ -1,25 +1,28 @@
-"""A backup of a cluster's metadata: its lines, and what a restore changes in the records. Pure.
+"""The format of a metadata backup, and the changes that a restore makes to the records.
 
-The file is compressed with gzip. Its lines are JSON: a header, `[key, value in base64]` for each record in the order of
-keys, and an end with their number. Leased keys are left out, because their holders register again.
+The file is compressed with gzip and consists of JSON lines: a header, `[key, value in base64]` for each record in key
+order, and a trailer with the record count. Leased keys are omitted, because their holders register again.
 
-A restored store knows an earlier state than bookies, brokers and clients remember. So no number may be used twice:
+A restored store holds an earlier state than bookies, brokers and clients remember, and no number may be used twice.
+A restore therefore makes these changes:
 
-| what | changed to | otherwise |
+| what | change | what would happen otherwise |
 |---|---|---|
-| counters of ids | raised by IDS_SKIPPED | a new ledger would get the id of one that the backup does not know |
-| the next id of a schema | raised by SMALL_IDS_SKIPPED | messages that name a lost schema would be read with a new one |
-| epochs of shards, layouts and names of producers | raised by EPOCHS_SKIPPED | bookies and clients have seen higher ones, and would refuse these |
-| how often shards lost their ends | raised by EPOCHS_SKIPPED | consumers would take new messages for lost ones with the same offsets, which they had |
-| records of open ledgers | name all bookies as possible members | the writer may have replaced some: entries that only the new ones have would be dropped |
-| the cluster's level | that of this version, if it is higher | newer formats may be stored, and older servers would misread them |
-| when subscriptions were used | not known | those used since then would be deleted as unused |
-| sessions of owners | raised to SESSIONS_FROM | a new store counts its revisions from 1, and could give a broker the session of an old owner |
+| id counters | increased by IDS_SKIPPED | a new ledger would get the id of a ledger that is missing from the backup |
+| the next schema id | increased by SMALL_IDS_SKIPPED | messages that refer to a lost schema would be read with a new schema |
+| epochs of shards, layouts and named producers | increased by EPOCHS_SKIPPED | bookies and clients that have seen higher epochs would reject the restored epochs |
+| `lost_ends` of shards | increased by EPOCHS_SKIPPED | consumers would mistake new messages for lost messages that they had already received at the same offsets |
+| records of open ledgers | all bookies are listed as possible members | if the writer replaced bookies, entries stored only on the new bookies would be dropped |
+| the cluster's feature level | raised to this version's level, if that is higher | older servers would misread newer formats that may be stored |
+| the last use of each subscription | reset to unknown | subscriptions used since the backup would be deleted as unused |
+| sessions of owners | raised to SESSIONS_FROM | a new store counts revisions from 1, and could give a broker the session of an old owner |
 
-Seeks of subscriptions are numbered, too: `txns/subscriptions.py` takes the next number from the epoch of the layout.
+Subscription seeks are also numbered. `txns/subscriptions.py` derives the next seek number from the layout epoch.
 
-The same backup may be restored again after servers have used what the first restore gave them. So numbers are skipped
-once more for each minute since the backup was made.
+The same backup may be restored again after servers have used the numbers from the first restore. A restore therefore
+skips numbers one more time for each minute since the backup was made.
+
+Pure: this module does no I/O.
 """  # noqa: E501 - a row of a table is one line
 
 from __future__ import annotations
@@ -58,11 +61,11 @@ from magnetar.metadata.model.records import EPOCHS_SKIPPED, IDS_SKIPPED
 
 FORMAT = 1
 LINE_BYTES_MAX = 4 << 20
-"""Bytes of a line for a record with the largest value that a metadata store takes."""
+"""The maximum line length, which fits a record with the largest value that a metadata store accepts."""
 SMALL_IDS_SKIPPED = 1 << 20
-"""Skipped ids of schemas and Kafka nodes: clients have 31 bits for them."""
+"""The number of schema ids and Kafka node ids to skip. It is small because clients have only 31 bits for them."""
 SMALL_IDS_SKIPPED_AGAIN = 16
-"""How many more of these are skipped for each further minute."""
+"""The number of additional schema ids and Kafka node ids to skip for each further minute."""
 SKIP_AGAIN_US = 60_000_000
 SESSIONS_FROM = 1 << 62
 COUNTERS = (COUNTER_SHARD, COUNTER_LEDGER, COUNTER_SUBSCRIPTION, COUNTER_KAFKA_NODE, COUNTER_KAFKA_PRODUCER)
@@ -72,16 +75,19 @@ Record = tuple[str, bytes]
 
 
 class BackupUnusable(ValueError):
-    """The file is not a backup, or not a whole one."""
+    """The file is not a backup, or is incomplete."""
 
 
 @dataclass(frozen=True, slots=True)
 class BackupHeader:
-    """cluster     its name
-    revision    of the metadata store: all records are those of this revision
-    copied_us   when the backup was made
-    version     of the command that made it
-    instance    id of the cluster: another one can have the same name
+    """The first line of a backup.
+
+    Attributes:
+        cluster: The name of the cluster.
+        revision: The metadata store revision at which all records were read.
+        copied_us: When the backup was made.
+        version: The version of the command that made the backup.
+        instance: The cluster's instance id, which distinguishes clusters with the same name.
     """
 
     cluster: str
@@ -123,7 +129,11 @@ def parse_header(line: bytes) -> BackupHeader:
 
 
 def parse_records(keyspace: Keyspace, lines: Iterable[bytes]) -> Iterator[Record]:
-    """The records after the header. Raises BackupUnusable, at the latest after the last one, unless all are there."""
+    """Yields the records after the header.
+
+    Raises:
+        BackupUnusable: The backup is damaged or incomplete. This may be detected only after the last record.
+    """
     count, last = 0, ""
     ended = False
     for line in lines:
@@ -161,19 +171,25 @@ def _decoded(value: str) -> bytes:
 
 
 def skips(header: BackupHeader, now_us: int) -> int:
-    """How often a restore at this time skips numbers, at least once."""
+    """Returns how many times a restore at `now_us` skips numbers, at least once."""
     return 1 + max(0, now_us - header.copied_us) // SKIP_AGAIN_US
 
 
 def first_records(keyspace: Keyspace, skips: int = 1) -> dict[str, bytes]:
-    """The counters and the level as they are if the backup has none: numbers may have been taken since."""
+    """Returns the counters and the feature level to restore if the backup lacks them.
+
+    Numbers are still skipped, because they may have been allocated since the backup.
+    """
     counters = {keyspace.counter(name): _skipped(name, FIRST_ID, skips) for name in COUNTERS}
     level = encode_counter(NEWEST_LEVEL)
     return {**counters, keyspace.schema_next(): _skipped_few(FIRST_ID, skips), keyspace.level(): level}
 
 
 def restored(keyspace: Keyspace, record: Record, bookies: Iterable[str] = (), skips: int = 1) -> Record:
-    """The record as a restore stores it. `bookies`: all of the cluster. Raises BackupUnusable, UnknownKey."""
+    """Returns the record as a restore stores it. `bookies` lists all bookies of the cluster.
+
+    Raises BackupUnusable or UnknownKey.
+    """
     epochs = EPOCHS_SKIPPED * skips
     key, value = record
     kind, parts = keyspace.parse(key)

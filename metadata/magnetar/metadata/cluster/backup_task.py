@@ -1,14 +1,14 @@
-"""Makes a backup of a cluster's metadata while everything runs, and restores it into an empty store.
+"""Backs up the metadata of a running cluster, and restores a backup into an empty store.
 
-A restore:
+A restore has these steps:
 
-1. Reads the whole file, and refuses it if it is damaged or cut off. Refuses a store that has this cluster already.
-2. Stores the key `restored`. From now on no bookie deletes a ledger that the metadata does not know, and no server
-   joins before the end: it would see a part of the records, or create a new cluster.
-3. Stores the records in groups. Each compares that this restore is still the only one.
-4. Stores the cluster's instance id last. Now servers can join.
+1. Read the whole file, and reject it if it is damaged or truncated. Reject a store that already has this cluster.
+2. Store the key `restored`. From then on, no bookie deletes a ledger that is missing from the metadata. No server can
+   join until the restore finishes, because it would see only some of the records or create a new cluster.
+3. Store the records in groups. Each group's transaction checks that no other restore has started.
+4. Store the cluster's instance id last. Servers can now join.
 
-One that was interrupted before step 4 begins again: nothing has used its records.
+A restore that was interrupted before step 4 can start over, because nothing has used its records.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ from magnetar.runtime.files import sync_directory
 
 GROUP_BYTES_MAX = TXN_BYTES_MAX // 2
 CLUSTERS_MAX = 100
-"""In one metadata store, when the only one is looked for."""
+"""The maximum number of clusters that `only_cluster` lists in one metadata store."""
 
 
 class Snapshots(MetadataStore, Protocol):
@@ -72,14 +72,16 @@ class Snapshots(MetadataStore, Protocol):
 
 
 class BackupError(Exception):
-    """Nothing was changed; the message is one line with cause and remedy."""
+    """A backup or restore failed without changing anything. The one-line message gives the cause and the remedy."""
 
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """A whole file.
+    """A summary of a complete backup file.
 
-    keep_deleted_s   for how long all bookies keep what is deleted after it was made; None if it was only read
+    Attributes:
+        keep_deleted_s: The minimum time for which all bookies keep data that is deleted after the backup was made; None
+            if the file was only read.
     """
 
     header: BackupHeader
@@ -89,7 +91,7 @@ class Backup:
 
 
 async def only_cluster(store: MetadataStore) -> str:
-    """The cluster of a store that has only one. Raises BackupError, MetadataUnavailable."""
+    """Returns the name of the only cluster in the store. Raises BackupError or MetadataUnavailable."""
     found: list[str] = []
     after = ""
     while len(found) < CLUSTERS_MAX:
@@ -97,7 +99,7 @@ async def only_cluster(store: MetadataStore) -> str:
         if not items:
             break
         found.append(cluster_of(items[0].key))
-        after = Keyspace(found[-1]).root + "\U0010ffff"  # Behind all of its keys.
+        after = Keyspace(found[-1]).root + "\U0010ffff"  # Sorts after all keys of that cluster.
     if not found:
         raise BackupError("the metadata store is empty: name that of a cluster with --metadata")
     if len(found) > 1:
@@ -106,10 +108,13 @@ async def only_cluster(store: MetadataStore) -> str:
 
 
 async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, now_us: int) -> Backup:
-    """Writes all records of one revision. The file appears when it is whole, in place of an older one of this cluster.
+    """Writes all records of a cluster, as of one revision, to a backup file.
 
-    If the metadata was lost, a server may have created a new cluster: its backup must not replace the needed one.
-    Raises BackupError, MetadataUnavailable, OSError.
+    The file appears only when it is complete. It replaces an older backup of the same cluster, but never a backup of
+    another cluster: if the metadata was lost, a server may have created a new cluster, whose backup must not overwrite
+    the backup needed for recovery.
+
+    Raises BackupError, MetadataUnavailable or OSError.
     """
     keyspace = Keyspace(cluster)
     found = await store.get(keyspace.instance())
@@ -120,7 +125,7 @@ async def back_up(store: Snapshots, cluster: str, file: Path, *, version: str, n
     instance = decode_text(found.value)
     _check_replaceable(file, instance)
     unfinished = file.with_name(f"{file.name}.{os.getpid()}.part")
-    # Readable by its owner alone: it has the cluster's tokens and grants.
+    # Only the owner may read the file, because it contains the cluster's tokens and grants.
     descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as raw:
@@ -166,17 +171,20 @@ def _check_replaceable(file: Path, instance: str) -> None:
 
 
 def check_backup(file: Path) -> Backup:
-    """Reads all of it. Raises BackupUnusable, OSError."""
+    """Validates a backup by reading the whole file. Raises BackupUnusable or OSError."""
     return _read(file).backup
 
 
 async def restore(
     store: MetadataStore, file: Path, *, now_us: int, joined: Collection[str] = (), dry_run: bool = False
 ) -> Backup:
-    """Returns when the store has all records. Raises BackupUnusable, BackupError, MetadataError, OSError.
+    """Restores a backup, and returns once the store has all records.
 
-    joined   bookies that joined after the backup. They get cookies of no directory: the one that each has is accepted,
-             and an empty one is refused
+    Raises BackupUnusable, BackupError, MetadataError or OSError.
+
+    Args:
+        joined: Bookies that joined after the backup. They get cookies that name no specific directory, so each bookie's
+            existing directory is accepted and an empty directory is rejected.
     """
     contents = _read(file, now_us)
     header = contents.backup.header
@@ -213,7 +221,7 @@ async def restore(
         await filling.flush()
     except MetadataUnavailable:
         if await store.get(instance) is None:
-            raise  # Else all is there, and another restore would be refused.
+            raise  # Otherwise the restore is complete, and a second attempt would be rejected.
     return contents.backup
 
 
@@ -228,7 +236,7 @@ def _cookies(keyspace: Keyspace, instance_id: str, bookies: Iterable[str]) -> di
 
 
 async def _check_empty(store: MetadataStore, keyspace: Keyspace) -> int:
-    """The revision of an interrupted restore, 0 = there was none. Raises BackupError."""
+    """Returns the revision of an interrupted restore, or 0 if the store is empty. Raises BackupError."""
     found = (await store.range(keyspace.root, limit=1)).items
     if not found:
         return 0
@@ -249,7 +257,7 @@ async def _check_empty(store: MetadataStore, keyspace: Keyspace) -> int:
 
 
 async def _remove_rest(filling: _Filling, store: MetadataStore, keyspace: Keyspace) -> None:
-    """What the interrupted restore has stored, all but its mark."""
+    """Deletes everything that an interrupted restore stored, except for its `restored` key."""
     after = ""
     while page := (await store.range(keyspace.root, after=after, limit=OPERATIONS_MAX)).items:
         after = page[-1].key
@@ -260,7 +268,7 @@ async def _remove_rest(filling: _Filling, store: MetadataStore, keyspace: Keyspa
 
 
 class _Filling:
-    """Stores records in groups, as long as `holds` does."""
+    """Stores records in groups, as long as the compare `holds` succeeds."""
 
     def __init__(self, store: MetadataStore, holds: Compare) -> None:
         self._store = store
@@ -276,7 +284,7 @@ class _Filling:
         self._size_bytes += size_bytes
 
     async def flush(self) -> None:
-        """Raises MetadataError. Then the restore can begin again."""
+        """Stores the pending group. Raises MetadataError, after which the restore can start over."""
         if self._group and not (await self._store.txn([self._holds], self._group)).succeeded:
             raise MetadataError("another restore has begun: this one ends, and the other one goes on")
         self._group, self._size_bytes = [], 0
@@ -287,8 +295,11 @@ class _Filling:
 
 @dataclass(frozen=True, slots=True)
 class _Contents:
-    """early     as a restore stores them: the counters, the level and the instance id
-    bookies   all that have a cookie
+    """The result of a first pass over a backup file.
+
+    Attributes:
+        early: The counters, the feature level and the instance id, as a restore stores them.
+        bookies: All bookies that have a cookie.
     """
 
     backup: Backup
@@ -317,7 +328,7 @@ def _read(file: Path, now_us: int = 0) -> _Contents:
 
 @contextmanager
 def _opened(file: Path) -> Iterator[Iterator[bytes]]:
-    """The lines of a compressed file. Raises BackupUnusable."""
+    """Opens a compressed file and provides its lines. Raises BackupUnusable."""
     with file.open("rb") as raw, gzip.GzipFile(fileobj=raw) as packed:
         try:
             yield iter(lambda: packed.readline(LINE_BYTES_MAX), b"")

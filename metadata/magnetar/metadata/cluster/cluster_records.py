@@ -16,8 +16,11 @@ from magnetar.metadata.txns.copies import StoredLedger, StoredTask
 
 
 class ClusterRecords:
-    """Every call reads the store, and caches nothing. It raises MetadataUnavailable instead of returning a part, and
-    DamagedRecord for what cannot be decoded."""
+    """Reads shard, ledger and copy records from the store, without caching.
+
+    Every call raises MetadataUnavailable instead of returning a partial result, and DamagedRecord for a record that
+    cannot be decoded.
+    """
 
     def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
         self._store = store
@@ -45,7 +48,7 @@ class ClusterRecords:
             yield StoredLedger(decode_ledger(item.value), item.mod_revision)
 
     async def shards(self) -> AsyncIterator[ShardRecord | LedgerRecord]:
-        """Every shard's record, and those of its ledgers that are not CLOSED."""
+        """Yields every shard's record and the records of its ledgers that are not CLOSED."""
         async for item in self.under(self._keyspace.shards_prefix()):
             kind, _ = self._keyspace.parse(item.key)
             yield decode_shard(item.value) if kind is KeyKind.SHARD else decode_ledger(item.value)
@@ -57,7 +60,7 @@ class ClusterRecords:
             return None
 
     async def ledgers_of_shard(self, metadata: ShardMetadata) -> list[LedgerRecord]:
-        """All ledgers of a shard, in the order of their ids."""
+        """Returns all ledgers of a shard, ordered by id."""
         record = metadata.record
         ids = [segment.ledger_id for segment in await segments(metadata)]
         ids.extend(filter(None, (record.next_ledger, record.cursor_ledger, record.next_cursor)))
@@ -65,7 +68,7 @@ class ClusterRecords:
         return [found[ledger_id] for ledger_id in sorted(found)]
 
     async def ledgers(self, after: int, limit: int) -> list[tuple[LedgerRecord, str]]:
-        """The next ledgers of the cluster, each with its topic ("" = its shard was deleted)."""
+        """Returns up to `limit` ledgers with ids above `after`, each with its topic ("" if its shard was deleted)."""
         topics: dict[int, str] = {}
         open_ledgers = []
         async for record in self.shards():
@@ -85,8 +88,8 @@ class ClusterRecords:
         return [(ledger, topics.get(ledger.shard_id, "")) for ledger in islice(merged, limit)]
 
     async def ledger(self, ledger_id: int) -> tuple[LedgerRecord, str] | None:
-        """A ledger and its topic."""
-        # A ledger that is closed between the first two reads is in neither.
+        """Returns a ledger and its topic, or None if the ledger does not exist."""
+        # Read a third time, because a ledger that is closed between the first two reads appears in neither.
         return await self._closed(ledger_id) or await self._not_closed(ledger_id) or await self._closed(ledger_id)
 
     async def _closed(self, ledger_id: int) -> tuple[LedgerRecord, str] | None:
@@ -97,7 +100,7 @@ class ClusterRecords:
         return found.record, "" if shard is None else decode_shard(shard.value).topic
 
     async def _not_closed(self, ledger_id: int) -> tuple[LedgerRecord, str] | None:
-        """The record is stored under the key of its shard, whose id is unknown: so this reads all shards."""
+        """Finds a ledger that is not closed by scanning all shards, since its key contains the unknown shard id."""
         topic = ""
         ahead: LedgerRecord | None = None
         async for record in self.shards():
@@ -111,7 +114,7 @@ class ClusterRecords:
 
 
 async def segments(metadata: ShardMetadata) -> list[Segment]:
-    """All segments of a shard, oldest first, including those in pages."""
+    """Returns all segments of a shard, oldest first, including the segments stored in pages."""
     record = metadata.record
     found: list[Segment] = []
     for number in range(record.first_page, record.first_page + record.pages):

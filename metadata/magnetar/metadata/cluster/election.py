@@ -1,7 +1,7 @@
-"""Elects one leader among candidates: the one that creates the election's key, under a lease.
+"""Leader election: the candidate that creates the election's key under a lease becomes the leader.
 
-Leadership is a hint: for a moment, two candidates may believe that they lead. What only one of them may do, it does in
-a transaction that compares `still_leader()`.
+Leadership is only a hint, because two candidates may briefly both believe that they are the leader. Work that only the
+leader may do must be done in a transaction that includes the `still_leader()` compare.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ LEASE_S = 5.0
 
 
 class Election:
-    """One candidate. Only `leader` may be used by several tasks at once."""
+    """One candidate in an election. Only `leader` may be used by several tasks concurrently."""
 
     def __init__(
         self,
@@ -59,13 +59,15 @@ class Election:
         return self._term != 0 and self._lease is not None and not self._lease.lost
 
     def still_leader(self) -> Compare:
-        """A compare that holds as long as this term has not ended."""
+        """Returns a compare that holds until this term ends."""
         assert self._term, "not elected"
         return created_at(self._key, self._term)
 
     async def campaign(self) -> None:
-        """Returns when this candidate is the leader. Waits while another one leads, or the store does not answer or
-        refuses."""
+        """Waits until this candidate is the leader.
+
+        It keeps waiting while another candidate leads, and while the store is unavailable or rejects requests.
+        """
         backoff = ExponentialBackoff(self._rng.random)
         while True:
             try:
@@ -106,8 +108,11 @@ class Election:
         self._term = 0
 
     async def resign(self) -> None:
-        """Ends the leadership or the candidacy, so that another candidate is elected at once. Raises
-        MetadataUnavailable if the key may still exist: then it is deleted when its lease expires."""
+        """Gives up the leadership or candidacy, so that another candidate can be elected immediately.
+
+        Raises:
+            MetadataUnavailable: The key may still exist. It is then deleted when its lease expires.
+        """
         lease, self._lease, self._term = self._lease, None, 0
         if lease is not None:
             await lease.revoke()
@@ -118,7 +123,7 @@ class Election:
         return self._lease
 
     async def _wait_changed(self, seen: KeyValue) -> None:
-        """Returns when the key may differ from `seen`: also after a while without a change, which may be missed."""
+        """Waits until the key may differ from `seen`. Also returns after a timeout, since a watch can miss changes."""
         watch = self._store.watch(self._key, from_revision=seen.mod_revision + 1)
         try:
             async with asyncio.timeout(LISTED_AGAIN_S):

@@ -1,4 +1,4 @@
-"""Reads and raises the level of a cluster in its metadata store; `model/levels.py` has the rules."""
+"""Reads and raises a cluster's feature level in the metadata store. See `model/levels.py` for the rules."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ RAISE_ATTEMPTS = 8
 
 
 class ClusterTooNew(MetadataError):
-    """The cluster uses what this version does not know."""
+    """The cluster uses features that this version does not support."""
 
 
 async def read_level(store: MetadataStore, keyspace: Keyspace) -> int:
@@ -22,7 +22,10 @@ async def read_level(store: MetadataStore, keyspace: Keyspace) -> int:
 
 
 async def check_level(store: MetadataStore, keyspace: Keyspace) -> None:
-    """Raises ClusterTooNew if a server of this version could damage the cluster's data, MetadataUnavailable."""
+    """Raises ClusterTooNew if a server of this version could damage the cluster's data.
+
+    May also raise MetadataUnavailable.
+    """
     level = await read_level(store, keyspace)
     if level > NEWEST_LEVEL:
         raise ClusterTooNew(
@@ -31,7 +34,7 @@ async def check_level(store: MetadataStore, keyspace: Keyspace) -> None:
 
 
 async def read_versions(store: MetadataStore, keyspace: Keyspace) -> Versions:
-    """The level, and what the registered brokers know. Raises MetadataUnavailable."""
+    """Returns the feature level and the features that each registered broker supports. Raises MetadataUnavailable."""
     brokers = {
         keyspace.parse_broker(item.key): decode_broker(item.value).features
         async for item in listing.items(store, keyspace.brokers_prefix())
@@ -40,15 +43,19 @@ async def read_versions(store: MetadataStore, keyspace: Keyspace) -> Versions:
 
 
 async def feature_blocker(store: MetadataStore, keyspace: Keyspace, feature: str) -> str:
-    """Why the cluster cannot use this feature (`levels.ELASTIC`: splits and merges), with the remedy; "" if it can.
+    """Returns why the cluster cannot use a feature and how to fix that, or "" if it can.
 
-    Ask it before each first step that older versions would not understand. Raises MetadataUnavailable.
+    An example of a feature is `levels.ELASTIC`, for splits and merges. Call this before starting anything that older
+    versions would not understand. Raises MetadataUnavailable.
     """
     return (await read_versions(store, keyspace)).obstacle(feature)
 
 
 async def raise_level(store: MetadataStore, keyspace: Keyspace, level: int) -> None:
-    """Durable on return. A level that is as high already stays. Raises MetadataUnavailable, MetadataError."""
+    """Durably raises the feature level, unless it is already at least `level`.
+
+    Raises MetadataUnavailable or MetadataError.
+    """
     key = keyspace.level()
     for _ in range(RAISE_ATTEMPTS):
         found = await store.get(key)

@@ -38,7 +38,7 @@ class IdBlocks:
         self._locks: dict[str, asyncio.Lock] = {}
 
     async def next_id(self, counter: str, *, at_least: int = FIRST_ID) -> int:
-        """The counter's next id from `at_least` on. Waits while the store does not answer; cancellable."""
+        """Returns the counter's next id that is >= `at_least`. Waits, cancellably, while the store is unavailable."""
         async with self._locks.setdefault(counter, asyncio.Lock()):
             block = self._blocks.get(counter, range(0))
             block = range(max(block.start, at_least), block.stop)

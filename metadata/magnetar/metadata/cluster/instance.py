@@ -1,4 +1,4 @@
-"""The cluster of a metadata store: its instance id, and a guard against creating a new cluster by a misspelled name."""
+"""Reads or creates a cluster's instance id, and prevents a misspelled name from creating a new cluster."""
 
 from __future__ import annotations
 
@@ -20,11 +20,14 @@ class ForeignStore(MetadataError):
 async def join_cluster(
     store: MetadataStore, keyspace: Keyspace, *, new_cluster: bool = False, is_secure: bool = False
 ) -> str:
-    """The instance id of the cluster. Creates the cluster if the store is empty.
+    """Returns the cluster's instance id, creating the cluster if the store is empty.
 
-    new_cluster   create it also in a store that has another cluster
-    is_secure     the caller has a port for servers: access is enforced in a cluster that it creates
-    Raises ForeignStore, ClusterTooNew, MetadataUnavailable.
+    Raises ForeignStore, ClusterTooNew or MetadataUnavailable.
+
+    Args:
+        new_cluster: Whether to create the cluster even if the store holds another cluster.
+        is_secure: Whether the caller has an internal port for servers. If so, access control is enforced in a cluster
+            that it creates.
     """
     if await store.get(keyspace.instance()) is None and not new_cluster:
         others = (await store.range(CLUSTERS_PREFIX, limit=1)).items
@@ -38,9 +41,9 @@ async def join_cluster(
 
 
 async def cluster_instance(store: MetadataStore, keyspace: Keyspace, *, is_secure: bool = False) -> str:
-    """The cluster's instance id, which the first caller creates with the cluster's level and access mode.
+    """Returns the cluster's instance id. The first caller creates it, along with the feature level and access mode.
 
-    Raises ClusterTooNew, MetadataError.
+    Raises ClusterTooNew or MetadataError.
     """
     key = keyspace.instance()
     found = await store.get(key)

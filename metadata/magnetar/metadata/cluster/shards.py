@@ -1,17 +1,19 @@
-"""The metadata of a shard for its owner: loading, claiming, changing.
+"""Loads, claims and changes a shard's metadata on behalf of its owner.
 
-Every change is one compare-and-set transaction (`txns/shards.py`). If it does not simply succeed:
+Every change is one compare-and-set transaction (`txns/shards.py`). If the transaction does not report success:
 
-1. No reply: the outcome is unknown. Wait and read the shard again, until the store answers.
-2. A failed compare: read the shard again at once.
-3. The shard record has changed, and all of its records are as the transaction writes them: it was applied. (A claim was
-   applied only if its random mark is stored in the `owned/` key: two claims of one session write equal records.)
-4. The shard record has its old mod_revision: nothing was applied *yet*. Send the transaction again. The first one may
-   still be on its way; both compare the same revisions, so that at most one of them is applied.
-5. Anything else was written by another broker or task: the ownership is lost, or the claim.
+1. If there was no response, the outcome is unknown. Wait and read the shard again until the store responds.
+2. If a compare failed, read the shard again immediately.
+3. If the shard record has changed and all of the shard's records match what the transaction writes, the transaction was
+   applied. (A claim was applied only if its random mark is stored in the `owned/` key, because two claims by one
+   session write identical records.)
+4. If the shard record still has its old mod_revision, nothing has been applied *yet*. Send the transaction again. The
+   first attempt may still be in flight, but both compare the same revisions, so at most one is applied.
+5. Any other state was written by another broker or task, so the ownership or the claim is lost.
 
 A caller that is cancelled between sending and reading does not know what is stored, and no later read proves that the
-transaction will not be applied after it. So this object then refuses further changes: load and claim the shard again.
+transaction will not still be applied. ShardMetadata then rejects further changes, and the caller must load and claim
+the shard again.
 """
 
 from __future__ import annotations
@@ -61,7 +63,7 @@ __all__ = [
 ]
 
 CLAIM_ATTEMPTS_MAX = 10
-"""Failed claims in a row, while each read shows that the shard can be claimed."""
+"""The maximum number of consecutive failed claims while each read shows that the shard can be claimed."""
 
 READS_AT_ONCE = 16
 MARK_BYTES = 16
@@ -122,7 +124,10 @@ class _Verdict(Enum):
 
 
 class ShardMetadata:
-    """One shard, for its owner or a claiming broker. Changes are committed one at a time, in the order of the calls."""
+    """The metadata of one shard, as used by its owner or by a broker that claims it.
+
+    Changes are committed one at a time, in call order.
+    """
 
     def __init__(
         self,
@@ -153,7 +158,7 @@ class ShardMetadata:
         rng: random.Random | None = None,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> Self:
-        """Reads the shard with one range. Raises ShardNotFound, MetadataUnavailable."""
+        """Loads the shard with one range read. Raises ShardNotFound or MetadataUnavailable."""
         snapshot = await _read_snapshot(store, keyspace, shard_id)
         if snapshot is None:
             raise ShardNotFound(shard_id)
@@ -170,10 +175,14 @@ class ShardMetadata:
         *,
         rng: random.Random | None = None,
     ) -> Self:
-        """The shard that its former owner handed off to this session in this epoch. It is owned without a claim.
+        """Loads a shard that its former owner handed off to this session in this epoch. No claim is needed.
 
-        Reads one range. If this session also claims the shard, the changes of one of the two objects fail.
-        Raises ClaimLost if the shard was not handed off to this session, ShardNotFound, MetadataUnavailable.
+        This takes one range read. If this session also claims the shard, changes through one of the two objects fail.
+
+        Raises:
+            ClaimLost: The shard was not handed off to this session.
+            ShardNotFound: The shard does not exist.
+            MetadataUnavailable: The store did not respond.
         """
         found = await cls.load(store, keyspace, shard_id, rng=rng)
         record = found.record
@@ -188,7 +197,7 @@ class ShardMetadata:
     def created(
         cls, store: MetadataStore, keyspace: Keyspace, creation: ShardTxn, revision: int, *, rng: random.Random
     ) -> Self:
-        """The shard as this part of a transaction has created it, at this revision. Its first owner needs no claim."""
+        """Returns the shard that `creation` created at `revision`. Its first owner needs no claim."""
         owner = creation.record.owner
         assert owner is not None
         before = ShardSnapshot(creation.record, 0, {}, {}, {})
@@ -206,10 +215,14 @@ class ShardMetadata:
         *,
         rng: random.Random,
     ) -> list[Self]:
-        """Claims the first of these shards, as many as fit into one transaction: all of these, or none.
+        """Atomically claims as many of the leading shards as fit into one transaction, with a single request.
 
-        Returns them, or nothing if one of them has a live owner or has changed since it was read. Sends one request.
-        Raises MetadataUnavailable: read again. A later claim by the same session then excludes this one.
+        Returns:
+            The claimed shards, or an empty list if any of them has a live owner or has changed since it was read.
+
+        Raises:
+            MetadataUnavailable: The outcome is unknown, so read the shards again. A later claim by the same session
+                then prevents this claim from being applied.
         """
         marks = [rng.randbytes(MARK_BYTES) for _ in snapshots]
         txns = [
@@ -260,10 +273,13 @@ class ShardMetadata:
     async def claim(
         self, session: Owner, *, from_owner_alive: bool = False, on_unknown: Callable[[], None] | None = None
     ) -> None:
-        """Makes `session` the owner in a new epoch. Does nothing if an earlier call has done so.
+        """Makes `session` the owner in a new epoch. Does nothing if an earlier call has already done so.
 
-        from_owner_alive   a planned hand-off: the recorded owner is alive and knows of it
-        Waits while the store does not answer. Raises ClaimLost, SessionEnded, ShardNotFound.
+        Waits while the store is unavailable. Raises ClaimLost, SessionEnded or ShardNotFound.
+
+        Args:
+            from_owner_alive: Whether this is a planned hand-off, in which the recorded owner is alive and knows about
+                the claim.
         """
         async with self._lock:
             self._check_outcome_known()
@@ -330,12 +346,16 @@ class ShardMetadata:
     # Changing.
 
     async def commit(self, change: ShardChange, *, on_unknown: Callable[[], None] | None = None) -> None:
-        """Applies the change; durable on return. Only after `claim`.
+        """Applies the change durably. The shard must have been claimed first.
 
-        While the store does not answer, it waits and retries; the first time it calls `on_unknown`. A commit may wait
-        for another one: if that changes the same records, StaleChange is raised. Also raises ValueError (the change
-        contradicts the shard, or has more than 100 operations), OwnershipLost, SessionEnded (the session of the new
-        owner has ended), OutcomeUnknown.
+        While the store does not respond, this waits and retries, and calls `on_unknown` the first time.
+
+        Raises:
+            StaleChange: This commit waited for another commit that changed the same records.
+            ValueError: The change contradicts the shard or has more than 100 operations.
+            OwnershipLost: Another broker or task has written the shard's records.
+            SessionEnded: The session of the new owner has ended.
+            OutcomeUnknown: An earlier change was cancelled before its outcome was known.
         """
         base = self._snapshot
         async with self._lock:
@@ -346,7 +366,7 @@ class ShardMetadata:
     async def update(
         self, compute: Callable[[], ShardChange | None], *, on_unknown: Callable[[], None] | None = None
     ) -> None:
-        """Like `commit`, but computes the change when earlier commits are done. None changes nothing."""
+        """Like `commit`, but calls `compute` after earlier commits finish. If it returns None, nothing changes."""
         async with self._lock:
             change = compute()
             if change is not None:
@@ -354,9 +374,9 @@ class ShardMetadata:
 
     @asynccontextmanager
     async def held(self) -> AsyncIterator[None]:
-        """Other changes wait until the context ends: for a transaction that changes several shards.
+        """Blocks other changes until the context exits, for a transaction that changes several shards.
 
-        Raises OwnershipLost, OutcomeUnknown.
+        Raises OwnershipLost or OutcomeUnknown.
         """
         async with self._lock:
             self._check_outcome_known()
@@ -365,17 +385,19 @@ class ShardMetadata:
             yield
 
     async def part_of_txn(self, change: ShardChange) -> ShardTxn:
-        """This change as a part of a larger transaction. Only while `held`.
+        """Returns this change as part of a larger transaction. Call this only inside `held`.
 
-        Once that transaction was applied, call `adopt_part`. Raises ValueError as `commit`, MetadataUnavailable.
+        Call `adopt_part` once the transaction has been applied. Raises MetadataUnavailable, or ValueError as `commit`
+        does.
         """
         outside = await self._read_outside(change)
         return commit_txn(self._keyspace, self._snapshot, change, outside, self._mark)
 
     async def adopt_part(self, part: ShardTxn, revision: int, *, on_unknown: Callable[[], None] | None = None) -> None:
-        """The transaction with this part was applied at this revision; 0 = it was applied, no one knows when.
+        """Updates this object after the transaction containing `part` was applied. Call this only inside `held`.
 
-        Only while `held`. Raises OwnershipLost if another broker has claimed the shard since.
+        `revision` is the transaction's revision, or 0 if it was applied at an unknown revision. Raises OwnershipLost if
+        another broker has since claimed the shard.
         """
         if revision:
             self._adopt(snapshot_after(self._keyspace, self._snapshot, part, revision))
@@ -383,7 +405,7 @@ class ShardMetadata:
         silence = _Silence(self._rng, self._sleep, on_unknown)
         snapshot = await silence.retry(self._read)
         while snapshot is not None and snapshot.revision <= self._snapshot.revision:
-            await silence.pause()  # A read may show the past.
+            await silence.pause()  # The read may be stale.
             snapshot = await silence.retry(self._read)
         if snapshot is None or (snapshot.record.owner, snapshot.record.epoch) != (self.record.owner, self.epoch):
             self._lose(snapshot)
@@ -391,7 +413,7 @@ class ShardMetadata:
         self._adopt(snapshot)
 
     async def renew_session(self, session: Owner, *, on_unknown: Callable[[], None] | None = None) -> None:
-        """Replaces the broker's old session by its new one, in the same epoch. Raises like `commit`."""
+        """Replaces the broker's old session with its new session in the same epoch. Raises the errors of `commit`."""
         await self.update(lambda: ShardChange(replace(self.record, owner=session)), on_unknown=on_unknown)
 
     async def _commit(self, change: ShardChange, on_unknown: Callable[[], None] | None) -> None:
@@ -430,7 +452,7 @@ class ShardMetadata:
 
     async def _check_new_owner(self, owner: Owner | None, silence: _Silence) -> None:
         if owner is not None and owner != self.record.owner and not await self._is_alive(owner, silence):
-            self._outcome_unknown = False  # A transaction that is still on its way compares that session too.
+            self._outcome_unknown = False  # A transaction that is still in flight also compares that session.
             raise SessionEnded(owner, "the session of the new owner has ended")
 
     def _lose(self, snapshot: ShardSnapshot | None) -> None:
@@ -442,15 +464,18 @@ class ShardMetadata:
         raise self._lost
 
     async def verify(self) -> None:
-        """Reads the owner of the shard. Raises OwnershipLost if it is not this broker; MetadataUnavailable proves
-        nothing."""
+        """Reads the shard's owner, and raises OwnershipLost if it is not this broker.
+
+        A MetadataUnavailable error says nothing about ownership.
+        """
         if self._lost is not None:
             raise self._lost
         snapshot = await self._read()
         if snapshot is None:
             raise OwnershipLost(self.shard_id, None, self.epoch)
         record = snapshot.record
-        # Compares the broker and not its session: its new session may not be in the record yet, in the same epoch.
+        # Compare the broker and not its session, because the record may not yet have the broker's new session in this
+        # epoch.
         if record.epoch != self.epoch or record.owner is None or record.owner.broker_id != self.session.broker_id:
             raise OwnershipLost(self.shard_id, record.owner, record.epoch)
 
@@ -461,7 +486,7 @@ class ShardMetadata:
         return None if found is None else decode_ledger(found.value)
 
     async def closed_ledgers(self, ledger_ids: Iterable[int]) -> dict[int, LedgerRecord]:
-        """The closed ledgers among these, without those that do not exist."""
+        """Returns the closed ledgers with these ids, omitting ledgers that do not exist."""
         found = await self._get_all([self._keyspace.ledger(ledger_id) for ledger_id in ledger_ids])
         records = [decode_ledger(item.value) for item in found.values() if item is not None]
         return {record.ledger_id: record for record in records}
@@ -486,7 +511,7 @@ class ShardMetadata:
         self._outcome_unknown = False
 
     async def _send(self, txn: ShardTxn, silence: _Silence) -> TxnResult | None:
-        """None: there was no reply, the outcome is unknown, and a pause has passed."""
+        """Sends the transaction. If there is no response, the outcome is unknown: waits and returns None."""
         before, self._outcome_unknown = self._outcome_unknown, True
         try:
             result = await self._store.txn(txn.compares, txn.operations)
@@ -494,7 +519,7 @@ class ShardMetadata:
             await silence.pause(unknown=True)
             return None
         except (MetadataError, ValueError):
-            self._outcome_unknown = before  # The store refused this transaction, so it was not applied.
+            self._outcome_unknown = before  # The store rejected this transaction, so it was not applied.
             raise
         self._outcome_unknown = before
         return result
@@ -526,7 +551,7 @@ class ShardMetadata:
         return _Verdict.APPLIED if closed else _Verdict.FOREIGN
 
     async def _closed_as_wanted(self, txn: ShardTxn) -> bool:
-        """Whether the closed ledgers are as `txn` writes them. Repair may already have moved them to other bookies."""
+        """Returns whether the closed ledgers match what `txn` writes, ignoring moves to other bookies by repair."""
         prefix = self._keyspace.ledgers_prefix()
         for operation in txn.operations:
             if isinstance(operation, Put) and operation.key.startswith(prefix):
@@ -540,7 +565,10 @@ class ShardMetadata:
 
 
 async def read_shards(store: MetadataStore, keyspace: Keyspace, shard_ids: Iterable[int]) -> list[ShardSnapshot]:
-    """The shards among these that exist, by number. Reads neighbours together. Raises MetadataUnavailable."""
+    """Returns the existing shards with these ids, ordered by id. Raises MetadataUnavailable.
+
+    Shards with neighbouring ids are fetched with one range read.
+    """
     wanted: dict[str, list[int]] = {}
     for shard_id in sorted(set(shard_ids)):
         wanted.setdefault(keyspace.shard_neighbours(shard_id), []).append(shard_id)
@@ -563,7 +591,7 @@ async def read_shards(store: MetadataStore, keyspace: Keyspace, shard_ids: Itera
 
 
 class _Silence:
-    """The pauses of one call while the store does not answer."""
+    """The backoff state of one call while the store does not respond."""
 
     def __init__(
         self, rng: random.Random, sleep: Callable[[float], Awaitable[None]], on_unknown: Callable[[], None] | None
@@ -579,7 +607,7 @@ class _Silence:
         await self._sleep(self._backoff.next_s())
 
     async def retry(self, read: Callable[[], Awaitable[T]]) -> T:
-        """Retries the read until the store answers."""
+        """Retries the read until the store responds."""
         while True:
             try:
                 return await read()

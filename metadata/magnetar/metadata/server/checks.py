@@ -1,4 +1,4 @@
-"""Validates requests before they are evaluated: etcd's rules, in etcd's order."""
+"""Validates requests before they are evaluated, applying the same rules as etcd in the same order."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TXN_OPERATIONS_MAX = 128
 
 
 def span_of(key: bytes, range_end: bytes) -> Span:
-    """The keys of a request's `key` and `range_end`."""
+    """Returns the span of keys that a request's `key` and `range_end` select."""
     if not range_end:
         return span_of_key(key)
     return Span(key, None if range_end == b"\0" else range_end)
@@ -51,7 +51,7 @@ def check_size(data: bytes) -> None:
 
 
 def is_read_only(request: TxnRequest) -> bool:
-    """Whether etcd treats it as read-only: a nested transaction counts as a change."""
+    """Returns whether etcd treats the transaction as read-only. A nested transaction counts as a write."""
     return all(
         operation.WhichOneof("request") == "range"
         for operations in (request.success, request.failure)
@@ -91,7 +91,7 @@ class _Spans:
         self.lows: list[bytes] = []
         self.highs: list[bytes] = []
         self.to_the_end: bytes | None = None
-        """The union has every key from this one on; None = it has an end."""
+        """The union contains every key from this key on; None if the union is bounded."""
 
     def add(self, span: Span) -> None:
         low, high = span
@@ -119,10 +119,10 @@ class _Spans:
 
 
 def _check_overlaps(operations: Iterable[RequestOp]) -> tuple[set[bytes], _Spans]:
-    """Refuses a key that is put twice, or put and deleted. Returns the put keys and the deleted spans.
+    """Rejects a key that is put twice, or both put and deleted. Returns the put keys and the deleted spans.
 
-    etcd does not detect a put within a deletion without an end, and some of these transactions crash it. Here they are
-    refused like other overlaps.
+    etcd does not detect a put inside an unbounded deletion, and some such transactions crash it. This server rejects
+    them like any other overlap.
     """
     puts: set[bytes] = set()
     deletes = _Spans()

@@ -1,4 +1,4 @@
-"""The refusals of the server, with etcd's status and text, because clients compare both."""
+"""The server's errors. They use etcd's status codes and texts, because clients compare both."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class EtcdReason(Enum):
 
 
 class RequestRejected(MetadataError, RpcStatusError):
-    """A request that changes nothing."""
+    """The server rejected a request without changing anything."""
 
     def __init__(self, reason: EtcdReason) -> None:
         RpcStatusError.__init__(self, *reason.value)

@@ -1,7 +1,7 @@
-"""Runs the requests of the KV service on the tables, and builds the answers. Synchronous, in the engine's thread.
+"""Runs KV service requests against the tables and builds the responses, synchronously in the engine's thread.
 
-`checks` has validated the requests. A request that is refused here has changed nothing. The caller fills in the ids of
-an answer's header.
+The requests have already been validated by `checks`. A request that is rejected here has changed nothing. The caller
+fills in the ids in the response header.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from magnetar.metadata.server.errors import EtcdReason, RequestRejected
 
 RESPONSE_BYTES_MAX = 64 << 20
 VERSION_OVERHEAD_BYTES = 64
-"""Size of a key with its value in an answer, without themselves."""
+"""The per-key overhead in a response, excluding the key and the value."""
 
 _SORT_KEYS: dict[int, Callable[[Version], Any]] = {
     RangeRequest.SORT_TARGET_KEY: lambda found: found.key,
@@ -114,7 +114,7 @@ def run_delete(tables: Tables, request: DeleteRangeRequest) -> DeleteRangeRespon
 
 def run_txn(tables: Tables, request: TxnRequest) -> TxnResponse:
     plan = _plan(tables, request)
-    # All checks come before the first change, because a transaction is refused as a whole.
+    # Run all checks before the first change, because a transaction is rejected as a whole.
     operations = list(_flat(plan))
     for operation in operations:
         if operation.HasField("put"):
@@ -122,7 +122,7 @@ def run_txn(tables: Tables, request: TxnRequest) -> TxnResponse:
     for operation in operations:
         if operation.HasField("range"):
             _check_revision(tables, operation.range.revision)
-    with tables.all_or_nothing():  # The answer can still become too large after the first change.
+    with tables.all_or_nothing():  # The response can still become too large after the first change.
         response = _apply(tables, plan)
     response.header.revision = _revision(tables)
     return response
@@ -138,7 +138,7 @@ def run_compact(tables: Tables, request: CompactionRequest) -> CompactionRespons
 
 
 def _revision(tables: Tables) -> int:
-    """The revision that the running request sees: its own changes belong to the next one."""
+    """Returns the revision that the running request sees. Its own changes belong to the next revision."""
     return tables.revision + tables.changed
 
 
@@ -161,7 +161,7 @@ def _is_chosen(request: RangeRequest, version: Version) -> bool:
 
 
 def _sorted(request: RangeRequest, versions: list[Version]) -> list[Version]:
-    """A sort target without an order means ascending. The versions are already sorted by key."""
+    """Sorts versions that are already in key order. A sort target without a sort order means ascending."""
     order = request.sort_order
     sort_key = _SORT_KEYS.get(request.sort_target)
     if sort_key is None or (not order and request.sort_target == RangeRequest.SORT_TARGET_KEY):
@@ -190,7 +190,7 @@ _Plan: TypeAlias = tuple[bool, list[tuple[RequestOp, "_Plan | None"]]]
 
 
 def _plan(tables: Tables, request: TxnRequest) -> _Plan:
-    """Whether it succeeds, and the operations to apply. A nested transaction has a plan of its own."""
+    """Returns whether the compares hold and the operations to apply. A nested transaction has its own plan."""
     succeeded = all(_holds(tables, compare) for compare in request.compare)
     operations = request.success if succeeded else request.failure
     return succeeded, [
@@ -207,7 +207,7 @@ def _flat(plan: _Plan) -> Iterator[RequestOp]:
 
 
 def _holds(tables: Tables, compare: Compare) -> bool:
-    """A compare with a range holds if it holds for each of its keys. An absent key has zeros."""
+    """Returns whether the compare holds for every key in its range. The fields of an absent key are zero."""
     nothing = True
     for version in tables.scan(span_of(compare.key, compare.range_end)):
         nothing = False

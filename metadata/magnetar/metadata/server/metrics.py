@@ -15,7 +15,7 @@ LATENCY_BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25,
 
 
 class ServerMetrics:
-    """The metrics of one server, registered when it is made."""
+    """The metrics of one server, which are registered on construction."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self.requests = Counter(
@@ -42,7 +42,7 @@ class ServerMetrics:
 
     @contextmanager
     def request(self, method: str) -> Iterator[None]:
-        """Counts a request by its outcome, and measures it."""
+        """Counts a request by its outcome and measures its latency."""
         began = time.perf_counter()
         status = "OK"
         try:

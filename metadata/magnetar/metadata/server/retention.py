@@ -1,4 +1,7 @@
-"""Decides how much history is kept: the last hour, unless it is too large. Pure; called every few seconds."""
+"""Decides how much history to keep: the last hour, unless that is too large.
+
+The server calls it every few seconds. Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,9 @@ HISTORY_REVISIONS_MAX = 200_000
 HISTORY_BYTES_MAX = 1 << 30
 SAMPLE_EVERY_S = 5.0
 SAMPLES_MAX = 1000
-"""Enough for HISTORY_S."""
+"""Enough samples to cover HISTORY_S."""
 COMPACT_REVISIONS_MIN = 256
-"""The minimum for a compaction."""
+"""The minimum number of revisions that a compaction removes."""
 
 
 class _Sample(NamedTuple):
@@ -22,7 +25,7 @@ class _Sample(NamedTuple):
 
 
 class Retention:
-    """Samples of the revision and of the written bytes over time."""
+    """Chooses the compaction revision from samples of the revision and the bytes written over time."""
 
     def __init__(
         self,
@@ -37,7 +40,7 @@ class Retention:
         self._samples: deque[_Sample] = deque(maxlen=SAMPLES_MAX)
 
     def compact_at(self, now: float, revision: int, written_bytes: int, compacted: int) -> int | None:
-        """The revision at which to compact; None if there is too little to compact."""
+        """Returns the revision at which to compact, or None if there is too little to compact."""
         if not self._samples or now - self._samples[-1].at >= SAMPLE_EVERY_S:
             self._samples.append(_Sample(now, revision, written_bytes))
         target = revision - self._revisions_max

@@ -1,9 +1,9 @@
-"""`magnetar metadata`: the etcd v3 API over one SQLite database. Not replicated.
+"""The `magnetar metadata` server, which serves the etcd v3 API from one unreplicated SQLite database.
 
-Everything in an answer is synced before the answer is sent. Requests that wait together share one sync
-(`sqlite_engine`). Leases get their full time again after a restart, and after the process was suspended. History is
-compacted automatically (`retention`). The other parts of the API are UNIMPLEMENTED: members, users, roles, snapshots,
-hashes, defragmentation.
+Everything in a response is synced to disk before the response is sent. Requests that are queued together share one sync
+(see `sqlite_engine`). Leases are reset to their full TTL after a restart and after the process was suspended. History
+is compacted automatically (see `retention`). The rest of the API returns UNIMPLEMENTED: members, users, roles,
+snapshots, hashes and defragmentation.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ LEASE_TTL_S_MIN = 1
 LEASE_TTL_S_MAX = 9_000_000_000
 LEASES_MAX = 100_000
 STREAMS_MAX = 4096
-"""Limit for the streams of watches, and also for those of keep-alives."""
+"""The maximum number of watch streams and, separately, of keep-alive streams."""
 PROGRESS_EVERY_S = 600.0
 HOUSEKEEPING_EVERY_S = 5.0
 RECEIVED_BYTES_MAX = checks.REQUEST_BYTES_MAX + (512 << 10)
@@ -55,7 +55,7 @@ MessageT = TypeVar("MessageT", bound=Message)
 
 
 class MetadataServer:
-    """Made by `open`, and serves until `stop`."""
+    """An etcd-compatible metadata server. Create it with `open`; it serves until `stop` is called."""
 
     port = 0
     address = ""
@@ -95,11 +95,17 @@ class MetadataServer:
         authorizer: Authorizer | None = None,
         internal: InternalPort | None = None,
     ) -> Self:
-        """Opens or creates the database in `data_dir`, and serves it on `listen` (`host:port`, port 0: any free one).
+        """Opens or creates the database in `data_dir` and starts serving it.
 
-        `authorizer` judges the callers of `internal`. Either port may be missing.
+        Either `listen` or `internal` may be omitted.
 
-        Raises MetadataError or rpc.ListenError, in one line, for what an operator has to change.
+        Args:
+            listen: The plaintext address as `host:port`. Port 0 selects any free port.
+            authorizer: Checks the callers of the `internal` port.
+
+        Raises:
+            MetadataError: The database cannot be opened. The one-line message tells the operator what to change.
+            rpc.ListenError: The server cannot listen on an address. The message has the same form.
         """
         for address in (listen, "" if internal is None else internal.listen):
             if address:
@@ -126,7 +132,10 @@ class MetadataServer:
         return server
 
     async def stop(self, grace_s: float = 1.0) -> None:
-        """Ends the streams, gives running calls `grace_s` seconds, and closes the database. Durable on return."""
+        """Closes the streams, gives running calls `grace_s` seconds, and closes the database.
+
+        All data is durable when this returns.
+        """
         if self._housekeeper is not None:
             self._housekeeper.cancel()
         for stream in self._streams:
@@ -135,11 +144,11 @@ class MetadataServer:
         await self._engine.close()
 
     def problems(self) -> list[str]:
-        """Why it cannot serve; empty if it can. After a database error, the process must be restarted."""
+        """Returns the reasons why the server cannot serve, if any. A database error requires a process restart."""
         return [problem for problem in (self._engine.broken, self._problem) if problem]
 
     async def until_broken(self) -> str:
-        """Returns the reason when the database has failed."""
+        """Waits until the database fails and returns the reason."""
         return await self._engine.until_broken()
 
     async def __aenter__(self) -> Self:
@@ -212,7 +221,7 @@ class MetadataServer:
     async def _ask(
         self, run: Callable[[Tables], T], *, writes: bool = False, on_commit: Callable[[T], None] | None = None
     ) -> T:
-        """Returns the result of `run` when it is durable. Raises Refusal."""
+        """Returns the result of `run` once it is durable. Raises RequestRejected."""
         try:
             return await self._engine.ask(run, writes=writes, on_commit=on_commit)
         except RequestRejected:
@@ -226,7 +235,7 @@ class MetadataServer:
         except MetadataError:
             raise RequestRejected(EtcdReason.STOPPED) from None
 
-    # KV. Answers are serialized in the engine's thread, so that a large one does not block the event loop.
+    # KV. Responses are serialized in the engine's thread, so that a large response does not block the event loop.
 
     async def _range(self, data: bytes) -> bytes:
         request = parse(pb.RangeRequest, data)
@@ -327,7 +336,8 @@ class MetadataServer:
             while (data := await stream.read()) is not None:
                 with self._metrics.request("LeaseKeepAlive"):
                     request = parse(pb.LeaseKeepAliveRequest, data)
-                    # The header comes first: the renewal must not carry a revision at which the lease is deleted.
+                    # Build the header first, so that a renewal never carries a revision at which the lease is already
+                    # deleted.
                     response = pb.LeaseKeepAliveResponse(header=self._header(), id=request.id)
                     try:
                         response.ttl = int(self._engine.keep_alive(request.id))
@@ -353,7 +363,7 @@ class MetadataServer:
         leases = (pb.LeaseStatus(id=lease_id) for lease_id in self._engine.leases.by_deadline())
         return pb.LeaseLeasesResponse(header=self._header(), leases=leases)
 
-    # Cluster and Maintenance: as much as clients need to check the server.
+    # Cluster and Maintenance: only the calls that clients need to check the server.
 
     async def _member_list(self, data: bytes) -> Message:
         parse(pb.MemberListRequest, data)
@@ -406,7 +416,7 @@ class MetadataServer:
                 return
 
     async def _compact_history(self) -> None:
-        """Compacts the history that the retention does not keep."""
+        """Compacts the history that falls outside the retention limits."""
         watches = self._watches
         revision = self._retention.compact_at(
             self._engine.clock(), watches.revision, watches.written_bytes, watches.compacted

@@ -1,8 +1,9 @@
-"""One stream of the Watch service: it reads requests, and serves its ready watches one page at a time, in turns.
+"""One stream of the Watch service, which reads requests and serves its ready watches in rounds, a page at a time.
 
-A turn sends the answers that wait at its start, and then a page of a watch that was ready at its start. So the answer
-that confirms the creation of a watch comes before its first event, and no event comes after the answer that confirms
-its end. Later answers wait for the next turn: otherwise a client that keeps sending requests would get no events.
+Each round sends the responses that were queued at its start, and then one page for a watch that was ready at its start.
+As a result, the response that confirms a watch's creation precedes its first event, and no event follows the response
+that confirms its cancellation. Responses queued later wait for the next round; otherwise a client that keeps sending
+requests would receive no events.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ from magnetar.node.rpc import ServerStream, parse
 
 WATCHES_PER_STREAM_MAX = 10_000
 KEYS_BYTES_PER_STREAM_MAX = 8 << 20
-"""Limit for the watched keys of a stream together."""
+"""The maximum total size of the keys watched on one stream."""
 WAITING_RESPONSES_MAX = 16
-"""With this many unsent answers, the server stops reading requests from the client."""
+"""With this many unsent responses, the server stops reading requests from the client."""
 FRAGMENT_BYTES_MAX = 2 << 20
 LAST_WRITE_S = 5.0
 
@@ -39,7 +40,10 @@ ReadPage = Callable[[int], Awaitable[list[Revision] | None]]
 
 
 class WatchStream:
-    """`read_page` reads older revisions from the tables. It returns None if they are compacted."""
+    """Serves the watches of one client stream.
+
+    `read_page` reads older revisions from the tables, and returns None if they have been compacted.
+    """
 
     def __init__(
         self, stream: ServerStream, watches: Watches, read_page: ReadPage, header: Callable[[int], ResponseHeader]
@@ -54,7 +58,7 @@ class WatchStream:
         self._responses_space = asyncio.Event()
         self._progress_of: list[ServedWatch] = []
         self._progress_at: int | None = None
-        """Send a progress answer when all watches have reached this revision."""
+        """A progress response is sent when all watches have reached this revision."""
         self._keys_bytes = 0
         self._next_id = 0
         self._ended = False
@@ -73,14 +77,14 @@ class WatchStream:
             for watch in watches.values():
                 self._all.leave(watch)
             reader.cancel()
-            # gRPC never sends the status of a call whose write was cancelled: so the last write gets time to end.
+            # gRPC never sends the status of a call whose write was cancelled, so give the last write time to finish.
             self.end()
             await asyncio.wait((writer,), timeout=LAST_WRITE_S)
             writer.cancel()
             await asyncio.gather(reader, writer, return_exceptions=True)
 
     def send_progress(self) -> None:
-        """Sends a progress answer for every watch that requests it and had no events since the last call."""
+        """Sends a progress response for every watch that requests progress and had no events since the last call."""
         self._progress_of = [w for w in self._watches.values() if w.progress_notify and not w.has_sent]
         for watch in self._watches.values():
             watch.has_sent = False
@@ -155,7 +159,7 @@ class WatchStream:
         self._ready[watch] = None
         self._wake.set()
 
-    # Answers and events.
+    # Responses and events.
 
     async def _write(self) -> None:
         while True:
@@ -200,7 +204,7 @@ class WatchStream:
         events = [event for revision in page for event in watch.events(revision)]
         seen = page[-1].number if page else self._all.revision
         watch.next_revision = max(watch.next_revision, seen + 1)
-        # Before the next await: a revision that is committed meanwhile then finds the watch synced, or already ready.
+        # Update before the next await, so that a revision committed meanwhile finds the watch either synced or ready.
         self._all.update_state(watch)
         if events:
             watch.has_sent = True
@@ -218,7 +222,7 @@ class WatchStream:
         return wanted is not None and all(w.next_revision > wanted or w.synced for w in self._watches.values())
 
     def _cut(self, watch: ServedWatch, events: list[Event], seen: int) -> Iterator[WatchResponse]:
-        """One answer, or several if it is large and the client accepts fragments."""
+        """Yields the events as one response, or as several if they are large and the client accepts fragments."""
         start = size_bytes = 0
         for i, event in enumerate(events):
             event_bytes = event.ByteSize()

@@ -1,9 +1,10 @@
-"""All watches of a server, and the position of each. Synchronous; it only keeps state.
+"""Tracks all watches of a server and their positions. This module is synchronous and only holds state.
 
-A watch has no events, only the next revision that it has not seen. It is *synced* when it has seen all revisions. Then
-it is in an index by key, and the next revision with a matching change makes it ready. Its stream serves a ready watch
-at the pace of the client: from the newest revisions, which are in memory, or from the tables if it is behind them. So a
-slow reader costs no memory, delays no other, and misses nothing until the revisions that it needs are compacted.
+A watch does not buffer events; it stores only the next revision that it has not seen. A watch is *synced* when it has
+seen all revisions. A synced watch is indexed by key, and the next revision with a matching change makes it *ready*. The
+stream serves a ready watch at the client's pace, from the recent revisions in memory or, if the watch is further
+behind, from the tables. A slow reader therefore uses no extra memory, does not delay other readers, and misses nothing
+until the revisions that it needs are compacted.
 """
 
 from __future__ import annotations
@@ -22,13 +23,18 @@ WATCHES_MAX = 100_000
 WINDOW_CHANGES_MAX = 10_000
 WINDOW_BYTES_MAX = 32 << 20
 PAGE_CHANGES_MAX = 1000
-"""Changes that a watch reads in one step."""
+"""The maximum number of changes that a watch reads in one step."""
 PAGE_BYTES_MAX = 256 << 10
 
 
 @dataclass(eq=False, slots=True)
 class ServedWatch:
-    """`next_revision` is the first that it has not sent. `on_ready` is called when it is not synced."""
+    """The server-side state of one watch.
+
+    Attributes:
+        next_revision: The first revision that has not been sent.
+        on_ready: Called when the watch is not synced and has revisions to read.
+    """
 
     watch_id: int
     span: Span
@@ -41,7 +47,7 @@ class ServedWatch:
     progress_notify: bool = False
     synced: bool = False
     has_sent: bool = False
-    """Events were sent since the last progress answers."""
+    """Whether events were sent since the last progress responses."""
 
     @property
     def keys_bytes(self) -> int:
@@ -78,7 +84,7 @@ class Watches:
         self.total = 0
         """Number of watches."""
         self.written_bytes = 0
-        """Size of all revisions since the start."""
+        """The total size of all revisions since the server started."""
         self._oldest = 0
         self._window: deque[Revision] = deque()
         self._window_changes = 0
@@ -120,7 +126,7 @@ class Watches:
             watch.on_ready(watch)
 
     def page(self, first: int) -> list[Revision] | None:
-        """Some revisions from `first` on; None if `first` is not in memory."""
+        """Returns a page of revisions starting at `first`, or None if `first` is not in memory."""
         if first < self._oldest:
             return None
         start = max(0, first - self._window[0].number) if self._window else 0
@@ -133,7 +139,7 @@ class Watches:
         self._oldest = dropped.number + 1
 
     def _concerned(self, revision: Revision) -> list[ServedWatch]:
-        """The synced watches that match a change of this revision."""
+        """Returns the synced watches that match a change in this revision."""
         found: dict[ServedWatch, None] = {}
         for change in revision.changes:
             found.update(self._of_key.get(change.key, {}))
@@ -162,7 +168,7 @@ class Watches:
 
 
 def cut_page(revisions: Iterator[Revision]) -> list[Revision]:
-    """The first of these revisions, as many as a watch reads in one step."""
+    """Returns as many of the leading revisions as a watch reads in one step."""
     page: list[Revision] = []
     changes = size_bytes = 0
     for revision in revisions:
@@ -182,7 +188,7 @@ def _to_event(change: KeyChange, revision: int, want_previous: bool) -> Event:
         event.type = Event.EVENT_TYPE_DELETE
         event.kv.CopyFrom(KeyValue(key=change.key, mod_revision=revision))
     previous = change.previous
-    # A value that the same transaction had put before is not the previous one.
+    # A value written earlier in the same transaction does not count as the previous value.
     if want_previous and previous is not None and previous.mod_revision < revision:
         event.previous.CopyFrom(to_key_value(previous))
     return event
