@@ -1,1 +1,4 @@
-"""What every server process has: settings, TLS, authorization, metrics and registration. Start with `lifecycle.py`."""
+"""Code shared by all server processes: settings, TLS, authorization, metrics and registration.
+
+Start with `lifecycle.py`.
+"""

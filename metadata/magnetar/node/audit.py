@@ -1,7 +1,7 @@
-"""The audit log: who changed something, and who was refused. One JSON object a line, without payloads and tokens.
+"""The audit log, which records who changed something and whose calls were rejected.
 
-A refusal that repeats is written once, and then once a minute with its number: a client that tries again and again must
-not fill the disk.
+Each line is one JSON object, without payloads or tokens. A repeated rejection is written once, and then once a minute
+with its count, so that a client that keeps retrying cannot fill the disk.
 """
 
 from __future__ import annotations
@@ -25,28 +25,28 @@ from magnetar.node.authorization import Caller, Resource, Rule
 
 REPEATED_S = 60.0
 KINDS_MAX = 1_000
-"""Different refusals that are counted at a time. Further ones are only in the metric."""
+"""The maximum number of distinct rejections tracked at a time. Further rejections appear only in the metric."""
 OF_PRINCIPAL_MAX = KINDS_MAX // 2
-"""Refusals of one caller among these. One who varies his requests cannot keep the refusals of others out of the log."""
+"""The limit per caller, so that a caller who varies its requests cannot keep other callers out of the log."""
 
 REQUEST_CHARACTERS_MAX = 4_000
 """If a request is larger, only its size is written."""
 
 _READING = ("List", "Describe", "Explain", "Peek", "Locate", "Read", "Verify", "Plan", "Check", "ClusterHealth")
 _SHOWING = ("Configure", "ClusterLevel", "RecoverLedger")
-"""These show what is set, or lost, if they only name what it is about."""
+"""Methods that only display settings or lost data if the request contains nothing but names."""
 _NAMES = frozenset({"topic", "namespace", "subject", "ledger_id"})
 
 log = structlog.get_logger("magnetar.audit")
 
 
 class AuditFileError(Exception):
-    """The message has cause and remedy."""
+    """The audit file cannot be written. The message gives the cause and the remedy."""
 
 
 @dataclass(slots=True)
 class _Repeated:
-    """A refusal that was written at `since_s`, and has come `times` more."""
+    """A rejection that was logged at `since_s` and has occurred `times` more times since."""
 
     since_s: float
     entry: Mapping[str, Any]
@@ -54,9 +54,10 @@ class _Repeated:
 
 
 class AuditLog:
-    """Writes to `file`, which other programs may move away, or without one to the log of the process.
+    """Writes audit entries to `file`, or to the process log if there is no file.
 
-    Raises AuditFileError if the file cannot be written.
+    Other programs may move the file away, for example to rotate it. Raises AuditFileError if the file cannot be
+    written.
     """
 
     def __init__(
@@ -75,7 +76,7 @@ class AuditLog:
         self._clock = clock
         self._repeated: dict[tuple[str, ...], _Repeated] = {}
         self._kinds = collections.Counter[str]()
-        """How many of them each principal has."""
+        """The number of tracked rejections for each principal."""
         self._refused = Counter(
             "magnetar_refused_calls",
             "Calls that no token or grant allows, by whether they were refused or only observed",
@@ -83,12 +84,12 @@ class AuditLog:
             registry=registry,
         )
         for outcome in ("refused", "observed"):
-            self._refused.labels(outcome)  # Series exist before the first refusal, so that an alert sees it.
+            self._refused.labels(outcome)  # Create the series up front, so that alerts see the first rejection.
 
     def refused(
         self, caller: Caller, why: str, rule: Rule | None, resource: Resource | None, *, observed: bool
     ) -> None:
-        """`observed`: the call was let in, because access is not enforced yet."""
+        """Records a rejected call. With `observed`, the call was admitted because access is not yet enforced."""
         outcome = "observed" if observed else "refused"
         self._refused.labels(outcome).inc()
         target = "" if resource is None else " ".join(filter(None, (resource.topic, resource.subscription)))
@@ -112,7 +113,7 @@ class AuditLog:
             self._write({**_who(caller), "decision": "allowed", "request": shown})
 
     def write_repeated(self) -> None:
-        """Call it regularly."""
+        """Writes the counts of repeated rejections that are due. Call this periodically."""
         now_s = self._clock()
         for key, known in list(self._repeated.items()):
             if now_s - known.since_s >= REPEATED_S:
@@ -139,7 +140,10 @@ def _is_change(method: str, request: Mapping[str, Any]) -> bool:
 
 
 def _append(file: Path, text: str) -> None:
-    """Opened each time, so that the file may be moved away. It names who does what: others may not read it."""
+    """Appends to the file, reopening it each time so that it can be moved away.
+
+    Only the owner may read the file, because it shows who does what.
+    """
     with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "w", encoding="ascii") as opened:
         opened.write(text)
 

@@ -1,7 +1,10 @@
-"""Who calls, and who may call what. Pure.
+"""Identifies callers and defines who may call which method.
 
-Every method of every service declares one `Rule`; `node.rpc` starts no service with an undeclared one. A rule names the
-right that a client needs, or the servers that may call. Whether a client has that right is decided by `Authorize`.
+Every method of every service declares one `Rule`, and `node.rpc` does not start a service that has a method without a
+rule. A rule names the permission that a client needs, or the servers that may call the method. `Authorize` decides
+whether a client has that permission.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,10 +22,10 @@ SERVER_ROLES = frozenset({"broker", "bookie", "metadata"})
 
 
 class PortKind(Enum):
-    """How a call came in. Each port has a server object of its own, so a handler knows it for certain."""
+    """The kind of port on which a call arrived. Each port has its own server object, so this is reliable."""
 
     PLAIN = "plain"
-    """`listen`: plain text; neither side proves who it is."""
+    """`listen`: plaintext, and neither side is authenticated."""
     CLIENTS = "clients"
     """`tls_listen`: the server has a certificate, callers have tokens."""
     SERVERS = "servers"
@@ -31,14 +34,15 @@ class PortKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who makes a call.
+    """The originator of a call.
 
-    principal   "user:<sub>" of a JWT, "token:<name>" of a static token, "operator:<name>", "broker", "bookie" or
-                "metadata" of a certificate; otherwise "anonymous"
-    peer        the address, as gRPC writes it
-    method      the one that is called
-    token_id    of a token that can be revoked
-    ends_us     when the token ends; 0: never
+    Attributes:
+        principal: "user:<sub>" for a JWT; "token:<name>" for a static token; "operator:<name>", "broker", "bookie" or
+            "metadata" for a certificate; otherwise "anonymous".
+        peer: The caller's address in gRPC's format.
+        method: The method being called.
+        token_id: The id of the token, if it can be revoked.
+        ends_us: When the token expires; 0 means never.
     """
 
     principal: str = ANONYMOUS
@@ -50,7 +54,7 @@ class Caller:
 
 
 class Rule(Enum):
-    """Who may call a method. The first nine are rights of clients and operators."""
+    """Who may call a method. The first nine rules are permissions of clients and operators."""
 
     TOPIC = "any right on the topic; a method without a topic shows only those on which the caller has one"
     DESCRIBE = "the same, or view or operate, which show all topics"
@@ -82,11 +86,14 @@ SUFFICIENT: Mapping[Rule, frozenset[Action]] = {
     Rule.GRANTS: frozenset({Action.ADMIN, Action.OPERATE}),
     Rule.OPERATE: frozenset({Action.OPERATE}),
 }
-"""Each of these actions is enough, in a grant that covers the resource. `operate` alone reads no message."""
+"""The actions that satisfy each rule. Any one of them is enough, in a grant that covers the resource.
+
+`operate` alone does not allow reading messages.
+"""
 
 BETWEEN_SERVERS = frozenset({Rule.BROKERS, Rule.SERVERS, Rule.INSPECT, Rule.STORE})
 OF_RESOURCES = frozenset({Rule.TOPIC, Rule.DESCRIBE, Rule.PRODUCE, Rule.CONSUME, Rule.ADMIN, Rule.MOVE})
-"""Here the request decides, too."""
+"""The rules for which the decision also depends on the request."""
 
 OF_ADMINISTRATORS = frozenset(
     {Rule.DESCRIBE, Rule.CONSUME, Rule.ADMIN, Rule.SCHEMAS, Rule.VIEW, Rule.GRANTS, Rule.OPERATE, Rule.MOVE}
@@ -99,65 +106,72 @@ OF_CERTIFICATES: Mapping[str, frozenset[Rule]] = {
     "bookie": frozenset({Rule.SERVERS, Rule.INSPECT, Rule.STORE, Rule.ANYONE}),
     "metadata": frozenset({Rule.ANYONE}),
 }
-"""What a certificate of the cluster allows. Brokers publish: scheduled messages that are due, and dead letters."""
+"""The rules that each certificate role satisfies. Brokers may publish due scheduled messages and dead letters."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """What a call is about. Empty: the request names none. A namespace is "tenant/namespace/*"."""
+    """The target of a call. A field is empty if the request does not name it. A namespace is "tenant/namespace/*"."""
 
     topic: str = ""
     subscription: str = ""
 
 
 class TokenProblem(Exception):
-    """Why a token is not valid, for the audit log: its sender learns only that it is not."""
+    """A token is invalid. The reason goes to the audit log; the sender learns only that the token is invalid."""
 
 
 Authenticate: TypeAlias = Callable[[str, Caller], Awaitable[Caller]]
-"""Takes the token of a call, and the caller as it is without one; returns the caller with its principal.
+"""Takes a call's token and the unauthenticated caller, and returns the caller with its principal.
 
-Raises Refused: UNAUTHENTICATED for a token that is not valid, UNAVAILABLE if that cannot be decided yet. The caller's
-port says whether the token came in plain text."""
+The caller's port shows whether the token was sent in plaintext. Raises RpcError with UNAUTHENTICATED for an invalid
+token, or with UNAVAILABLE if the token cannot be verified yet.
+"""
 
 Authorize: TypeAlias = Callable[[Caller, Rule, Resource | None], str | None]
-"""Returns None if the caller may do this; otherwise why not and what to do, for the client, which gets the reason
-NOT_AUTHORIZED. It is not asked about ANYONE.
+"""Returns None if the caller is allowed, and otherwise the reason and the remedy.
 
-Without a resource the request is not read yet, and without a topic the handler selects what it shows: then it returns
-None if the caller may do this to any topic at all.
-It decides from memory: it is asked for each call, and for each producer, subscription and reader that is opened on a
-stream; never for a message."""
+The client receives that text with the reason NOT_AUTHORIZED. The function is not called for the ANYONE rule.
+
+If there is no resource, the request has not been read yet. If the resource has no topic, the handler filters what it
+returns. In both cases the function returns None if the caller has the permission on at least one topic.
+
+The function decides from in-memory state. It is called for each call, and for each producer, subscription and reader
+opened on a stream, but never per message.
+"""
 
 
 Decided: TypeAlias = Callable[[Caller, Rule, Resource | None, str | None], None]
-"""Gets each decision about a call, and about what is opened on a stream, with the answer of Authorize. It is not called
-for the items of a list, which shows what the caller may see."""
+"""Receives each decision about a call or about something opened on a stream, with the result of Authorize.
+
+It is not called for the items of a list, which is filtered to what the caller may see.
+"""
 
 
 Administered: TypeAlias = Callable[[Caller, Any], None]
-"""Gets the request, a message or its fields, of each call of an administrator that was answered."""
+"""Receives the request, as a message or as its fields, of each successful admin call."""
 
 
 class OpenStream(Protocol):
-    """A call that is going on, and may do so for days."""
+    """A streaming call in progress, which may stay open for days."""
 
     @property
     def caller(self) -> Caller: ...
 
     def end(self, why: str) -> None:
-        """Ends it with the reason UNAUTHENTICATED. Its handler stops as if the connection were lost."""
+        """Ends the stream with the reason UNAUTHENTICATED. The handler stops as if the connection were lost."""
 
     def check_permissions(self) -> None:
-        """The rights of its caller may have changed: ends what it may not do."""
+        """Rechecks the caller's permissions, which may have changed, and ends whatever is no longer allowed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Authorizer:
-    """What a server asks before it lets a call in.
+    """The checks that a server runs before it admits a call.
 
-    cluster   the name that certificates of other servers must have
-    streams   the open ones: those of a token that has expired or was revoked have to be ended
+    Attributes:
+        cluster: The cluster name that the certificates of other servers must have.
+        streams: The open streams, tracked so that they can be ended when their token expires or is revoked.
     """
 
     cluster: str
@@ -168,19 +182,19 @@ class Authorizer:
     streams: set[OpenStream] = field(default_factory=set)
 
     def check_streams(self) -> None:
-        """After a change that concerns all callers."""
+        """Rechecks the permissions of all open streams, after a change that affects all callers."""
         for stream in list(self.streams):
             stream.check_permissions()
 
 
 def is_asked_again(rule: Rule, resource: Resource | None) -> bool:
-    """Whether the same call needs a right that is known only when its request is read, or something is opened."""
+    """Returns whether the call is checked again when its request is read or something is opened on its stream."""
     opens_several = rule in (Rule.PRODUCE, Rule.CONSUME) and resource == Resource()
     return opens_several or (resource is None and rule in OF_RESOURCES)
 
 
 def bearer_token(metadata: Iterable[tuple[str, str | bytes]]) -> str:
-    """The token in a call's metadata; empty without one."""
+    """Returns the bearer token in a call's metadata, or an empty string if there is none."""
     for key, value in metadata:
         if key == "authorization" and isinstance(value, str) and value[:7].lower() == "bearer ":
             return value[7:].strip()
@@ -188,9 +202,9 @@ def bearer_token(metadata: Iterable[tuple[str, str | bytes]]) -> str:
 
 
 def principal_of_certificate(uri: str, cluster: str) -> str:
-    """The server or operator that a certificate names by its URI, `spiffe://<cluster>/<role>`.
+    """Returns the server or operator that a certificate's URI, `spiffe://<cluster>/<role>`, identifies.
 
-    Empty if it names none of this cluster.
+    Returns an empty string if the URI identifies no server or operator of this cluster.
     """
     prefix = f"spiffe://{cluster}/"
     role = uri.removeprefix(prefix) if uri.startswith(prefix) else ""
@@ -201,12 +215,12 @@ def principal_of_certificate(uri: str, cluster: str) -> str:
 
 
 def is_offered(rule: Rule, port: PortKind) -> bool:
-    """Whether a port has methods with this rule. Those between servers do not exist for clients."""
+    """Returns whether a port offers methods with this rule. Inter-server methods do not exist on the client port."""
     return port is not PortKind.CLIENTS or rule not in BETWEEN_SERVERS
 
 
 def requirement(rule: Rule, request: Any) -> tuple[Rule, Resource]:
-    """What a call needs when its request is known. Some requests need more than their method does."""
+    """Returns the rule and resource to check for a request. Some requests need more than their method's rule."""
     if getattr(request, "passed_on", False):
         return Rule.BROKERS, Resource()
     topic = _full_name(getattr(request, "topic", ""))
@@ -221,7 +235,7 @@ def _full_name(topic: str) -> str:
     try:
         return str(TopicName.parse(topic)) if topic else ""
     except InvalidName:
-        return topic  # No grant covers it, and its handler refuses it.
+        return topic  # No grant covers an invalid name, and the handler rejects it.
 
 
 _SHOWN_MAX = 3 * NAME_LENGTH_MAX + 2
@@ -230,14 +244,14 @@ _SERVERS_ONLY = "only servers of the cluster may make this call: with their cert
 
 
 def _readable(name: str) -> str:
-    """As it is, if it is a valid name: it is repeated in errors and logs."""
+    """Returns the name in a form that is safe to repeat in errors and logs. A valid name is unchanged."""
     return name if name.isprintable() and len(name) <= _SHOWN_MAX else ascii(name[:_SHOWN_MAX])[1:-1]
 
 
 def of_certificate(caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
-    """What a server or operator may do at `internal_listen`, in every mode. See `Authorize`."""
+    """Authorizes a server or operator at `internal_listen`, in every access mode. See `Authorize`."""
     role = caller.principal.partition(":")[0]
-    # A broker passes on calls of clients. Whether this is one, only its request says.
+    # Brokers forward calls from clients. Only the request shows whether this call is forwarded.
     may_be_passed_on = resource is None and role == "broker" and rule in OF_RESOURCES
     if may_be_passed_on or rule in OF_CERTIFICATES.get(role, ()):
         return None
@@ -245,9 +259,9 @@ def of_certificate(caller: Caller, rule: Rule, resource: Resource | None) -> str
 
 
 def certificates_only(cluster: str, is_enforced: Callable[[], bool] = lambda: False) -> Authorizer:
-    """For servers that only other servers call: asks for a certificate at `internal_listen`.
+    """Returns an authorizer for servers that only other servers call. It requires a certificate at `internal_listen`.
 
-    At other ports all callers are anonymous. They may do everything, until access is enforced: then nothing.
+    At other ports all callers are anonymous. They may do everything until access is enforced, and nothing afterwards.
     """
 
     async def authenticate(_token: str, caller: Caller) -> Caller:
@@ -261,9 +275,10 @@ def certificates_only(cluster: str, is_enforced: Callable[[], bool] = lambda: Fa
 
 
 def enforce(granted: Authorize) -> Authorize:
-    """Default deny: a certificate of the cluster allows what its role needs; all others need a grant.
+    """Returns a default-deny authorization function.
 
-    `granted` decides about the rules in SUFFICIENT only.
+    A certificate of the cluster allows what its role needs, and all other callers need a grant. `granted` is consulted
+    only for the rules in SUFFICIENT.
     """
 
     def authorize(caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
@@ -277,5 +292,5 @@ def enforce(granted: Authorize) -> Authorize:
 
 
 def undeclared(methods: Iterable[str], rules: Mapping[str, Rule]) -> list[str]:
-    """The methods that have no rule."""
+    """Returns the methods that have no rule."""
     return sorted(set(methods) - set(rules))

@@ -1,4 +1,4 @@
-"""Certificates of a cluster: what one says, and how to issue one. Only this module knows the library for that."""
+"""Inspects and issues a cluster's certificates. This is the only module that uses the X.509 library."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 BACKDATED = timedelta(minutes=5)
-"""For hosts whose clock is behind."""
+"""How far the start of validity is backdated, for hosts whose clock is behind."""
 
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """What a certificate says.
+    """The contents of a certificate.
 
-    hosts       names and IP addresses by which clients may connect, such as `*.brokers.example`
-    identities  URIs, such as `spiffe://magnetar/broker`
+    Attributes:
+        hosts: The names and IP addresses by which clients may connect, such as `*.brokers.example`.
+        identities: The URIs, such as `spiffe://magnetar/broker`.
     """
 
     subject: str
@@ -44,7 +45,7 @@ class KeyPair:
 
 
 def facts_of(pem: bytes) -> Facts:
-    """The facts of the first certificate in a file. Raises ValueError."""
+    """Returns the contents of the first certificate in a PEM file. Raises ValueError."""
     certificate = x509.load_pem_x509_certificate(pem)
     hosts: list[str] = []
     identities: list[str] = []
@@ -67,7 +68,7 @@ def facts_of(pem: bytes) -> Facts:
 
 
 def names(facts: Facts, host: str) -> bool:
-    """Whether clients that connect to this host accept the certificate. A `*` stands for one part of a name."""
+    """Returns whether clients connecting to this host accept the certificate. A `*` matches one DNS label."""
     host = host.strip("[]").lower()
     try:
         return str(ip_address(host)) in facts.hosts
@@ -77,7 +78,7 @@ def names(facts: Facts, host: str) -> bool:
 
 
 def new_authority(cluster: str, days: int) -> KeyPair:
-    """The certificate of a cluster's own CA."""
+    """Creates the certificate and key of a cluster's own CA."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = _name(f"CA of {cluster}")
     certificate = (
@@ -91,7 +92,7 @@ def new_authority(cluster: str, days: int) -> KeyPair:
 
 
 def issue(authority: KeyPair, identity: str, hosts: Sequence[str], days: int) -> KeyPair:
-    """A certificate for a server or operator, which it names by a URI. Raises ValueError."""
+    """Issues a certificate for the server or operator identified by the URI `identity`. Raises ValueError."""
     ca = x509.load_pem_x509_certificate(authority.certificate)
     ca_key = serialization.load_pem_private_key(authority.key, password=None)
     if not isinstance(ca_key, ec.EllipticCurvePrivateKey):

@@ -1,4 +1,4 @@
-"""Paths beside those for metrics and probes, which a role answers in its event loop."""
+"""Support for HTTP paths other than metrics and probes, which a server role handles in its event loop."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Protocol, TypeAlias
 from urllib.parse import parse_qsl, unquote
 
 RESPONSE_S = 9.0
-"""Less than the connection has, so that the client gets an answer."""
+"""The handler timeout. It is shorter than the connection's deadline, so that the client gets a response."""
 PIECE_BYTES = 64 << 10
 
 HttpResponse: TypeAlias = tuple[int, str, bytes]
@@ -22,7 +22,12 @@ HttpResponse: TypeAlias = tuple[int, str, bytes]
 
 @dataclass(frozen=True, slots=True)
 class HttpRequest:
-    """path: its parts, decoded. authorization: the header."""
+    """An HTTP request.
+
+    Attributes:
+        path: The decoded path segments.
+        authorization: The value of the Authorization header.
+    """
 
     method: str
     path: tuple[str, ...]
@@ -34,7 +39,7 @@ class HttpRequest:
 
 
 class HttpApi(Protocol):
-    """`words`: the first part of each of its paths."""
+    """A handler for additional HTTP paths. `words` holds the first segment of each path that it serves."""
 
     words: frozenset[str]
     body_bytes_max: int
@@ -43,7 +48,7 @@ class HttpApi(Protocol):
 
 
 class HttpRequestError(Exception):
-    """Before the request was read as a whole. `unread`: bytes that the client still sends."""
+    """An error before the request was fully read. `unread` is the number of bytes that the client will still send."""
 
     def __init__(self, status: int, message: str, unread: int = 0) -> None:
         super().__init__(message)
@@ -64,7 +69,7 @@ def read_body(headers: Message[str, str], source: BufferedIOBase, bytes_max: int
         )
     kind = headers.get_content_type()
     if int(length) and not kind.endswith("json") and kind != "application/octet-stream":
-        # A page of any web site can have its visitors' browsers send forms and text, but not these types.
+        # Any web page can make its visitors' browsers send forms and plain text, but not the accepted types.
         raise HttpRequestError(
             415, "send the body as JSON, with the header Content-Type: application/json", int(length)
         )
@@ -72,19 +77,22 @@ def read_body(headers: Message[str, str], source: BufferedIOBase, bytes_max: int
 
 
 def discard(source: BufferedIOBase, length: int) -> None:
-    """Clients read an answer only after they have sent all. The connection's deadline ends this."""
+    """Discards the rest of a body, because clients read the response only after sending everything.
+
+    The connection's deadline limits how long this takes.
+    """
     while length > 0 and (piece := source.read(min(length, PIECE_BYTES))):
         length -= len(piece)
 
 
 def split_target(target: str) -> tuple[tuple[str, ...], dict[str, str]]:
-    """The parts of the path, and the query."""
+    """Returns the path segments and the query parameters."""
     path, _, query = target.partition("?")
     return tuple(unquote(part) for part in path.split("/") if part), dict(parse_qsl(query))
 
 
 def respond_in(loop: asyncio.AbstractEventLoop, api: HttpApi, request: HttpRequest) -> HttpResponse:
-    """For a thread of the HTTP server."""
+    """Runs the handler in the event loop and waits for its response. Called from an HTTP server thread."""
     answering: Future[HttpResponse] = asyncio.run_coroutine_threadsafe(api.response(request), loop)
     try:
         return answering.result(RESPONSE_S)

@@ -1,4 +1,4 @@
-"""The life of a server process: run on uvloop until a signal asks it to stop, then stop in the reverse order."""
+"""The lifecycle of a server process: it runs on uvloop until signalled, then stops its parts in reverse order."""
 
 from __future__ import annotations
 
@@ -26,18 +26,20 @@ ARENAS_MAX = 2
 
 
 OPEN_FILES_MAX = 65_536
-"""Connections and files of one process."""
+"""The limit on open connections and files in one process."""
 
 
 STOP_S = 10.0
-"""Time limit for all parts of a process together to stop, unless it sets its own."""
+"""The default time limit for stopping all parts of a process."""
 
 
 class Stack:
-    """The started parts of a process, which are stopped in reverse order. Every stop runs, whatever the others
-    raise.
+    """The started parts of a process, which are stopped in reverse order.
 
-    stop_s   the time limit of `close_in_time`, asked when the process begins to stop
+    Every stop function runs, even if others raise.
+
+    Attributes:
+        stop_s: Returns the time limit for `close_in_time`. It is called when the process begins to stop.
     """
 
     def __init__(self) -> None:
@@ -57,9 +59,10 @@ class Stack:
             self._stops.pop()
 
     async def close_in_time(self) -> bool:
-        """Like `close`, with a time limit. False: the limit was reached, and the process must end as it is.
+        """Like `close`, but with a time limit. Returns False if the limit was reached and the process must exit now.
 
-        The effect is that of a crash: no acknowledged data is lost, and others wait for the session to expire.
+        Such an exit has the effect of a crash: no acknowledged data is lost, and other servers wait for the session to
+        expire.
         """
         limit_s = self.stop_s()
         closing = asyncio.create_task(self.close(), name="stop")
@@ -76,10 +79,10 @@ class Stack:
 
 
 def limit_malloc_arenas() -> None:
-    """Limits glibc's allocator, if it is used, to ARENAS_MAX arenas.
+    """Limits glibc's allocator, if it is in use, to ARENAS_MAX arenas.
 
-    By default it creates eight for each core, and returns no memory of an arena while a block of it is in use. With the
-    threads of storage and gRPC that keeps hundreds of megabytes after a burst of large frames.
+    By default glibc creates eight arenas per core, and releases none of an arena's memory while one of its blocks is in
+    use. With the storage and gRPC threads, that retains hundreds of megabytes after a burst of large frames.
     """
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None).mallopt(MALLOPT_ARENA_MAX, ARENAS_MAX)
@@ -88,7 +91,7 @@ def limit_malloc_arenas() -> None:
 def run(main: Callable[[asyncio.Event], Coroutine[Any, Any, None]]) -> None:
     """Runs `main(stop)` on uvloop. SIGINT and SIGTERM set `stop`; a second signal ends the process at once."""
     gc.set_threshold(*GC_THRESHOLDS)
-    gc.freeze()  # Imported objects live until the end: excludes them from collections.
+    gc.freeze()  # Imported objects live until exit, so exclude them from collections.
     _allow_open_files()
     limit_malloc_arenas()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -96,7 +99,7 @@ def run(main: Callable[[asyncio.Event], Coroutine[Any, Any, None]]) -> None:
 
 
 def _allow_open_files() -> None:
-    """As many as the system lets this process have: connections must not take those that the storage needs."""
+    """Raises the open file limit as far as allowed, so that connections do not use up the storage's descriptors."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
     if soft != resource.RLIM_INFINITY and soft < wanted:

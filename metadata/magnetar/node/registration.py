@@ -1,9 +1,10 @@
-"""A role's session: its one leased key in the metadata store.
+"""A server's session, which is its single leased key in the metadata store.
 
-The create revision of that key identifies the session, so that a transaction can compare whether it still exists. When
-the lease is lost, the role is notified and registers again: with a new session, or with the old one if its key still
-exists. That happens because a holder considers its lease lost before the store ends it, and a store that returns after
-an outage gives leases their full time again. Then no other process has seen the session end.
+The create revision of the key identifies the session, so a transaction can check whether the session still exists. When
+the lease is lost, the server is notified and registers again, either with a new session or, if the key still exists,
+with the old session. The key can still exist because a holder considers its lease lost before the store expires it, and
+because a store that recovers from an outage resets leases to their full TTL. In that case no other process has seen the
+session end.
 """
 
 from __future__ import annotations
@@ -29,8 +30,10 @@ RETRY_S = 0.5
 """Pause between two attempts to register again."""
 POLLS_PER_LEASE = 10
 EXPIRY_S = 2.0
-"""How long a store may take to end an expired lease: etcd checks twice a second, and adds the time of an election when
-it starts."""
+"""How long a store may take to remove an expired lease.
+
+etcd checks twice a second, and adds the duration of an election when it starts.
+"""
 
 log = structlog.get_logger("magnetar.registration")
 
@@ -40,9 +43,10 @@ class IdInUse(Exception):
 
 
 class Registration:
-    """Registers `key` with a value under a lease of `lease_s` seconds and keeps it there.
+    """Registers `key` with a value under a lease of `lease_s` seconds, and keeps it registered.
 
-    `on_session` is called when a session begins or continues, `on_lost` when one is lost other than by `close`.
+    `on_session` is called when a session begins or resumes. `on_lost` is called when a session is lost for any reason
+    other than `close`.
     """
 
     def __init__(
@@ -68,9 +72,11 @@ class Registration:
         self._writing = asyncio.Lock()
 
     async def register(self) -> int:
-        """Returns the session. If the id is registered, waits for that session to expire.
+        """Registers the key and returns the session. If the id is already registered, waits for that session to expire.
 
-        Raises IdInUse if it does not, MetadataUnavailable if the store does not answer.
+        Raises:
+            IdInUse: The existing session did not expire.
+            MetadataUnavailable: The store did not respond.
         """
         begin = asyncio.get_running_loop().time()
         waiting = False
@@ -90,7 +96,7 @@ class Registration:
         return session
 
     async def update(self, value: bytes) -> None:
-        """Changes the registered value. Without a session, the next one gets it.
+        """Changes the registered value. If there is no session, the value is used for the next session.
 
         Raises MetadataUnavailable when the outcome is unknown.
         """
@@ -101,7 +107,7 @@ class Registration:
                     await self._write(self.session, self._lease)
 
     async def close(self) -> None:
-        """Ends the session. The key is deleted at once if the store answers, else when its lease expires."""
+        """Ends the session. The key is deleted immediately if the store responds, otherwise when its lease expires."""
         if self._keeper is not None:
             self._keeper.cancel()
             with suppress(asyncio.CancelledError):
@@ -112,14 +118,18 @@ class Registration:
                 await self._lease.revoke()
 
     def _wait_s(self) -> float:
-        """The previous process may have got a longer lease than requested, and the store takes time to end it."""
+        """Returns how long to wait for a previous session to expire.
+
+        The previous process may have been granted a longer lease than it requested, and the store takes time to remove
+        it.
+        """
         granted_s = self._lease_s if self._lease is None else max(self._lease_s, self._lease.ttl_s)
         return granted_s + granted_s / POLLS_PER_LEASE + EXPIRY_S
 
     async def _write(self, session: int, lease: Lease) -> bool:
-        """Puts the newest value under the lease. False if the session has ended.
+        """Writes the latest value under the lease. Returns False if the session has ended.
 
-        It compares the last change, so that an earlier write that arrives late does not bring back an older lease.
+        The write compares the key's mod_revision, so that a delayed earlier write cannot restore an older lease.
         """
         while (found := await self._store.get(self.key)) is not None and found.create_revision == session:
             put = Put(self.key, self._value, lease.lease_id)
@@ -128,7 +138,10 @@ class Registration:
         return False
 
     async def _try_register(self) -> int | None:
-        """Returns the session. It must begin at once: updates wait until then."""
+        """Tries once to register and returns the session, or None.
+
+        The caller must begin the session immediately, because updates are held back only until this returns.
+        """
         async with self._writing:
             return await self._register_once()
 
@@ -146,7 +159,7 @@ class Registration:
             self._lease = None
             return None
         except MetadataUnavailable:
-            pass  # The put may have been applied: the stored key decides.
+            pass  # The put may have been applied, so check the stored key.
         current = await self._store.get(self.key)
         if current is not None and self._lease is not None and current.lease_id == self._lease.lease_id:
             return current.create_revision
@@ -165,13 +178,13 @@ class Registration:
             self._lost_session, self.session = self.session, None
             self._on_lost()
             session = await self._register_again()
-            # At the same level as the loss, so that the log also shows its end.
+            # Log at the same level as the loss, so that the log also shows the recovery.
             log.warning("registered again", key=self.key, session=session)
             self._begin(session)
 
     async def _register_again(self) -> int:
         while True:
-            # Also after a refusal: an operator who has changed the users of etcd by mistake will correct that.
+            # Also retry after a rejection: an operator who changed etcd's users by mistake will correct that.
             with suppress(MetadataError):
                 session = await self._try_register()
                 if session is not None:

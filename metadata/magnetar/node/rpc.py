@@ -1,8 +1,8 @@
-"""How a call reaches its handler: services declared by their descriptors, handlers that take raw bytes.
+"""Dispatches gRPC calls to handlers. Services are declared by their descriptors, and handlers take raw bytes.
 
-Handlers parse their requests themselves (`parse`), so that an invalid one is refused with reason MALFORMED. They raise
-one exception for every refusal, `RpcError`. Only this module translates it: to trailing metadata for calls with one
-answer, and to an error frame for streams whose response has a field `error`.
+Handlers parse their own requests with `parse`, so that an invalid request is rejected with the reason MALFORMED. They
+raise `RpcError` for every rejection. Only this module translates that exception: to trailing metadata for calls with a
+single response, and to an error frame for streams whose response has an `error` field.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _STATUS: Mapping[int, grpc.StatusCode] = {
 log = structlog.get_logger("magnetar.rpc")
 
 ABORT_BYTES_MAX = 1500
-"""The size of an error's message. It is also sent encoded in the metadata, of which clients accept 8 KiB."""
+"""The maximum size of an error message. It is also encoded in the metadata, which clients limit to 8 KiB."""
 GONE = (grpc.RpcError, grpc.aio.UsageError, grpc.aio.InternalError, grpc.aio.AbortError, asyncio.InvalidStateError)
 """Raised by reads and writes when the client has ended the call, or its connection is lost."""
 
@@ -66,7 +66,7 @@ GrpcContext: TypeAlias = grpc.aio.ServicerContext
 
 
 class RpcError(Exception):
-    """A refused request. The reason decides what the client does; the message is for people."""
+    """A rejected request. The reason determines what the client does; the message is for people."""
 
     def __init__(
         self, reason: common_pb2.ErrorReason, message: str, *, owner: str = "", retry_after_ms: int = 0
@@ -84,7 +84,7 @@ class RpcError(Exception):
 
 
 class RpcStatusError(Exception):
-    """A refusal in another protocol, with that protocol's status and text only."""
+    """A rejection in another protocol, carrying only that protocol's status and text."""
 
     def __init__(self, status: grpc.StatusCode, message: str) -> None:
         super().__init__(message)
@@ -93,7 +93,7 @@ class RpcStatusError(Exception):
 
 
 class ListenError(Exception):
-    """The server cannot listen on the address. The message has cause and remedy."""
+    """The server cannot listen on the address. The message gives the cause and the remedy."""
 
 
 def malformed(message: str) -> RpcError:
@@ -109,7 +109,7 @@ def unavailable(message: str, *, retry_after_ms: int = 0) -> RpcError:
 
 
 def parse(message_class: type[MessageT], data: bytes) -> MessageT:
-    """Parses the message. Raises Refused(MALFORMED)."""
+    """Parses the message. Raises RpcError with the reason MALFORMED if it is invalid."""
     message = message_class()
     try:
         message.ParseFromString(data)
@@ -120,7 +120,7 @@ def parse(message_class: type[MessageT], data: bytes) -> MessageT:
 
 @dataclass(slots=True)
 class FrameCounts:
-    """Frames of all streams of this process."""
+    """The number of frames on all streams of this process."""
 
     received: int = 0
     sent: int = 0
@@ -130,16 +130,19 @@ frames = FrameCounts()
 
 
 AddressFor = Callable[[str], str]
-"""Translates the registered address of a server into the one that callers of a port can use; empty: there is none."""
+"""Maps a server's registered address to the address that callers of a port can use, or to "" if there is none."""
 
 
 def as_registered(address: str) -> str:
-    """For callers of the plain port."""
+    """Returns the address unchanged, for callers of the plaintext port."""
     return address
 
 
 def redirected(refused: RpcError, address_for: AddressFor) -> RpcError:
-    """For callers of another port. A refusal may answer several callers, at several ports: it is copied."""
+    """Returns the error with the owner's address translated for callers of another port.
+
+    The error is copied, because the same error may be sent to several callers on different ports.
+    """
     owner = address_for(refused.owner) if refused.owner else ""
     if owner == refused.owner:
         return refused
@@ -163,11 +166,11 @@ class Context:
         self._decided = decided
 
     def for_caller(self, refused: RpcError) -> RpcError:
-        """The same refusal, with the owner's address at the kind of port by which this caller came."""
+        """Returns the error with the owner's address translated for the kind of port that this caller used."""
         return redirected(refused, self.address_for)
 
     def check(self, rule: Rule, resource: Resource | None) -> None:
-        """Raises Refused(NOT_AUTHORIZED) unless the caller may do this."""
+        """Raises RpcError with the reason NOT_AUTHORIZED unless the caller has the permission."""
         if self._authorize is None:
             return
         problem = self._authorize(self.caller, rule, resource)
@@ -177,15 +180,17 @@ class Context:
             raise RpcError(common_pb2.ERROR_REASON_NOT_AUTHORIZED, problem)
 
     def allows(self, rule: Rule, resource: Resource) -> bool:
-        """For lists that show only what the caller may see."""
+        """Returns whether the caller has the permission. Used to filter lists to what the caller may see."""
         return self._authorize is None or self._authorize(self.caller, rule, resource) is None
 
 
 class ServerStream(Context):
-    """One call with a stream of answers, raw bytes both ways. One task reads, one task writes.
+    """A call with a stream of responses, with raw bytes in both directions. One task reads and one task writes.
 
-    needs               what the call as a whole needs, as far as it is known
-    on_permissions_changed   for a handler that opens several things, and ends each by itself
+    Attributes:
+        needs: The permission that the call as a whole requires, as far as it is known.
+        on_permissions_changed: Set by a handler that opens several things on the stream and ends each of them
+            separately.
     """
 
     def __init__(
@@ -206,7 +211,7 @@ class ServerStream(Context):
         self._end: tuple[common_pb2.ErrorReason, str] | None = None
 
     async def read(self) -> bytes | None:
-        """The next request; None after the last one."""
+        """Returns the next request, or None after the last request."""
         data: Any = await self.context.read()
         if data is grpc.aio.EOF:
             return None
@@ -224,15 +229,15 @@ class ServerStream(Context):
             self._raise_end()
 
     def end(self, why: str) -> None:
-        """See `authorizer.OpenStream`."""
+        """See `authorization.OpenStream`."""
         self._end_with(common_pb2.ERROR_REASON_UNAUTHENTICATED, why)
 
     def start_over(self, why: str) -> None:
-        """Ends it, so that its client connects again."""
+        """Ends the stream with an error that makes the client reconnect."""
         self._end_with(common_pb2.ERROR_REASON_UNAVAILABLE, why)
 
     def check_permissions(self) -> None:
-        """See `authorizer.OpenStream`."""
+        """See `authorization.OpenStream`."""
         if self.on_permissions_changed is not None:
             self.on_permissions_changed()
         elif self.needs[0] is not Rule.ANYONE:
@@ -242,7 +247,10 @@ class ServerStream(Context):
                 self._end_with(refused.reason, refused.message)
 
     def _end_with(self, reason: common_pb2.ErrorReason, message: str) -> None:
-        """A write of the handler is finished first: after a cancelled one, gRPC could not send the reason."""
+        """Ends the stream once the handler's pending write finishes.
+
+        gRPC could not send the reason after a cancelled write.
+        """
         if self._task is None or self._end is not None:
             return
         self._end = reason, message
@@ -250,7 +258,7 @@ class ServerStream(Context):
             self._task.cancel()
 
     def check_cancelled(self) -> None:
-        """Raises Refused if the stream was ended, and nothing else has cancelled its handler."""
+        """Raises RpcError if the stream was ended and nothing else has cancelled its handler."""
         if self._end is not None and self._task is not None and self._task.uncancel() == 0:
             self._raise_end()
 
@@ -267,11 +275,14 @@ ServerStreamHandler = Callable[[bytes, ServerStream], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """A service, its handlers and who may call them; gRPC refuses a method without a handler as UNIMPLEMENTED. The
-    method's descriptor determines the handler's signature:
+    """A service with its handlers and their access rules.
 
-    one answer to one request: `async (request, context) -> bytes`; streams in both directions: `async (stream) ->
-    None`; a stream of answers to one request: `async (request, stream) -> None`
+    gRPC rejects a method without a handler as UNIMPLEMENTED. The method's descriptor determines the handler's
+    signature:
+
+    - Unary: `async (request, context) -> bytes`
+    - Bidirectional streaming: `async (stream) -> None`
+    - Server streaming: `async (request, stream) -> None`
     """
 
     descriptor: ServiceDescriptor
@@ -293,7 +304,10 @@ class Server(Protocol):
 
 
 Serve = Callable[..., Awaitable[Server]]
-"""Starts a server of services on an address: `serve`, or a simulated network, which uses its first two arguments."""
+"""Starts a server for services on an address.
+
+This is either `serve` or a simulated network, which uses only the first two arguments.
+"""
 
 
 def generic_handler(
@@ -302,10 +316,11 @@ def generic_handler(
     port: PortKind = PortKind.PLAIN,
     address_for: AddressFor = as_registered,
 ) -> grpc.GenericRpcHandler:
-    """Wraps the service's handlers for gRPC, and translates their errors.
+    """Wraps the service's handlers for gRPC and translates their errors.
 
-    For gRPC all requests are streams, because it reads a single request before it calls the handler. So the caller is
-    known first, and what a stranger sends is never read. Clients see no difference.
+    All methods are registered as taking a request stream, because gRPC would read a unary request before calling the
+    handler. This way the caller is identified first, and data from an unauthorized caller is never read. Clients see no
+    difference.
     """
     handlers = {}
     for method in service.descriptor.methods:
@@ -325,7 +340,7 @@ def generic_handler(
 
 @dataclass(frozen=True, slots=True)
 class Entrance:
-    """The way into one method through one port. Without a gate every caller is anonymous and may do everything."""
+    """Admits calls to one method on one port. Without an authorizer, callers are anonymous and unrestricted."""
 
     method: MethodDescriptor
     rule: Rule
@@ -334,20 +349,20 @@ class Entrance:
     address_for: AddressFor
 
     async def enter(self, context: GrpcContext) -> ServerStream:
-        """Before anything of the request is read. Raises Refused."""
+        """Identifies and authorizes the caller before any of the request is read. Raises RpcError."""
         caller = Caller(ANONYMOUS, context.peer(), self.port, self.method.name)
         if self.authorizer is None:
             return ServerStream(context, caller, None, self.address_for)
         caller = await _identified(caller, self.authorizer, context)
         stream = ServerStream(context, caller, self.authorizer.authorize, self.address_for, self.authorizer.decided)
         if self.rule is not Rule.ANYONE:
-            # A stream of requests is never a call that a broker passes on.
+            # A call with a request stream is never forwarded by a broker.
             stream.needs = self.rule, Resource() if self.method.client_streaming else None
             stream.check(*stream.needs)
         return stream
 
     async def handle(self, stream: ServerStream, handler: StreamHandler) -> None:
-        """Raises Refused if the stream is ended."""
+        """Runs the handler of a stream. Raises RpcError if the server ends the stream."""
         if self.authorizer is None:
             await handler(stream)
             return
@@ -361,7 +376,7 @@ class Entrance:
             self.authorizer.streams.discard(stream)
 
     async def only_request(self, stream: ServerStream) -> bytes:
-        """Reads the request of a method that has one. Raises Refused."""
+        """Reads and authorizes the request of a method that takes a single request. Raises RpcError."""
         data: Any = await stream.context.read()
         if data is grpc.aio.EOF:
             raise malformed(f"the call has no {self.method.input_type.name}")
@@ -371,7 +386,7 @@ class Entrance:
         return bytes(data)
 
     def answered(self, stream: ServerStream, data: bytes) -> None:
-        """A call with one answer."""
+        """Reports a completed unary call to the authorizer if it is an admin call."""
         if self.authorizer is not None and self.rule in OF_ADMINISTRATORS:
             self.authorizer.administered(stream.caller, GetMessageClass(self.method.input_type).FromString(data))
 
@@ -398,8 +413,8 @@ def _unary(entrance: Entrance, handler: UnaryHandler) -> Callable[[Any, GrpcCont
         entrance.answered(stream, request)
         return response
 
-    # gRPC keeps an aborted call, this frame and the error in a reference cycle until the cycle collector runs: the
-    # request and the frames that parsed it must not be in it.
+    # gRPC keeps an aborted call, this frame and the error in a reference cycle until the cycle collector runs. The
+    # request and the frames that parsed it must stay out of that cycle.
     async def call(_requests: Any, context: GrpcContext) -> bytes:
         try:
             return await answer(context)
@@ -431,9 +446,9 @@ def _answering(entrance: Entrance, handler: ServerStreamHandler) -> Callable[[An
 
 
 def _to_client(entrance: Entrance, error: Exception) -> common_pb2.Error | RpcStatusError | None:
-    """The error to send to the client; None if the client has ended the call."""
+    """Returns the error to send to the client, or None if the client has ended the call."""
     if isinstance(error, RpcStatusError):
-        return RpcStatusError(error.status, error.message)  # A new one, without the traceback of the raised one.
+        return RpcStatusError(error.status, error.message)  # A copy, without the original's traceback.
     if isinstance(error, RpcError):
         return redirected(error, entrance.address_for).to_error()
     if isinstance(error, GONE):

@@ -1,4 +1,4 @@
-"""Who may read /metrics, which name topics and subscriptions. Probes need no right."""
+"""Controls who may read /metrics, which reveals topic and subscription names. Probes need no permission."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ TOKEN_BYTES_MAX = 4 << 10
 
 
 class Scrapes:
-    """token_file   a scrape brings the token in this file, by https; None: it needs none
-    is_enforced     while access is enforced, metrics are not sent in plain text
+    """Decides whether a metrics scrape is allowed.
+
+    Args:
+        token_file: The file with the token that a scrape must present over HTTPS; None if no token is needed.
+        is_enforced: Returns whether access is enforced. While it is, metrics are not sent in plaintext.
     """
 
     def __init__(self, token_file: Path | None = None, is_enforced: Callable[[], bool] = lambda: False) -> None:
@@ -21,7 +24,7 @@ class Scrapes:
         self._is_enforced = is_enforced
 
     def refusal(self, *, is_encrypted: bool, authorization: str) -> tuple[int, str] | None:
-        """An HTTP status and why, in one line; None: the scrape is allowed."""
+        """Returns an HTTP status and a one-line reason, or None if the scrape is allowed."""
         if not is_encrypted and (self._token_file is not None or self._is_enforced()):
             return 403, "metrics are not sent in plain text: scrape them by https"
         if self._token_file is None:

@@ -31,11 +31,11 @@ from magnetar.rpc.channel import MESSAGE_BYTES_MAX, ChannelTls
 STREAMS_PER_CONNECTION_MAX = 256
 METADATA_BYTES_MAX = 16 << 10
 HANDSHAKE_MS_MAX = 10_000
-"""For a new connection to begin to speak HTTP/2. gRPC's own limit is two minutes."""
+"""The time that a new connection has to start speaking HTTP/2. gRPC's default is two minutes."""
 IDLE_MS_MAX = 60_000
-"""For a connection without calls, at a port for strangers. Its client connects again when it has one."""
+"""The idle timeout for connections on the client port. A client reconnects when it makes its next call."""
 CONNECTIONS_MAX = 10_000
-"""Connections take at most half of the files that it may open, so that the storage always has some."""
+"""The connection limit. It is also capped at half of the open file limit, to leave descriptors for the storage."""
 
 SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.so_reuseport", 0),
@@ -44,7 +44,7 @@ SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_concurrent_streams", STREAMS_PER_CONNECTION_MAX),
     ("grpc.max_metadata_size", METADATA_BYTES_MAX),
     ("grpc.keepalive_time_ms", 20_000),
-    # The first is for clients whose host is gone. If a client alone stands still, gRPC uses the second one.
+    # The first timeout detects clients whose host is gone. gRPC uses the second if only the client process is stalled.
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.http2.ping_timeout_ms", 10_000),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -61,7 +61,7 @@ class RunningServer:
     _health: Health
 
     async def stop(self, grace_s: float) -> None:
-        """Refuses new calls, and cancels running ones after `grace_s` seconds."""
+        """Rejects new calls, and cancels running calls after `grace_s` seconds."""
         self._health.is_serving = False
         await self.server.stop(grace_s)
 
@@ -70,18 +70,18 @@ class PortCertificate(Protocol):
     """The certificate of this process."""
 
     def credentials(self, *, for_servers: bool = False) -> grpc.ServerCredentials:
-        """For a port. `for_servers`: callers need a certificate, too."""
+        """Returns the credentials for a port. With `for_servers`, callers must also present a certificate."""
 
     def channel_tls(self) -> ChannelTls:
-        """For connections to other servers: the newest."""
+        """Returns the current TLS configuration for connections to other servers."""
 
     def notices(self) -> list[str]:
-        """What an operator should do about it."""
+        """Returns the actions that an operator should take about the certificate."""
 
 
 @dataclass(frozen=True, slots=True)
 class InternalPort:
-    """The port for servers and operators of the cluster. `host`: by which others reach it."""
+    """The port for the cluster's servers and operators. `host` is the host name by which they reach it."""
 
     listen: str
     host: str
@@ -90,7 +90,10 @@ class InternalPort:
     async def serve(
         self, services: Sequence[Service], authorizer: Authorizer, **options: Any
     ) -> tuple[RunningServer, str]:
-        """Returns the server and its address for others. `options` are those of `serve`. Raises ListenError."""
+        """Starts a server and returns it with its advertised address.
+
+        `options` are passed to the module's `serve` function. Raises ListenError.
+        """
         credentials = self.certificate.credentials(for_servers=True)
         server = await serve(
             services, self.listen, authorizer=authorizer, port_kind=PortKind.SERVERS, credentials=credentials, **options
@@ -108,10 +111,12 @@ async def serve(
     credentials: grpc.ServerCredentials | None = None,
     address_for: AddressFor = as_registered,
 ) -> RunningServer:
-    """Listens on `host:port` (port 0: any free one). `options` override SERVER_OPTIONS. Raises ListenError.
+    """Listens on `host:port`, where port 0 selects any free port. `options` override SERVER_OPTIONS.
 
-    A process has a server for each kind of port, so that handlers know through which one a call came. Without a gate
-    every caller may call every method. Without credentials it speaks plain text.
+    A process has one server for each kind of port, so that handlers know on which port a call arrived. Without an
+    authorizer, every caller may call every method. Without credentials, the server uses plaintext.
+
+    Raises ListenError.
     """
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     connections = CONNECTIONS_MAX if files == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, files // 2)
@@ -137,7 +142,7 @@ async def serve(
 
 
 class Health:
-    """For probes: the service `grpc.health.v1` without its watch, which would let strangers keep calls open."""
+    """The `grpc.health.v1` service for probes. Watch is omitted, because it would let anyone keep calls open."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self.is_serving = True
@@ -157,7 +162,7 @@ class Health:
 
 
 def _reflection(names: Sequence[str]) -> Service:
-    """Tells tools such as grpcurl which calls there are."""
+    """Returns the reflection service, which tells tools such as grpcurl which methods exist."""
     descriptor = reflection_pb2.DESCRIPTOR.services_by_name["ServerReflection"]
     health = health_pb2.DESCRIPTOR.services_by_name["Health"]
     servicer = reflection.aio.ReflectionServicer([*names, health.full_name, descriptor.full_name])
@@ -174,10 +179,10 @@ def _reflection(names: Sequence[str]) -> Service:
 
 
 def check_free(listen: str) -> None:
-    """Also for callers that create files before they serve. Raises ListenError if `serve` cannot listen there.
+    """Raises ListenError if `serve` cannot listen on the address. Callers can check this before creating files.
 
-    A name such as `localhost` may have several addresses. gRPC would listen on the free ones only, and some clients
-    would reach the program that has the others.
+    A name such as `localhost` may have several addresses. gRPC would listen only on the free addresses, and some
+    clients would then reach the program that occupies the other addresses.
     """
     host, _, port = listen.rpartition(":")
     try:

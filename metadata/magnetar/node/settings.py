@@ -1,7 +1,8 @@
-"""The settings of the server roles: one typed model each, with units and defaults. Unknown keys are errors.
+"""The settings of the server roles. Each role has a typed model with units and defaults. Unknown keys are errors.
 
-Sizes are in bytes (`_bytes`), or text with a unit such as 64MiB or 10MB. Times are in seconds (`_s`). Addresses are
-`host:port`; port 0 means any free one. `settings_loading.py` reads them from command line, environment and file.
+Sizes (`_bytes`) are given in bytes or as text with a unit, such as 64MiB or 10MB. Times (`_s`) are in seconds.
+Addresses are `host:port`, where port 0 selects any free port. `settings_loading.py` reads the settings from the command
+line, the environment and a file.
 """
 
 from __future__ import annotations

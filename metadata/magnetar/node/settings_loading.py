@@ -20,7 +20,7 @@ from magnetar.node.settings import NAME_PATTERN, Settings
 FILE_BYTES_MAX = 1 << 20
 DEFAULT = "default"
 SHOWN_MAX = 80
-"""Characters of an invalid value that its error shows."""
+"""The maximum number of characters of an invalid value that an error message shows."""
 ALIKE = 0.5
 """How similar a key must be to be suggested, from 0 to 1."""
 
@@ -28,7 +28,7 @@ SettingsT = TypeVar("SettingsT", bound=Settings)
 
 
 class SettingsError(Exception):
-    """The settings cannot be used; the message is one line with cause and remedy."""
+    """The settings cannot be used. The one-line message gives the cause and the remedy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Loaded(Generic[SettingsT]):
     sources: Mapping[str, str]
 
     def table(self) -> list[tuple[str, Any, str]]:
-        """(key, value, source), sorted by key. The values can be written as JSON."""
+        """Returns (key, value, source) rows sorted by key. The values can be serialized as JSON."""
         values = self.settings.model_dump(mode="json")
         return [(key, values[key], self.sources[key]) for key in sorted(values)]
 
@@ -58,7 +58,7 @@ def load_settings(
     file: Path | None = None,
     environment: Mapping[str, str],
 ) -> Loaded[SettingsT]:
-    """The settings of a role. `assignments` are `key=value`. Raises SettingsError."""
+    """Loads the settings of a role. `assignments` have the form `key=value`. Raises SettingsError."""
     known = list(model.model_fields)
     given: dict[str, _Given] = {}
     if file is not None:
@@ -70,7 +70,7 @@ def load_settings(
 
 
 def make_settings(model: type[SettingsT], role: str, values: Mapping[str, Any], source: str) -> SettingsT:
-    """Settings from the values of a command. Raises SettingsError."""
+    """Builds settings from the values that a command provides. Raises SettingsError."""
     return _checked(model, role, {key: _Given(value, source) for key, value in values.items()})
 
 
@@ -82,7 +82,7 @@ def _checked(model: type[SettingsT], role: str, given: Mapping[str, _Given]) -> 
 
 
 def variable(role: str, key: str) -> str:
-    """The environment variable of a key."""
+    """Returns the name of the environment variable for a key."""
     return f"{_prefix(role)}{key.upper()}"
 
 
@@ -143,7 +143,7 @@ def _known(key: str, known: Sequence[str], where: str) -> str:
 
 
 def _problem(error: ValidationError, role: str, given: Mapping[str, _Given]) -> str:
-    """A text for the first error."""
+    """Returns a message for the first validation error."""
     first = error.errors(include_url=False)[0]
     if not first["loc"]:
         return str(first["ctx"]["error"])
@@ -162,7 +162,7 @@ _LIMITS = {
 
 
 def _demand(error: Any) -> str:
-    """The requirement that the value does not meet."""
+    """Returns the requirement that the value does not meet."""
     kind: str = error["type"]
     context = error.get("ctx", {})
     if kind in _LIMITS:

@@ -1,6 +1,6 @@
-"""The telemetry of a server process: structured logs on stderr, and /metrics, /livez, /readyz over HTTP.
+"""The telemetry of a server process: structured logs on stderr, and /metrics, /livez and /readyz over HTTP.
 
-A role may answer further paths at the same port (`http_api.py`).
+A role may serve additional paths on the same port (see `http_api.py`).
 """
 
 from __future__ import annotations
@@ -45,17 +45,20 @@ STUCK_AFTER_S = 15.0
 ROLLOUT = "rollout"
 """/readyz?for=rollout asks whether the next process may be restarted."""
 REQUEST_TIMEOUT_S = 10.0
-"""For a whole request, from the connection to the end of the answer."""
+"""The time limit for a whole request, from the connection to the end of the response."""
 CONNECTIONS_MAX = 32
-"""Concurrent connections, each with a thread."""
+"""The maximum number of concurrent connections. Each uses a thread."""
 OF_ADDRESS_MAX = 8
-"""Connections from one address, so that one client cannot keep all others from /livez."""
+"""The maximum number of connections from one address, so that one client cannot block /livez for all others."""
 WAITING_MAX = 64
-"""Connections that wait until one of these ends, as when many programs on a host start. Further ones are closed."""
+"""The maximum number of connections waiting for a thread, for example when many programs on a host start.
+
+Further connections are closed.
+"""
 WAITING_S = 5.0
-"""Connections that have waited for longer are closed, too: slow clients would keep them for minutes."""
+"""Connections that wait longer than this are closed, because slow clients could keep them waiting for minutes."""
 ARRIVING_MAX = 1_000
-"""Connections that were not looked at yet. While there is no room, a client waits a second before it tries again."""
+"""The listen backlog. While it is full, a client waits a second before it retries."""
 
 TLS_BEGINS = b"\x16"
 """The first byte of an encrypted connection. No request in plain text begins with it."""
@@ -68,7 +71,7 @@ _TRACEBACKS = structlog.processors.ExceptionRenderer(
 
 
 def configure_logging(level: str = "info") -> None:
-    """Logs go to stderr: as text on a terminal, else as one JSON object a line."""
+    """Sends logs to stderr, as text on a terminal and otherwise as one JSON object per line."""
     on_terminal = sys.stderr.isatty()
     renderer = (
         structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback)
@@ -90,7 +93,7 @@ def configure_logging(level: str = "info") -> None:
 
 
 def new_registry() -> CollectorRegistry:
-    """A registry for one process, with the standard metrics of the process."""
+    """Returns a registry for one process, with the standard process metrics."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     PlatformCollector(registry=registry)
@@ -99,7 +102,7 @@ def new_registry() -> CollectorRegistry:
 
 
 class _FrameCollector(Collector):
-    """Counting frames is on a hot path, so it uses two plain numbers, which become a metric when they are read."""
+    """Exports the frame counts. Counting is on a hot path, so it uses two integers that are read at scrape time."""
 
     def collect(self) -> Iterator[Metric]:
         family = CounterMetricFamily(
@@ -111,11 +114,13 @@ class _FrameCollector(Collector):
 
 
 class HttpServer:
-    """Serves /metrics, /livez and /readyz from its own thread, so that it answers while the event loop is busy.
+    """Serves /metrics, /livez and /readyz from its own thread, so that it responds while the event loop is busy.
 
-    `problems` returns why the process is not ready; an empty list means ready. `tls` returns the certificate for
-    connections that begin with TLS; without it there are none. `scrapes` decides who may read /metrics. `api` answers
-    further paths.
+    Args:
+        problems: Returns the reasons why the process is not ready. An empty list means ready.
+        tls: Returns the certificate for connections that start with TLS. If None, TLS is not supported.
+        scrapes: Decides who may read /metrics.
+        api: Serves additional paths.
     """
 
     loop: asyncio.AbstractEventLoop
@@ -140,7 +145,7 @@ class HttpServer:
         self._heart: asyncio.Task[None] | None = None
 
     def start(self, listen: str) -> int:
-        """Listens on `host:port` and returns the port it got. Raises ListenError. Call on the event loop."""
+        """Listens on `host:port` and returns the bound port. Call this on the event loop. Raises ListenError."""
         self.loop = asyncio.get_running_loop()
         host, _, port = listen.rpartition(":")
         try:
@@ -161,7 +166,7 @@ class HttpServer:
     def response(
         self, path: str, *, purpose: str = "", is_encrypted: bool = False, authorization: str = ""
     ) -> tuple[int, str, bytes]:
-        """Status, content type and body."""
+        """Returns the status, content type and body for a path."""
         if path == "/metrics":
             refused = self._scrapes.refusal(is_encrypted=is_encrypted, authorization=authorization)
             if refused is not None:
@@ -195,7 +200,7 @@ class _Server(ThreadingHTTPServer):
         self._lock = threading.Lock()
         self._open: Counter[str] = Counter()
         self._waiting: deque[tuple[Any, Any, float]] = deque()
-        """Each with its client's address, and since when it waits."""
+        """The waiting connections, each with its client's address and the time at which it began to wait."""
         self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         super().__init__(address, _Handler)
 
@@ -203,14 +208,14 @@ class _Server(ThreadingHTTPServer):
         with self._lock:
             self._waiting.append((request, client_address, time.monotonic()))
         self._begin_waiting()
-        with self._lock:  # One that had to wait: those of one address must not fill the queue for all others.
+        with self._lock:  # Limit only connections that had to wait, so that one address cannot lock out the others.
             is_full = len(self._waiting) > WAITING_MAX
             last = self._waiting.pop() if is_full else None
         if last is not None:
             self.shutdown_request(last[0])
 
     def _begin_waiting(self) -> None:
-        """Gives a thread to the first connection that may have one."""
+        """Starts a thread for the first waiting connection that is within the limits."""
         with self._lock:
             late = [one for one in self._waiting if one[2] < time.monotonic() - WAITING_S]
             for _ in late:
@@ -244,7 +249,7 @@ class _Server(ThreadingHTTPServer):
             self._begin_waiting()
 
     def finish_request(self, request: Any, client_address: Any) -> None:
-        # The timeout of a socket starts again with each byte: a very slow client could keep its thread for days.
+        # A socket timeout restarts with each byte, so a very slow client could otherwise hold its thread for days.
         sockets = [request]
         deadline = threading.Timer(REQUEST_TIMEOUT_S, lambda: _cut_off(sockets[-1]))
         deadline.daemon = True

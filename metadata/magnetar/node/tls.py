@@ -1,7 +1,8 @@
-"""The certificate of a server: its files, and the encrypted ports that use them.
+"""Loads a server's certificate files and provides them to the encrypted ports.
 
-`tls_dir` holds `tls.crt`, `tls.key` and `ca.crt`. The files are read again every RELOAD_S. New connections get the new
-certificate, open ones go on. Files that cannot be used, or are half written, leave the old certificate in use.
+`tls_dir` holds `tls.crt`, `tls.key` and `ca.crt`. The files are reloaded every RELOAD_S. New connections use the new
+certificate, and open connections are unaffected. If the files are unusable or only partly written, the old certificate
+stays in use.
 """
 
 from __future__ import annotations
@@ -31,19 +32,19 @@ CA_FILE = "ca.crt"
 RELOAD_S = 10.0
 FILE_BYTES_MAX = 1 << 20
 NOTICE_MAX = timedelta(days=30)
-"""A certificate is reported when less than this, or than a tenth of its life, is left."""
+"""A certificate is reported when its remaining validity is below both this and a tenth of its lifetime."""
 
 log = structlog.get_logger("magnetar.tls")
 T = TypeVar("T")
 
 
 class TlsError(Exception):
-    """The files in tls_dir cannot be used; the message is one line with cause and remedy."""
+    """The files in tls_dir cannot be used. The one-line message gives the cause and the remedy."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Loaded:
-    """What the files held at one moment, as the ports need it."""
+    """A snapshot of the certificate files, in the forms that the ports need."""
 
     files: tuple[bytes, ...] = field(repr=False)
     facts: Facts
@@ -53,9 +54,11 @@ class _Loaded:
 
 
 class ServerCertificate:
-    """The certificate in `folder`, as it is at the moment. Raises TlsError if there is none to begin with.
+    """The current certificate in `folder`. The constructor raises TlsError if there is no usable certificate.
 
-    check   raises TlsError for a new certificate that others would refuse: the one before it stays in use
+    Attributes:
+        check: Raises TlsError for a new certificate that peers would reject. The previous certificate then stays in
+            use.
     """
 
     def __init__(self, folder: Path, registry: CollectorRegistry) -> None:
@@ -75,17 +78,19 @@ class ServerCertificate:
         ).set_function(lambda: bool(self._problem))
 
     def context(self) -> ssl.SSLContext:
-        """For a connection that begins."""
+        """Returns the SSL context for a new connection."""
         return self._loaded.context
 
     def channel_tls(self) -> ChannelTls:
-        """For a connection to another server of the cluster."""
+        """Returns the TLS configuration for a connection to another server of the cluster."""
         return self._loaded.channel_tls
 
     def credentials(self, *, for_servers: bool = False) -> grpc.ServerCredentials:
-        """For a port of gRPC, which asks for a newer certificate at each connection, in a thread of its own.
+        """Returns the credentials for a gRPC port. gRPC polls for a newer certificate per connection, in its own
+        thread.
 
-        for_servers   only clients with a certificate of the cluster's CA connect
+        Args:
+            for_servers: Whether to accept only clients with a certificate from the cluster's CA.
         """
         given = self._loaded
 
@@ -101,7 +106,7 @@ class ServerCertificate:
         )
 
     def cluster_of(self, role: str) -> str:
-        """The cluster in which the certificate is for this role. Raises TlsError if it is for none."""
+        """Returns the cluster for which the certificate has this role. Raises TlsError if there is none."""
         for uri in self._loaded.facts.identities:
             cluster = uri.removeprefix("spiffe://").partition("/")[0]
             if cluster and principal_of_certificate(uri, cluster) == role:
@@ -113,7 +118,7 @@ class ServerCertificate:
         )
 
     def check_cluster(self, role: str, cluster: str = "") -> None:
-        """Raises TlsError if other servers of the cluster would refuse the certificate."""
+        """Raises TlsError if other servers of the cluster would reject the certificate."""
         found = self.cluster_of(role)
         if cluster and found != cluster:
             raise TlsError(
@@ -130,7 +135,10 @@ class ServerCertificate:
             )
 
     def check_names(self, host: str, setting: str = "tls_advertised_address") -> None:
-        """Raises TlsError if those who connect to this host, which `setting` can change, refuse the certificate."""
+        """Raises TlsError if clients connecting to `host` would reject the certificate.
+
+        `setting` is the name of the setting that changes the host.
+        """
         if not names(self._loaded.facts, host):
             raise TlsError(
                 f"the certificate does not name the host that others connect to: issue one with --host {host}, or set "
@@ -139,7 +147,7 @@ class ServerCertificate:
             )
 
     def notices(self) -> list[str]:
-        """What an operator should do about it, and by when."""
+        """Returns the actions that an operator should take about the certificate, and their deadlines."""
         facts = self._loaded.facts
         found = []
         if facts.ends - _now() < min(NOTICE_MAX, (facts.ends - facts.begins) / 10):
@@ -149,13 +157,13 @@ class ServerCertificate:
         return found
 
     async def follow(self) -> None:
-        """Reads the files again and again."""
+        """Reloads the files periodically."""
         while True:
             await asyncio.sleep(RELOAD_S)
             await asyncio.to_thread(self.reload)
 
     def reload(self) -> None:
-        """Uses what the files hold, if it can be used."""
+        """Switches to the certificate in the files if it is usable."""
         try:
             files = _read(self._folder)
             if files != self._loaded.files:
@@ -172,7 +180,7 @@ class ServerCertificate:
 
 
 def channel_tls_in(folder: Path) -> ChannelTls:
-    """For connections of a program that runs no server. Raises TlsError."""
+    """Returns the TLS configuration for a program that runs no server. Raises TlsError."""
     return _load(folder.expanduser()).channel_tls
 
 
@@ -186,7 +194,7 @@ def _load(folder: Path) -> _Loaded:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
-        # An empty password: without one, a key that needs it would make OpenSSL ask on the terminal.
+        # Pass an empty password, or OpenSSL would prompt on the terminal for an encrypted key.
         context.load_cert_chain(folder / CERTIFICATE_FILE, folder / KEY_FILE, password="")
         facts = facts_of(certificate)
     except (OSError, ValueError) as error:
@@ -198,15 +206,15 @@ def _load(folder: Path) -> _Loaded:
         _check_authority(folder / CA_FILE, ca)
     if _read(folder) != files:
         raise TlsError(f"the files are being replaced tls_dir=`{folder}`")
-    # gRPC ends the process if it gets no root certificates.
+    # gRPC aborts the process if it gets no root certificates.
     configuration = grpc.ssl_server_certificate_configuration([(key, certificate)], ca or certificate)
     return _Loaded(files, facts, context, configuration, ChannelTls(ca, certificate, key))
 
 
 def _check_authority(file: Path, ca: bytes) -> None:
-    """gRPC takes any text, and then refuses all connections."""
+    """Validates the CA file, because gRPC accepts any text and then rejects all connections."""
     try:
-        # In comments, `ssl` takes no other characters.
+        # `ssl` rejects non-ASCII characters, even in comments.
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=ca.decode("ascii", "ignore"))
     except (ssl.SSLError, ValueError):
         raise TlsError(
@@ -216,7 +224,7 @@ def _check_authority(file: Path, ca: bytes) -> None:
 
 
 def _read(folder: Path) -> tuple[bytes, bytes, bytes]:
-    """Certificate, key and CA; the last one may be missing."""
+    """Returns the contents of the certificate, key and CA files. The CA file may be missing."""
     _check_private(folder / KEY_FILE)
     ca = folder / CA_FILE
     return _content(folder / CERTIFICATE_FILE), _content(folder / KEY_FILE), _content(ca) if ca.exists() else b""
@@ -227,7 +235,7 @@ def _content(file: Path) -> bytes:
 
 
 def _check_private(file: Path) -> None:
-    """The key is for this user alone. One that belongs to root may be readable for a group, as in Kubernetes."""
+    """Checks that only this user can access the key. A key owned by root may be group-readable, as in Kubernetes."""
     found = _reading(file, file.stat)
     shared = stat.S_IMODE(found.st_mode) & (0o037 if found.st_uid == 0 else 0o077)
     if shared or found.st_uid not in (0, os.geteuid()):

@@ -1,7 +1,9 @@
-"""Tokens of an identity provider (JWT): is this one valid, and whose is it? Pure.
+"""Validates JWTs from an identity provider and determines their subject.
 
-What a look at the text can refuse is refused before the signature is checked, because strangers can send anything. The
-algorithm is that of the provider's key, never what the token says alone.
+Everything that can be checked from the token's text is checked before the signature, because unauthenticated callers
+can send anything. The algorithm must match the provider's key, and is never taken from the token alone.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,12 +19,12 @@ import jwt
 from magnetar.node.authorization import TokenProblem
 
 SKEW_S = 30
-"""Clocks differ: a token counts for this long before its beginning and after its end."""
+"""The allowed clock skew. A token is accepted this long before it becomes valid and after it expires."""
 RSA_BITS_MIN = 2048
 KEYS_MAX = 100
 SUBJECT_CHARACTERS_MAX = 250
 TIME_S_MAX = 1e12
-"""Further away than any time that a token means. JSON has numbers of any size."""
+"""An upper bound for the times in a token, needed because JSON numbers can be of any size."""
 
 _ALGORITHMS = {("EC", "P-256"): ("ES256",), ("OKP", "Ed25519"): ("EdDSA",), ("RSA", ""): ("RS256", "PS256")}
 """Algorithms by type and curve of a key."""
@@ -31,7 +33,7 @@ _KNOWN_ALGORITHMS = [name for names in _ALGORITHMS.values() for name in names]
 
 @dataclass(frozen=True, slots=True)
 class JwtRules:
-    """What a token must say. life_s_max: one that is valid for longer is refused."""
+    """The required claims of a token. A token that is valid for longer than `life_s_max` is rejected."""
 
     issuer: str
     audience: str
@@ -49,7 +51,10 @@ class VerificationKey:
 
 @dataclass(frozen=True, slots=True)
 class JwtClaims:
-    """What a token says, before its signature is checked. Without `kid` and `iat` key_id is empty, and issued_s 0."""
+    """The claims of a token whose signature has not been checked yet.
+
+    `key_id` is empty if the token has no `kid`, and `issued_s` is 0 if it has no `iat`.
+    """
 
     key_id: str
     algorithm: str
@@ -59,7 +64,7 @@ class JwtClaims:
 
 
 def read_keys(document: bytes) -> dict[str, VerificationKey]:
-    """The keys of a JWKS document that can be used here, by id. Raises ValueError if there is none."""
+    """Returns the usable keys of a JWKS document by id. Raises ValueError if there are none."""
     try:
         found = json.loads(document)["keys"]
         keys = {str(one.get("kid", "")): _key(one) for one in found[:KEYS_MAX]}
@@ -87,7 +92,7 @@ def _key(described: Mapping[str, Any]) -> VerificationKey | None:
 
 
 def claims_of(token: str, rules: JwtRules, now_s: float) -> JwtClaims:
-    """Checks all but the signature. Raises TokenProblem."""
+    """Checks everything except the signature and returns the claims. Raises TokenProblem."""
     header, claims = _decoded(token)
     if header.get("alg") not in _KNOWN_ALGORITHMS:
         raise TokenProblem(f"its algorithm is never accepted: alg=`{_shown(header.get('alg'))}`")
@@ -138,7 +143,7 @@ def _bytes(part: str) -> bytes:
 
 
 def _time(claims: Mapping[str, Any], name: str, missing: float | None = None) -> float:
-    """Seconds since 1970."""
+    """Returns a time claim in seconds since 1970."""
     value = claims.get(name, missing)
     if isinstance(value, bool) or not isinstance(value, int | float) or not abs(value) < TIME_S_MAX:
         raise TokenProblem(f"this time is missing, or is not a number: {name}")

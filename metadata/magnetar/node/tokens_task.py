@@ -1,7 +1,8 @@
-"""Authenticates callers by tokens of an identity provider, whose keys it reads from a file or by https.
+"""Authenticates callers by tokens from an identity provider, whose keys are read from a file or over HTTPS.
 
-No call waits for the provider. A token with an unknown key is refused as not decided yet, and the keys are read again,
-at most once in UNKNOWN_KEY_S: strangers can name any key. If they cannot be read, the old ones stay.
+No call waits for the provider. A token with an unknown key is rejected with a retryable error, and the keys are
+reloaded. Because anyone can name any key, this happens at most once every UNKNOWN_KEY_S. If the keys cannot be read,
+the old keys stay in use.
 """
 
 from __future__ import annotations
@@ -33,20 +34,26 @@ DOCUMENT_BYTES_MAX = 64 << 10
 REMEMBERED_MAX = 10_000
 SIGNATURES_PER_S = 1_000
 SIGNATURES_PER_S_OF_ADDRESS = 200
-"""Behind one address may be a whole company. So what is more has to come again, and is not refused."""
+"""The signature checks per second for one address.
+
+A whole company may share one address, so callers over the limit are told to retry instead of being rejected.
+"""
 FORGED_PER_S_OF_ADDRESS = 100
-"""Then the connections by which they came have to wait, and the rest is for others behind that address."""
+"""The invalid signatures per second for one address, after which the connections that sent them must wait.
+
+The rest of the address's budget is left for its other callers.
+"""
 RETRY_AFTER_MS = 1_000
 
 log = structlog.get_logger("magnetar.tokens")
 
 
 class KeysUnreadable(Exception):
-    """The message has cause and remedy."""
+    """The provider's keys cannot be read. The message gives the cause and the remedy."""
 
 
 class JwtTokens:
-    """Tokens that these rules and the keys at `source` accept."""
+    """Verifies tokens against `rules` and the keys at `source`."""
 
     def __init__(
         self,
@@ -63,16 +70,16 @@ class JwtTokens:
         self._keys: dict[str, VerificationKey] = {}
         self._is_read = False
         self._read_at = -math.inf
-        """The last attempt."""
+        """The time of the last attempt to read the keys."""
         self._known_at_s = -math.inf
-        """The time of day at which the keys were read."""
+        """The wall-clock time at which the keys were read."""
         self._wanted = asyncio.Event()
         self._known: dict[bytes, tuple[JwtClaims, VerificationKey]] = {}
-        """By the digest of the token, the one that was used last at the end."""
+        """The verified tokens by digest, with the most recently used last."""
         self._second, self._signatures, self._forged = 0, Counter[str](), Counter[str]()
-        """In this second: how many signatures were checked and how many were wrong, by address."""
+        """The numbers of checked and of invalid signatures in the current second, by address."""
         self._forgers: set[str] = set()
-        """The connections by which wrong ones came."""
+        """The connections that sent invalid signatures in the current second."""
         self._is_current = Gauge(
             "magnetar_jwt_keys_current",
             "1 if the last attempt to read the identity provider's keys was successful",
@@ -80,7 +87,12 @@ class JwtTokens:
         )
 
     async def identified(self, token: str, caller: Caller) -> Caller:
-        """The caller with the principal of the token. Raises TokenProblem, or Refused if that is not decided yet."""
+        """Returns the caller with the token's principal.
+
+        Raises:
+            TokenProblem: The token is invalid.
+            RpcError: The token cannot be verified yet.
+        """
         now_s = self._now_us() / 1e6
         digest = hashlib.sha256(token.encode()).digest()
         known = self._known.pop(digest, None)
@@ -102,13 +114,15 @@ class JwtTokens:
         return replace(caller, principal=f"user:{claims.subject}", ends_us=int(claims.ends_s * 1e6))
 
     def _key(self, claims: JwtClaims) -> VerificationKey | None:
-        """A token may name no key if the provider has a single one."""
+        """Returns the token's key. A token may omit the key id if the provider has only one key."""
         if claims.key_id or len(self._keys) != 1:
             return self._keys.get(claims.key_id)
         return next(iter(self._keys.values()))
 
     def _unknown_key(self, claims: JwtClaims) -> NoReturn:
-        """Raises Refused if the provider may have it by now, else TokenProblem: that ends programs."""
+        """Raises RpcError if the provider may have the key by now, and otherwise TokenProblem, which makes clients
+        exit.
+        """
         if self._clock() - self._read_at >= UNKNOWN_KEY_S:
             self._wanted.set()
         is_newer = claims.key_id and claims.issued_s > self._known_at_s - SKEW_S
@@ -117,7 +131,7 @@ class JwtTokens:
         raise TokenProblem(f"its key is not one of the identity provider's: kid=`{ascii(claims.key_id)[1:100]}`")
 
     def _count_signature(self, peer: str) -> None:
-        """Raises Refused."""
+        """Counts a signature check. Raises RpcError if a rate limit has been reached."""
         second, address = int(self._clock()), _address(peer)
         if second != self._second:
             self._second, self._signatures, self._forged, self._forgers = second, Counter(), Counter(), set()
@@ -130,7 +144,7 @@ class JwtTokens:
         self._signatures[address] += 1
 
     async def run(self) -> None:
-        """Keeps the keys new. Runs until it is cancelled."""
+        """Keeps the keys up to date. Runs until it is cancelled."""
         while True:
             try:
                 await self.read()
@@ -162,7 +176,7 @@ def _address(peer: str) -> str:
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    """Who answers for the provider could else send this broker to any host that it reaches."""
+    """Disables redirects, with which the responding server could send this broker to any host that it can reach."""
 
     def redirect_request(self, *_: Any) -> None:
         return None

@@ -1,4 +1,4 @@
-"""Builds texts with numbers for operators."""
+"""Formats counts and lists of problems for operators."""
 
 from __future__ import annotations
 
