@@ -1,4 +1,4 @@
-"""The `magnetar` command: where the process begins and ends."""
+"""The entry point of the `magnetar` command, which sets up the process and exits it."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ INTERRUPTED = 130
 
 
 def main() -> None:
-    """Runs the command line and ends the process with its exit code."""
+    """Runs the command line and exits with its exit code."""
     _open_closed_descriptors()
     _let_work_go_on_without_stderr()
     _keep_libraries_quiet()
     try:
-        # Imported here: Ctrl-C during the import is handled, too.
+        # Imported here, so that Ctrl-C during the import is also handled.
         from magnetar.cli.verbs import run_command_line
 
         code = run_command_line(sys.argv[1:])
@@ -29,7 +29,10 @@ def main() -> None:
 
 
 def _open_closed_descriptors() -> None:
-    """The next file that is opened would get the number of a closed descriptor, and output would be written into it."""
+    """Opens /dev/null on any closed standard descriptor.
+
+    Otherwise the next file opened would get that descriptor's number, and output would be written into the file.
+    """
     for descriptor in range(3):
         try:
             os.fstat(descriptor)
@@ -40,7 +43,7 @@ def _open_closed_descriptors() -> None:
 
 
 class _Lossy(io.FileIO):
-    """Loses what cannot be written, instead of raising OSError."""
+    """A file that discards data it cannot write, instead of raising OSError."""
 
     def write(self, data: Any) -> int:
         try:
@@ -51,15 +54,18 @@ class _Lossy(io.FileIO):
 
 
 def _let_work_go_on_without_stderr() -> None:
-    """The disk of a log is full, or its reader has gone: a server would fail wherever it logs something, and a command
-    would end with another exit code, or before its work is done."""
+    """Makes writes to stderr ignore errors, such as a full log disk or a closed pipe.
+
+    Otherwise a server would fail wherever it logs something, and a command would exit with a different code or before
+    its work is done.
+    """
     encoding = None if sys.stderr is None else sys.stderr.encoding
     file = io.BufferedWriter(_Lossy(2, "w", closefd=False))
     sys.stderr = io.TextIOWrapper(file, encoding, errors="backslashreplace", line_buffering=True)
 
 
 def _keep_libraries_quiet() -> None:
-    """Libraries would write to stderr, tracebacks among it, between the lines of the command."""
+    """Stops libraries from writing messages and tracebacks to stderr between the command's own lines."""
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     importlib.import_module("magnetar.wire.grpc_environment")
     if os.environ.get("MAGNETAR_LOG") == "debug":

@@ -1,4 +1,4 @@
-"""The verbs of the `magnetar` command, and the last place that handles errors."""
+"""The subcommands of `magnetar`, and the top-level error handler."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from magnetar.cli.framework.output import drop_unwritten
 from magnetar.rpc.version import VERSION
 
 COMPLETION = "_MAGNETAR_COMPLETE"
-"""The variable with which a shell asks for the words that may come next."""
+"""The environment variable with which a shell requests completions."""
 
 _SUBCOMMANDS = {
     "standalone": "servers.standalone",
@@ -30,7 +30,7 @@ _SUBCOMMANDS = {
     "run": "data.run",
     "why": "admin.why",
 }
-"""The modules of magnetar.cli that define them."""
+"""Maps each subcommand to the module in magnetar.cli that defines it."""
 
 _GROUPS = {
     "topics": "Topics and their shards.",
@@ -47,7 +47,7 @@ _GROUPS = {
     "schemas": "Schemas of messages, and which changes of them are accepted.",
     "bench": "Measure a cluster, and compare it with the limits of its machine.",
 }
-"""What the verbs of each are about. They are in the `app` of the module that has its name."""
+"""The help text of each command group. A group's subcommands are in the `app` of the module with its name."""
 
 _GROUPS_OUTSIDE_ADMIN = {"certs": "servers.certs", "bench": "bench"}
 
@@ -69,9 +69,9 @@ def _options(
 
 
 def build_app(word: str = "") -> typer.Typer:
-    """The command with this verb or noun alone, so that a process imports no more than it runs; else with all.
+    """Builds the app with only the subcommand or group `word`, or with all of them if `word` is unknown.
 
-    The list of them needs no verbs of nouns.
+    This way a process imports only what it runs. The top-level help does not import the groups' subcommands.
     """
     everything = word not in _SUBCOMMANDS and word not in _GROUPS
     is_list = word in _HELP and COMPLETION not in os.environ
@@ -144,7 +144,7 @@ def _invoke(arguments: list[str]) -> None:
     except typer.TyperException as error:
         usage = error.format_message()
         if not usage:
-            # A noun without a verb: its help was printed.
+            # A group was given without a subcommand, and its help has been printed.
             raise typer.Exit(EXIT_USAGE) from None
         verb, is_whole = _verb(command, arguments)
         if not is_whole:
@@ -153,7 +153,7 @@ def _invoke(arguments: list[str]) -> None:
 
 
 def _verb(command: Any, arguments: list[str]) -> tuple[str, bool]:
-    """The words of a command line that lead to its verb, as far as they are known, and whether that is all of them."""
+    """Returns the recognized leading words of a command line, and whether they name a complete subcommand."""
     words = ["magnetar"]
     for word in arguments:
         child = getattr(command, "commands", {}).get(word)
@@ -173,7 +173,7 @@ _PLAINER = (
     (r"Input should be less than or equal to", "must be at most"),
     (r"Input should be", "must be"),
 )
-"""Messages of the library that checks values, and shorter ones."""
+"""Patterns for the messages of the validation library, with shorter replacements."""
 
 
 def _sentence(text: str) -> str:

@@ -1,4 +1,4 @@
-"""`magnetar access`: who may do what."""
+"""`magnetar access`: manages grants, tokens and the access mode."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`magnetar subscriptions peek`, `locate` and `skip`: the messages that subscriptions have before them."""
+"""`magnetar subscriptions peek`, `locate` and `skip`: inspect and skip the backlog of a subscription."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from magnetar.client._admin.peek import MessageState
 
 SHOWN_MAX = 60
-"""Characters of a payload in the table."""
+"""The maximum number of payload characters shown in the table."""
 
 
 class State(enum.StrEnum):
@@ -109,7 +109,7 @@ def _time(time: datetime | None) -> str | None:
 
 
 def _text(value: str | bytes | None) -> str | None:
-    """The beginning as text; bytes that are not text as Python writes them."""
+    """Returns the start of a value as text. Bytes that are not valid text are shown as a Python literal."""
     if value is None:
         return None
     shown = value[: 4 * SHOWN_MAX]

@@ -1,4 +1,4 @@
-"""`magnetar cluster backup` and `restore`: copies of a cluster's metadata. They talk to the metadata store itself."""
+"""`magnetar cluster backup` and `restore`, which connect directly to the metadata store to copy its contents."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TlsOption = Annotated[
     str, typer.Option("--tls-dir", metavar="DIR", help="For etcds://: directory with tls.crt, tls.key and ca.crt.")
 ]
 KEEP_DELETED_S_MIN = 60
-"""Backups are hardly made more often."""
+"""A lower `keep_deleted_s` triggers a warning, because backups are rarely made more often than this."""
 DEFAULT_METADATA = "etcd://127.0.0.1:2379"
 
 

@@ -86,7 +86,7 @@ def drain(
 
 
 async def _wait_until_empty(client: Client, bookie: str) -> None:
-    """Shows the progress on stderr, and why the bookie is not emptied as soon as that is known."""
+    """Waits until the bookie is empty, showing the progress and any reason for a stall on stderr."""
     start, most = time.monotonic(), 0
     shown = ""
     while True:
@@ -109,7 +109,7 @@ async def _wait_until_empty(client: Client, bookie: str) -> None:
 
 
 def _problem(bookie: str, repair: RepairStatus) -> str:
-    """Why the bookie's ledgers do not move, as far as that is known."""
+    """Returns why the bookie's ledgers are not moving, if that is known."""
     if not repair.enabled:
         return "repair is switched off, so nothing is copied: run `magnetar cluster repair --on`"
     return repair.stalled_bookies.get(bookie, "")

@@ -1,4 +1,4 @@
-"""`magnetar brokers`: the servers of topics."""
+"""`magnetar brokers`: lists and drains the brokers."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def undrain(
 
 
 async def _until_drained(client: Client, drained: BrokerDrain, timeout: float) -> None:
-    """Returns when the broker has no shards left. Raises CommandFailed when it hands off none for `timeout` seconds."""
+    """Waits until the broker has no shards. Raises CommandFailed if it hands off no shard for `timeout` seconds."""
     loop = asyncio.get_running_loop()
     left, moved_at = drained.shards, loop.time()
     with steps_bar("shards handed off", drained.shards) as show:
@@ -102,7 +102,7 @@ async def _until_drained(client: Client, drained: BrokerDrain, timeout: float) -
             await asyncio.sleep(POLL_S)
             asked_at = loop.time()
             running = await until_answered(client.admin.brokers.list)
-            moved_at += loop.time() - asked_at  # Time without an answer does not count.
+            moved_at += loop.time() - asked_at  # Time without a response does not count.
             found = next((one for one in running if one.id == drained.broker), None)
             if found is None:
                 raise CommandFailed(

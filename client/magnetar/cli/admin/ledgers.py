@@ -1,4 +1,4 @@
-"""`magnetar ledgers`: the replicated segments under the topics."""
+"""`magnetar ledgers`: inspects and recovers the replicated segments that store the topics."""
 
 from __future__ import annotations
 
@@ -165,7 +165,7 @@ def _next_step(found: LedgerLoss, accepted: bool) -> str:
 
 
 def _bytes(ledger: LedgerDescription) -> Size | None:
-    """None while the ledger is open."""
+    """Returns the ledger's size, or None while the ledger is open."""
     return None if ledger.bytes is None else Size(ledger.bytes)
 
 

@@ -1,4 +1,4 @@
-"""`magnetar namespaces`: what topics of a namespace have in common."""
+"""`magnetar namespaces`: the settings shared by the topics of a namespace."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`magnetar pipelines`: what pipelines have stored in the cluster."""
+"""`magnetar pipelines`: manages the state that pipelines have stored in the cluster."""
 
 from __future__ import annotations
 

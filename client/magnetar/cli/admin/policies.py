@@ -1,6 +1,7 @@
 """`magnetar topics policy`, `namespaces policy` and `cluster policy`.
 
-Each shows what applies and where it comes from, or changes it. A new value has its line in VALUES.
+Each command shows the effective policy values and their sources, or changes them. To add a policy value, add an entry
+to VALUES.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class AtQuota(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Value:
-    """A value of a policy. `option` has the arguments of typer.Option; `zero` says what 0 means."""
+    """A policy value. `option` holds the arguments for typer.Option, and `zero` is the text shown for 0."""
 
     kind: type
     option: dict[str, Any]
@@ -101,7 +102,7 @@ VALUES = {
     ),
     "expire_subscriptions": _period("Delete a subscription without a consumer for so long.", "never"),
 }
-"""The options by their names in PolicyDescription, which are the names of the options, too."""
+"""The policy values by their field names in PolicyDescription, which are also the names of the options."""
 
 Field = Enum("Field", {name: name.replace("_", "-") for name in VALUES}, type=str)  # type: ignore[misc]
 UnsetOption = Annotated[
@@ -110,7 +111,7 @@ UnsetOption = Annotated[
 
 
 def _with_values(command: Callable[..., None]) -> Callable[..., None]:
-    """The command with `--yes`, and an option for each value. It gets these as `values`, and its other arguments."""
+    """Adds `--yes` and an option for each policy value to a command, which receives the options as `values`."""
     own = [p for p in inspect.signature(command, eval_str=True).parameters.values() if p.name != "values"]
     first = [parameter for parameter in own if parameter.default is inspect.Parameter.empty]
     added = [

@@ -129,7 +129,7 @@ def apply(
     saved = None if file is None else _read_plan(file)
 
     async def body(client: Client) -> RebalanceOperation | tuple[str, ...]:
-        """The operation; without a move, the notes of the plan."""
+        """Returns the started operation, or the plan's notes if the plan has no moves."""
         rebalance = client.admin.rebalance
         wanted = saved or await rebalance.plan(goal=goal.value, max_bytes=max_bytes, topic=topic)
         if not wanted.moves:
@@ -177,7 +177,10 @@ def _show_started(started: RebalanceOperation, dry_run: bool, output: Output) ->
 
 
 def _as_json(found: RebalanceOperation) -> dict[str, Any]:
-    """The documented JSON: the rate has a unit, and skipped moves have the fields of a plan's moves and a reason."""
+    """Returns the documented JSON form of an operation.
+
+    The name of the rate field includes its unit, and each skipped move has the fields of a planned move plus a reason.
+    """
     rate = "rate_shards_per_s" if found.of_brokers else "rate_bytes_per_s"
     skipped = [{**move.as_json(), "reason": move.reason} for move in found.skipped]
     fields = {**plain(found), "skipped": skipped}
@@ -247,7 +250,7 @@ def _write_json(found: RebalanceOperation) -> None:
     sys.stdout.flush()
 
 
-# Orders.
+# Admin requests that change an operation.
 
 
 @app.command()
@@ -271,7 +274,7 @@ def throttle(
 def _add_order(
     verb: str, outcome: str, text: str, change: Callable[[Client, str, bool], Awaitable[RebalanceOperation]]
 ) -> None:
-    """A verb that changes the state of an operation."""
+    """Adds a subcommand that changes the state of an operation."""
 
     @app.command(verb, help=text)
     def order(
@@ -324,7 +327,7 @@ def _order(
 
 
 async def _live(client: Client) -> str:
-    """The unfinished operation. Raises CommandFailed unless there is exactly one."""
+    """Returns the id of the unfinished operation. Raises CommandFailed unless there is exactly one."""
     live = [one.operation for one in await client.admin.rebalance.list() if one.ended is None]
     if len(live) != 1:
         problem = f"choose one of the unfinished operations {', '.join(live)}" if live else "no operation is unfinished"

@@ -1,4 +1,4 @@
-"""The output of `magnetar rebalance` for people: plans, operations, progress."""
+"""The human-readable output of `magnetar rebalance`: plans, operations and progress."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ REASONS_SHOWN_MAX = 3
 
 
 def show_plan(found: RebalancePlan, throttle: int, moves: bool) -> None:
-    """`moves`: list every move, too."""
+    """Prints a plan. With `moves`, also lists every move."""
     if found.of_brokers:
         to_move = [("to move", number_of(len(found.moves), "shard"))]
     else:
@@ -170,7 +170,7 @@ def show_status(found: RebalanceOperation) -> None:
 
 
 def not_moved(found: RebalanceOperation) -> str:
-    """How many moves of an ended operation were not made, why, and what to do next; empty if all were made."""
+    """Returns how many moves of a finished operation were not made, why, and what to do; empty if all were made."""
     all_of_it, plan_again = _things(found, found.moves), f"`magnetar rebalance plan --goal {found.goal}`"
     if found.state == "CANCELLED":
         rollback = f"move them back with `magnetar rebalance rollback {found.operation}`, or "
@@ -217,7 +217,7 @@ class Progress(ExitStack):
         self._shown: object = None
 
     def show(self, found: RebalanceOperation, write: Callable[[RebalanceOperation], None] | None) -> None:
-        """`write` is called with each change instead of printing a line."""
+        """Shows the current progress. If `write` is given, it is called for each change instead of printing a line."""
         line = (found.state, found.moves_done, found.moves_skipped, found.throttle, found.problems)
         if self._update is not None:
             self._update(**_bar_figures(found))

@@ -1,4 +1,4 @@
-"""`magnetar topics split` and `merge`: shards that are divided and joined while they are in use."""
+"""`magnetar topics split` and `merge`: split and merge shards while they are in use."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def merge(
 def go_on_after_interrupt(
     body: Callable[[Client], Awaitable[CutDescription]], what: str, topic: str
 ) -> Callable[[Client], Awaitable[CutDescription]]:
-    """Ctrl-C ends the command, and not what the brokers do."""
+    """Wraps `body` to tell the user that Ctrl-C stops only the command, and not the brokers' split or merge."""
 
     async def watched(client: Client) -> CutDescription:
         try:

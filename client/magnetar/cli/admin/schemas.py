@@ -1,4 +1,4 @@
-"""`magnetar schemas`: what the messages of topics look like."""
+"""`magnetar schemas`: manages the schemas of the messages in topics."""
 
 from __future__ import annotations
 

@@ -158,8 +158,8 @@ def delete(
         try:
             others = [one for one in await client.admin.subscriptions.list(topic) if one.subscription != subscription]
         except MagnetarError:
-            return deleted, False  # It is deleted, although the cluster does not answer now.
-        return deleted, all(one.type == "kafka" for one in others)  # Groups of Kafka clients keep no messages.
+            return deleted, False  # The deletion succeeded, although the cluster is not responding now.
+        return deleted, all(one.type == "kafka" for one in others)  # Kafka consumer groups do not retain messages.
 
     deleted, was_last = run_with_client(server, timeout, body)
     if output is Output.json:

@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 app = typer.Typer(no_args_is_help=True)
 
 SHARDS_MAX = 64
-"""Shards of a new topic; the servers have the same limit."""
+"""The maximum number of shards of a new topic. The servers have the same limit."""
 SLOTS = 65536
 RESHARDS_SHOWN = 10
-"""The newest ones, in the table. JSON has all that the cluster remembers."""
+"""The number of recent splits and merges shown in the table. JSON output has all that the cluster remembers."""
 
 
 @app.command()
@@ -150,7 +150,7 @@ def _cut_row(cut: PastCut) -> tuple[object, ...]:
 
 
 def lineage(shard: ShardDescription, shards: Sequence[ShardDescription]) -> str:
-    """Which shards it came from, and which ones replaced it."""
+    """Describes the shard's parents and the children that replaced it."""
     children = [other for other in shards if shard.shard in other.parents]
     words = []
     if shard.parents:
@@ -195,7 +195,7 @@ def _listed(shard_ids: Iterable[int]) -> str:
 
 
 def _shard_rows(description: TopicDescription) -> list[tuple[object, ...]]:
-    """Rows by the numbers of partitions, if there are any."""
+    """Returns the table rows, ordered by partition number if the topic has partitions."""
     if not description.partitions:
         return [_shard_row(shard, lineage(shard, description.shards)) for shard in description.shards]
     shards = {shard.shard: shard for shard in description.shards}

@@ -49,7 +49,10 @@ def why(
 
 
 def _lines(topic: str, causes: Sequence[Cause], listed: Iterable[tuple[str, str | None]]) -> Iterable[str]:
-    """Causes with their remedies below them, then the subscriptions without a cause. `listed`: names and types."""
+    """Yields each cause with its remedy, and then the subscriptions without a cause.
+
+    `listed` holds the names and types of the subscriptions.
+    """
     for cause in causes:
         yield f"{cause.subscription or 'topic'}: {printable(cause.text)}"
         if cause.remedy:

@@ -1,14 +1,14 @@
-"""`magnetar bench`: measures how fast a cluster is, compared with the limits of its machine.
+"""`magnetar bench`: measures the performance of a cluster and compares it with the limits of its machine.
 
-Each verb has a module with its own options and its load. All verbs share these modules:
+Each subcommand has a module with its own options and its load. All subcommands share these modules:
 
 - `verb`: common options, and the steps of a command
-- `target`: the measured cluster
+- `target`: the cluster being measured
 - `measuring`: warm-up, runs and their cost
-- `limits`, `machine`: disk, gRPC and processes
-- `report`: the table
+- `limits`, `machine`: disk, gRPC and process measurements
+- `report`: the result table
 
-Loads are made of `payloads`, `topics`, `schedule`, `latencies`, `backlog` and `tail`.
+Loads are built from `payloads`, `topics`, `schedule`, `latencies`, `backlog` and `tail`.
 """
 
 from __future__ import annotations

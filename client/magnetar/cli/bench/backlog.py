@@ -46,7 +46,7 @@ class Backlog:
 
 @asynccontextmanager
 async def new_backlog(client: Client, size: int, total_bytes: int) -> AsyncIterator[Backlog]:
-    """A topic with this many bytes of payload, whose publisher has stopped. The topic is deleted at the end."""
+    """Provides a topic prefilled with this many payload bytes, and deletes the topic afterwards."""
     from magnetar.client import EARLIEST
 
     group = group_of(size)
@@ -60,12 +60,12 @@ async def new_backlog(client: Client, size: int, total_bytes: int) -> AsyncItera
 
 
 def group_of(size: int) -> int:
-    """How many messages of this size are sent together."""
+    """Returns how many messages of this size are sent together."""
     return max(1, min(GROUP_MESSAGES_MAX, GROUP_BYTES // max(1, size)))
 
 
 async def fill(producers: Sequence[Producer], payloads: Payloads, groups: int) -> None:
-    """Publishes this many groups to the producers in turn, as fast as possible."""
+    """Publishes this many groups as fast as possible, using the producers round-robin."""
     left = iter(range(groups))
 
     async def publish() -> None:
@@ -92,7 +92,7 @@ class Left:
 
 
 async def drain(consumer: Consumer, form: Form, left: Left, *, individually: bool) -> None:
-    """Receives and acknowledges messages until none are left. individually: one acknowledgement for each message."""
+    """Receives and acknowledges messages until none are left. `individually` acknowledges each message separately."""
     if form is Form.batches:
         async for batch in consumer.batches():
             consumer.ack(batch)
@@ -112,7 +112,7 @@ async def drain(consumer: Consumer, form: Form, left: Left, *, individually: boo
 
 
 async def drain_together(consumers: list[Consumer], form: Form, left: Left, *, individually: bool) -> None:
-    """Several consumers of one subscription. Those that still wait when no message is left are cancelled."""
+    """Consumes one subscription with several consumers, and cancels any still waiting when no message is left."""
     tasks = [asyncio.create_task(drain(one, form, left, individually=individually)) for one in consumers]
     ended = asyncio.create_task(left.none.wait())
     try:

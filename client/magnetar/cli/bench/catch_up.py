@@ -1,4 +1,4 @@
-"""`magnetar bench catch-up`: reads a backlog that is in no cache, alone or beside a live tail."""
+"""`magnetar bench catch-up`: reads an uncached backlog, alone or alongside a live tail."""
 
 from __future__ import annotations
 
@@ -30,12 +30,13 @@ BACKLOG_BYTES = 512_000_000
 
 @dataclass(frozen=True, slots=True)
 class CatchUp(Load):
-    """A run reads the backlog from its start, until its time is over or the end is reached.
+    """A load that reads the backlog from its start until the time is up or the end is reached.
 
-    With a cluster of its own it reads from the disk, not from the kernel's page cache.
+    On a cluster started for the benchmark, the data is read from disk and not from the kernel's page cache.
 
-    tail_rate   MB/s that are published to another topic and consumed at once: first alone for the time of a run, then
-                beside the reading
+    Attributes:
+        tail_rate: The MB/s published to another topic and consumed immediately. This tail first runs alone for the
+            duration of a run, and then alongside the backlog read.
     """
 
     size: int
@@ -53,7 +54,7 @@ class CatchUp(Load):
             if not self.tail_rate:
                 yield ReadyLoad(backlog.topic, read)
                 return
-            # Two programs: one reads the backlog, the other follows the tail. So each has its own connections.
+            # This simulates two programs, a backlog reader and a tail follower, so each has its own connections.
             async with (
                 new_topics(client) as [topic],
                 connect(target.servers, tls=target.tls) as other,
@@ -100,7 +101,7 @@ def _forget_pages(folder: Path) -> None:
             try:
                 descriptor = os.open(os.path.join(place, name), os.O_RDONLY)
             except OSError:
-                continue  # Files come and go.
+                continue  # The file may have been deleted in the meantime.
             os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
             os.close(descriptor)
 

@@ -1,4 +1,4 @@
-"""`magnetar bench consume`: reads from the broker's cache, by one stream subscription or several at once."""
+"""`magnetar bench consume`: reads from the broker's cache with one or more concurrent stream subscriptions."""
 
 from __future__ import annotations
 

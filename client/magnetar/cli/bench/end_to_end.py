@@ -1,4 +1,4 @@
-"""`magnetar bench end-to-end`: the time of a message from its producer to its consumer."""
+"""`magnetar bench end-to-end`: measures the latency from producer to consumer."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class EndToEnd(Load):
-    """rate   messages a second"""
+    """A load that publishes `rate` messages per second and consumes them immediately."""
 
     size: int
     rate: float

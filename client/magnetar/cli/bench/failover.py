@@ -34,7 +34,10 @@ class Fault(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Failover(Load):
-    """A run publishes for its time without a fault, and for the same time after it. `latency_ms` are those after it."""
+    """A load whose run publishes for the run duration before a fault, and for the same duration after it.
+
+    `latency_ms` reports the latencies after the fault.
+    """
 
     size: int
     rate: float
@@ -86,7 +89,7 @@ class Failover(Load):
         return tally
 
     async def _victim(self, client: Client, topic: str) -> str:
-        """The name of the broker that owns the topic's shard, or of a bookie that stores it."""
+        """Returns the name of the broker that owns the topic's shard, or of a bookie that stores the shard."""
         [shard] = (await client.admin.topics.describe(topic)).shards
         return str(shard.owner) if self.fault is Fault.broker else shard.segments[-1].ensemble[0]
 

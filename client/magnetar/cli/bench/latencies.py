@@ -13,7 +13,7 @@ PERCENTILES = {"p50": 50.0, "p95": 95.0, "p99": 99.0, "p999": 99.9}
 
 
 class Latencies:
-    """Latencies of calls or messages. Raises CommandFailed if the library for it is not installed."""
+    """The latencies of calls or messages. Raises CommandFailed if the HdrHistogram library is not installed."""
 
     def __init__(self) -> None:
         try:
@@ -29,7 +29,7 @@ class Latencies:
         return int(self._histogram.get_total_count())
 
     def figures_ms(self) -> dict[str, float]:
-        """Percentiles by name, and the longest; empty if nothing was recorded."""
+        """Returns the percentiles by name and the maximum, or an empty dict if nothing was recorded."""
         if not len(self):
             return {}
         at = self._histogram.get_value_at_percentile

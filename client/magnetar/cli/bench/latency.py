@@ -1,4 +1,4 @@
-"""`magnetar bench latency`: the time until a single message is stored, one after the other or at a rate."""
+"""`magnetar bench latency`: measures the time to store single messages, sent sequentially or at a fixed rate."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ async def probe(folder: Path) -> Limits:
 
 
 def probe_disk(folder: Path) -> float:
-    """MB/s of write + fdatasync of 512 KiB in this directory: the limit of a log at full speed."""
+    """Returns the MB/s of 512 KiB writes with fdatasync in this directory, which bounds a log's throughput."""
     block = os.urandom(DISK_PROBE_BYTES)
     path = folder / "disk-probe"
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -64,7 +64,7 @@ def probe_disk(folder: Path) -> float:
 
 
 async def probe_grpc() -> tuple[float, float]:
-    """Frames/s of 100 bytes and MB/s of 1 MiB frames over one stream on loopback, both ends in this process."""
+    """Returns frames/s for 100-byte frames and MB/s for 1 MiB frames, over one loopback stream in this process."""
 
     async def echo(_requests: Any, context: Any) -> None:
         while await context.read() is not grpc.aio.EOF:
@@ -101,5 +101,5 @@ async def _echo(channel: Any, frame: bytes, count: int, window: int) -> float:
     await reader
     elapsed = time.perf_counter() - begin
     await call.done_writing()
-    await call.code()  # A handler that is cut off complains on stderr.
+    await call.code()  # An interrupted handler would log an error on stderr.
     return elapsed

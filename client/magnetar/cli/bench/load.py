@@ -1,4 +1,4 @@
-"""A load, which is what a verb measures: its settings, and the results of one run."""
+"""Defines a load, which is the workload that a subcommand measures, and the results of one run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Tally:
-    """The results of one run. Rates are counted over `elapsed_s`; `facts` are results that only this verb has."""
+    """The results of one run. Rates are computed over `elapsed_s`. `facts` holds subcommand-specific results."""
 
     latencies: Latencies = field(default_factory=Latencies)
     messages: int = 0
@@ -37,7 +37,12 @@ Run = Callable[[float], Awaitable[Tally]]
 
 @dataclass(frozen=True, slots=True)
 class ReadyLoad:
-    """A load whose topics, producers and consumers exist. `topic` is one of its topics; warm_up None: use `run`."""
+    """A load whose topics, producers and consumers exist.
+
+    Attributes:
+        topic: One of the load's topics.
+        warm_up: The warm-up function, or None to warm up with `run`.
+    """
 
     topic: str
     run: Run
@@ -45,19 +50,19 @@ class ReadyLoad:
 
 
 class Load(ABC):
-    """The load of one verb. Its settings are the fields of a dataclass."""
+    """The load of one subcommand. Its settings are the fields of a dataclass."""
 
     verb: ClassVar[str]
     cluster: ClassVar[str] = "3,1"
-    """The default of --local: bookies and brokers that are started for it."""
+    """The default for --local: the numbers of bookies and brokers to start."""
 
     @property
     def fills_disk(self) -> bool:
-        """Payloads are written uncompressed during the measurement, so their bytes can be compared with the disk's."""
+        """Whether payloads are written uncompressed during the run, so the rate is comparable with the disk's."""
         return False
 
     def check(self, local: ClusterSize | None, runs: int) -> None:
-        """Raises CommandFailed if the cluster is too small for the load. None: this command does not start it."""
+        """Raises CommandFailed if the cluster is too small for the load. `local` is None for an existing cluster."""
         return
 
     @abstractmethod

@@ -20,12 +20,12 @@ STOP_S = 30.0
 BOOKIES_MAX = 9
 BROKERS_MAX = 9
 COPIES_MAX = 3
-"""Copies of an entry; fewer if there are fewer bookies."""
+"""The number of copies of each entry, reduced if there are fewer bookies."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSize:
-    """How many of each role."""
+    """The numbers of bookies and brokers."""
 
     bookies: int
     brokers: int
@@ -48,7 +48,7 @@ class LocalCluster:
 
 
 def parse_local(local: str) -> ClusterSize:
-    """The sizes in BOOKIES,BROKERS. Raises CommandFailed."""
+    """Parses BOOKIES,BROKERS. Raises CommandFailed."""
     try:
         bookies, brokers = (int(part) for part in local.split(","))
     except ValueError:
@@ -109,7 +109,7 @@ def _stop(process: subprocess.Popen[bytes]) -> None:
 
 
 def _ready(member: ClusterProcess, deadline: float) -> Any:
-    """The line that the process prints when it serves, decoded. Raises CommandFailed."""
+    """Waits for the process's ready line and returns it decoded. Raises CommandFailed."""
     stdout = member.process.stdout
     assert stdout is not None
     readable, _, _ = select.select([stdout], [], [], max(0.0, deadline - time.monotonic()))

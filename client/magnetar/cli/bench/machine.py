@@ -1,4 +1,4 @@
-"""What the kernel has counted for a process and for the machine's cores."""
+"""Reads the kernel's counters for a process and for the machine's cores."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ class ProcessFigures:
         return cls(ticks / CLOCK_TICKS_PER_S, rss_mb, peak_rss_mb, int(io["write_bytes"]))
 
     def since(self, before: ProcessFigures) -> dict[str, float]:
-        """rss_growth_mb: the peak since `before`, less the memory at that time. Call `reset_peak` first."""
+        """Returns the resource usage since `before`. Call `reset_peak` at the start of the interval.
+
+        `rss_growth_mb` is the peak memory since `before` minus the memory at that time.
+        """
         return {
             "cpu_s": round(self.cpu_s - before.cpu_s, 2),
             "peak_rss_mb": round(self.peak_rss_mb, 1),
@@ -42,12 +45,12 @@ class ProcessFigures:
 
 def reset_peak(pid: int) -> None:
     """Restarts the measurement of a process's peak memory at its present size. See proc_pid_clear_refs(5)."""
-    with suppress(OSError):  # It has ended, or belongs to another user: its peak is that of its whole life.
+    with suppress(OSError):  # If the process has exited or belongs to another user, its peak covers its whole lifetime.
         Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
 def cpu_times() -> tuple[float, float]:
-    """Seconds that all cores together were busy, and seconds in total, since the machine started."""
+    """Returns the busy seconds and the total seconds of all cores since the machine started."""
     first = Path("/proc/stat").read_text().splitlines()[0]
     times = [int(field) / CLOCK_TICKS_PER_S for field in first.split()[1:9]]
     return sum(times) - times[3] - times[4], sum(times)  # without idle and iowait

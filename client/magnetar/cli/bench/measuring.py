@@ -27,16 +27,17 @@ if TYPE_CHECKING:
     from magnetar.client import Client
 
 CLIENT = "client"
-"""The name of this process among the measured ones."""
+"""The name of this process in the list of measured processes."""
 SCRAPE_S = 5.0
 FRAMES = re.compile(r"^magnetar_rpc_frames_total\{.*\} (\S+)$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """Counters at one moment: of each process by its name, of the servers' streams, of the machine's cores.
+    """A snapshot of the counters of each process, of the servers' streams, and of the machine's cores.
 
-    frames   sent and received on streams by all servers; None if one of them does not answer
+    Attributes:
+        frames: The frames sent and received on streams by all servers; None if any server does not respond.
     """
 
     processes: dict[str, ProcessFigures]
@@ -67,7 +68,7 @@ async def _frames(client: Client) -> float | None:
 
 
 def _scraped(address: str) -> str:
-    # Not through the proxy that http_proxy may name.
+    # Bypass any proxy set in http_proxy.
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(f"http://{address}/metrics", timeout=SCRAPE_S) as response:
         return str(response.read().decode())
@@ -101,7 +102,7 @@ class Measured:
 
     @property
     def frames_per_message(self) -> float | None:
-        """None if a counter is missing, also because a server ended during the run and its counters are lost."""
+        """The stream frames per message; None if a counter is missing, as when a server exited during the run."""
         servers_stayed = self.before.processes.keys() == self.after.processes.keys()
         if self.before.frames is None or self.after.frames is None or not self.tally.messages or not servers_stayed:
             return None
@@ -119,7 +120,7 @@ class Measured:
         return [{"role": name, **self.after.processes[name].since(self.before.processes[name])} for name in both]
 
     def written_per_byte(self, copies: int) -> float | None:
-        """Bytes that the servers wrote to the disk per byte of payload and copy; None if they cannot be read."""
+        """Returns the bytes that the servers wrote to disk per payload byte and copy, or None if unavailable."""
         servers = [name for name in self.after.processes if name != CLIENT]
         written = sum(self.after.processes[name].written - self.before.processes[name].written for name in servers)
         stored = self.tally.payload_bytes * copies
@@ -127,7 +128,7 @@ class Measured:
 
 
 async def measured(load: Load, target: Target, settings: dict[str, Any], timeout_s: float) -> dict[str, Any]:
-    """The documented result: the run with the median rate, and the rates of all runs."""
+    """Measures the load and returns the documented result: the run with the median rate, and the rates of all runs."""
     limits = await probe(target.folder)
     seconds, runs = settings["seconds"], settings["runs"]
     async with (

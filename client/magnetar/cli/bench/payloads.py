@@ -29,7 +29,7 @@ class Group:
 
 
 class Payloads:
-    """Endless groups of `group` messages, which repeat after some thousand."""
+    """An endless sequence of groups of `group` messages, which repeat after a few thousand messages."""
 
     def __init__(self, payloads: Sequence[bytes], keys: Sequence[bytes | None] | None, group: int) -> None:
         times = -(-group // len(payloads))
@@ -51,7 +51,7 @@ def _group(payloads: list[bytes], keys: Sequence[bytes | None] | None, start: in
 
 
 def generated(size: int, keys: int, group: int, *, compressible: bool = False) -> Payloads:
-    """Payloads of this size, random or compressible, with `keys` distinct keys in turn; 0: without keys."""
+    """Returns random or compressible payloads of this size, cycling through `keys` distinct keys (0 for no keys)."""
     length = POOL_BYTES + size
     pool = (TEXT * (length // len(TEXT) + 1))[:length] if compressible else os.urandom(length)
     distinct = max(1, min(DISTINCT_MAX, DISTINCT_BYTES // max(1, size)))
@@ -64,7 +64,7 @@ def generated(size: int, keys: int, group: int, *, compressible: bool = False) -
 
 
 def rows_of(path: Path, key_column: str | None, group: int) -> Payloads:
-    """The rows of a CSV file, gzipped or not, keyed by one of its columns. Raises CommandFailed."""
+    """Returns the rows of a CSV file, optionally gzipped, keyed by one of its columns. Raises CommandFailed."""
     try:
         text = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
         header, *lines = text.splitlines()[: ROWS_MAX + 1] or [b""]
@@ -77,7 +77,7 @@ def rows_of(path: Path, key_column: str | None, group: int) -> Payloads:
 
 
 def _column(path: Path, name: str, header: bytes, lines: Sequence[bytes]) -> list[bytes | None]:
-    """Its values; None where a row has none."""
+    """Returns the values of a column, with None for rows that have no value."""
     columns = next(csv.reader([header.decode()]))
     if name not in columns:
         raise CommandFailed(f"{path} has no column {name!r}: its columns are {', '.join(columns)}", EXIT_USAGE)

@@ -1,9 +1,10 @@
-"""When the calls of a load are due.
+"""Schedules the calls of a load.
 
-A load without a rate calls as soon as a worker is free; its latencies are those of the calls. A load with a rate has a
-fixed due time for each call, and latencies count from it. So they include the time in which a call was due but all
-workers waited for slow answers; leaving it out is known as "coordinated omission". For the same reason, calls that are
-late at the end of the run are still made, until the time of the run has passed once more.
+A load without a rate makes a call as soon as a worker is free, and its latencies are the durations of the calls. A load
+with a rate has a fixed due time for each call, and latencies are measured from the due time. They therefore include the
+time during which a call was due but all workers were waiting for slow responses; leaving that time out is known as
+"coordinated omission". For the same reason, calls that are overdue at the end of the run are still made, for up to one
+more run duration.
 """
 
 from __future__ import annotations
@@ -17,12 +18,15 @@ IN_FLIGHT_BYTES = 100_000_000
 
 
 def in_flight_at_a_rate(call_bytes: int) -> int:
-    """How many calls of this size may be in flight: many, so that none waits for others, but a run ends in time."""
+    """Returns how many calls of this size may be in flight.
+
+    The limit is high enough that calls do not wait for each other, but low enough that a run finishes in time.
+    """
     return max(1, min(IN_FLIGHT_MAX, IN_FLIGHT_BYTES // max(1, call_bytes)))
 
 
 class Schedule:
-    """Returns the due time of each call once, until the run ends. per_s 0: a call is due at once."""
+    """Returns the due time of each call until the run ends. With `per_s` 0, every call is due immediately."""
 
     def __init__(self, seconds: float, per_s: float = 0.0, clock: Callable[[], float] = time.perf_counter) -> None:
         self._clock = clock
@@ -33,7 +37,7 @@ class Schedule:
         self._returned = 0
 
     async def next(self) -> float | None:
-        """Waits until the next call is due and returns that time; None: there are no more."""
+        """Waits until the next call is due and returns its due time, or None if there are no more calls."""
         now = self._clock()
         due = self._begin + self._returned / self._per_s if self._per_s else now
         if due >= self._end or now >= self._overtime_end:

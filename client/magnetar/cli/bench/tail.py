@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from magnetar.client import Client, Producer, StreamConsumer
 
 BURST_MAX = 10_000
-"""Messages sent between two readings of the clock. With this limit, a run at an impossible rate ends in time, too."""
+"""The maximum number of messages sent between clock readings, so that a run at an impossible rate ends on time."""
 TICK_S = 0.001
 """Messages that are due within this time are sent together."""
 DUE = struct.Struct("<d")
@@ -27,7 +27,7 @@ ARRIVE_S = 30.0
 
 
 class Tail:
-    """Latencies count from the due time of a message until the application receives it."""
+    """Publishes and consumes a live tail, measuring latency from a message's due time to its receipt."""
 
     def __init__(self, producer: Producer, consumer: StreamConsumer, size: int, per_s: float) -> None:
         self._producer = producer
@@ -101,6 +101,6 @@ async def new_tail(
 
 
 def ratio(beside: Latencies, quiet: Latencies, percentile: str) -> float | None:
-    """The first latency divided by the second; None if one of them is missing."""
+    """Returns the first latency divided by the second, or None if either is missing."""
     slow, fast = beside.figures_ms().get(percentile), quiet.figures_ms().get(percentile)
     return round(slow / fast, 2) if slow and fast else None

@@ -21,7 +21,13 @@ MOUNTS = Path("/proc/self/mountinfo")
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """`servers`: its brokers. `folder`: on the disk to probe. `members`: its processes, if it was started here."""
+    """The cluster being measured.
+
+    Attributes:
+        servers: The addresses of its brokers.
+        folder: A directory on the disk to probe.
+        members: Its processes, if this command started the cluster.
+    """
 
     servers: str
     folder: Path
@@ -29,7 +35,11 @@ class Target:
 
     @property
     def tls(self) -> bool | None:
-        """For `connect`: variables with certificates and tokens are for other clusters than one that was started."""
+        """The `tls` argument for `connect`.
+
+        It is False for a cluster started here, because certificates and tokens in the environment are meant for other
+        clusters.
+        """
         return False if self.members else None
 
     def member(self, name: str) -> ClusterProcess:
@@ -38,7 +48,7 @@ class Target:
 
 @contextmanager
 def target(server: str | None, size: ClusterSize, data_dir: Path) -> Iterator[Target]:
-    """The cluster at `server`, or a new one that is stopped and deleted at the end. Raises CommandFailed."""
+    """Provides the cluster at `server`, or a new cluster that is deleted afterwards. Raises CommandFailed."""
     if server is not None:
         check_disk(data_dir)
         yield Target(server, data_dir)
@@ -49,7 +59,10 @@ def target(server: str | None, size: ClusterSize, data_dir: Path) -> Iterator[Ta
 
 @contextmanager
 def _folder(data_dir: Path) -> Iterator[Path]:
-    """A locked directory on a disk, deleted at the end. Unlocked ones belong to killed runs, and are deleted first."""
+    """Provides a locked directory on a disk and deletes it afterwards.
+
+    Unlocked directories were left by killed runs, and are deleted first.
+    """
     try:
         check_disk(data_dir)
         for old in data_dir.glob(FOLDER_PREFIX + "*"):
@@ -88,7 +101,7 @@ def check_disk(folder: Path) -> None:
 
 
 def file_system(folder: Path) -> str:
-    """The type of the file system that the folder is on; empty if it is not among this process's mounts."""
+    """Returns the folder's file system type, or an empty string if it is not among this process's mounts."""
     device = os.stat(folder).st_dev
     number = f"{os.major(device)}:{os.minor(device)}"
     for line in MOUNTS.read_text().splitlines():

@@ -20,7 +20,7 @@ ItemT = TypeVar("ItemT")
 
 @asynccontextmanager
 async def new_topics(client: Client, count: int = 1) -> AsyncIterator[list[str]]:
-    """New topics for the measurement, deleted after it."""
+    """Creates topics for the measurement and deletes them afterwards."""
     mark = f"{random.getrandbits(32):08x}"
     names = [f"bench-{mark}-{number}" for number in range(count)]
     try:
@@ -39,7 +39,7 @@ async def new_producers(client: Client, topics: Sequence[str], **options: Any) -
 async def in_groups(
     items: Iterable[ItemT], call: Callable[[ItemT], Awaitable[T]], *, return_exceptions: bool = False
 ) -> list[T]:
-    """The results of the calls in order. At most OPENED_AT_ONCE are in flight."""
+    """Returns the results of the calls in order, with at most OPENED_AT_ONCE calls in flight."""
     capacity = asyncio.Semaphore(OPENED_AT_ONCE)
 
     async def one(item: ItemT) -> T:
@@ -50,6 +50,6 @@ async def in_groups(
 
 
 async def copies_of(client: Client, topic: str) -> int:
-    """How many bookies store each message."""
+    """Returns how many bookies store each message."""
     segments = [segment for shard in (await client.admin.topics.describe(topic)).shards for segment in shard.segments]
     return (await client.admin.ledgers.describe(segments[-1].ledger)).write_quorum if segments else 1

@@ -1,4 +1,4 @@
-"""The command of a load: its own options, the options of all verbs, and the steps of a measurement."""
+"""Builds the subcommand for a load from its own options, the shared options, and the steps of a measurement."""
 
 from __future__ import annotations
 
@@ -46,7 +46,10 @@ BacklogOption = Annotated[int, typer.Option("--bytes", min=1, help="Bytes of pay
 
 
 def verb(make: Callable[..., Load]) -> Callable[..., None]:
-    """Makes a command of a function that takes the verb's options and returns its load. Its docstring is the help."""
+    """Builds a command from a function that takes the subcommand's options and returns its load.
+
+    The function's docstring becomes the help text.
+    """
     own = inspect.signature(make, eval_str=True).parameters
     shared = inspect.signature(_measure, eval_str=True).parameters
 

@@ -44,9 +44,13 @@ if TYPE_CHECKING:
 
 BATCH_MESSAGES = 1000
 QUEUE_BATCH_MESSAGES = 100
-"""Fewer: while the reader of a pipe stalls, no other consumer gets them, but what is still buffered."""
+"""The batch size for queues.
+
+It is smaller because, while the reader of a pipe stalls, other consumers can take over buffered messages but not the
+messages in the batch.
+"""
 WAIT_S = 0.5
-"""How long nothing has to come before --no-wait looks whether anything still does."""
+"""How long no message must arrive before --no-wait checks whether any are still coming."""
 
 
 class Type(enum.StrEnum):
@@ -109,7 +113,7 @@ def consume(
 
 
 async def _report_what_exists(client: Client, options: PrintOptions, *, from_given: bool, may_create: bool) -> None:
-    """Names what a user may not expect: a topic that did not exist, or a subscription that ignores --from."""
+    """Warns about possible surprises: a topic that did not exist, or an existing subscription that ignores --from."""
     from magnetar.client import SubscriptionNotFound, TopicNotFound
 
     try:
@@ -159,7 +163,7 @@ async def _consume(client: Client, options: PrintOptions) -> None:
                 for one in unprinted:
                     one.printed(messages)
             elif over := [one for one in unprinted if not one.is_empty and one.may_be_over]:
-                # The backlog is then what was not printed.
+                # Once all printed messages are acknowledged, the backlog is exactly what was not printed.
                 await printer.finish()
                 for one in over:
                     one.check(await _describe(client, one.options))
@@ -177,9 +181,9 @@ async def _describe(client: Client, options: PrintOptions) -> SubscriptionDescri
 
 
 def _ack(consumer: Consumer, type: Type, messages: Sequence[Message]) -> dict[int, Awaitable[None]]:
-    """Queues the acknowledgements; closing the consumer sends what is queued. Returns the last one of each shard."""
+    """Queues the acknowledgements and returns the last for each shard. Closing the consumer sends what is queued."""
     if type is Type.stream:
-        # Cumulative: the last one of each shard covers those before it.
+        # Acknowledgements are cumulative, so the last message of each shard covers the earlier messages.
         messages = list({message.id.shard: message for message in messages}.values())
     return {message.id.shard: consumer.ack(message) for message in messages}
 
@@ -190,19 +194,20 @@ class Deliveries(Protocol):
     consumer_name: str
 
     def is_caught_up(self, shard_id: int) -> bool:
-        """The shard's broker has nothing more for this consumer now."""
+        """Returns whether the shard's broker currently has nothing more for this consumer."""
 
 
 class Unprinted:
-    """What --no-wait still has to print: what was stored when the command began, as far as it comes to this consumer.
+    """Tracks what --no-wait still has to print: this consumer's share of the messages stored when the command began.
 
-    A shard is done when its last message of then was printed, or a later one. That message may never come here: another
-    consumer has it, or it is acknowledged already. So when brokers have reported that they have nothing more for this
-    consumer, `check` compares the subscription's description. Their report alone does not end a shard: a broker that
-    was replaced and does not know it yet reports too early, and the report lacks the number of messages that others
-    hold.
+    A shard is done when the message that was last at that time, or a later message, has been printed. That message may
+    never arrive, because another consumer has it or it is already acknowledged. So once the brokers report that they
+    have nothing more for this consumer, `check` consults the subscription's description. The brokers' report alone does
+    not finish a shard: a broker that has been replaced without knowing it reports too early, and the report does not
+    say how many messages other consumers hold.
 
-    _ends   the end offset of each shard that is not done, as it was when the command began
+    Attributes:
+        _ends: The end offset of each unfinished shard at the time the command began.
     """
 
     def __init__(self, options: PrintOptions, description: SubscriptionDescription, deliveries: Deliveries) -> None:
@@ -224,7 +229,7 @@ class Unprinted:
 
     @property
     def may_be_over(self) -> bool:
-        """Nothing more comes now, or nothing came for the whole timeout: `check` it."""
+        """Whether `check` should be called, because nothing more is coming now or nothing came within the timeout."""
         return self._is_overdue or all(map(self._deliveries.is_caught_up, self._ends))
 
     @property
@@ -232,7 +237,7 @@ class Unprinted:
         return time.monotonic() - self._last_came_at >= self.options.timeout_s
 
     def check(self, description: SubscriptionDescription) -> None:
-        """Ends shards of which nothing is left for this consumer. Raises CommandFailed if others are overdue."""
+        """Finishes the shards with nothing left for this consumer. Raises CommandFailed if other shards are overdue."""
         cursors = {cursor.shard: cursor for cursor in description.shards}
         elsewhere = 0
         for shard, end in list(self._ends.items()):
@@ -256,7 +261,7 @@ class Unprinted:
         attached = {one.consumer: one for one in description.consumers if one.shard == cursor.shard}
         me = attached.pop(self._deliveries.consumer_name, None)
         if me is None:
-            return False  # It is being attached again.
+            return False  # This consumer is being reattached.
         if self.options.type is Type.stream:
             # One consumer of a shard is active and gets everything.
             return not me.active
@@ -264,9 +269,9 @@ class Unprinted:
 
 
 async def _look(client: Client, options: PrintOptions) -> None:
-    """Prints through a reader, which leaves no trace, what the subscription has before it.
+    """Prints the subscription's backlog through a reader, which changes nothing in the cluster.
 
-    What was acknowledged out of order is printed too: only the floors of the cursors are known here.
+    Messages that were acknowledged out of order are also printed, because only the cursors' ack floors are known here.
     """
     from magnetar.client import EARLIEST, MessageId, SubscriptionNotFound
 

@@ -1,10 +1,12 @@
-"""Messages on stdout, and which of them the reader of a pipe has taken.
+"""Prints messages on stdout and tracks which of them the reader of a pipe has consumed.
 
-What was written into a pipe is not read yet: of a backlog that goes into `head -1`, all but one line is lost with the
-pipe. So messages count as read when they have left the pipe, and the reader lives READER_LIVES_S later: a program that
-ends early has often read more than it used. Files and terminals have what is written.
+Writing to a pipe does not mean that the data was read: if a backlog is piped into `head -1`, all but one line is lost
+with the pipe. Messages therefore count as read only when they have left the pipe and the reader is still alive
+READER_LIVES_S later, because a program that exits early has often read more than it used. For files and terminals,
+messages count as read once they are written.
 
-Sockets are pipes here: some programs, such as those in Node.js, start others with sockets as their standard output.
+Sockets are treated as pipes, because some programs, such as Node.js programs, give their child processes a socket as
+standard output.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ T = TypeVar("T")
 
 READER_LIVES_S = 0.2
 CHECK_S = 0.02
-"""How often a pipe is looked at while the command waits for its reader."""
+"""How often a pipe is checked while the command waits for its reader."""
 
 
 SHAPE_HELP = "raw: the payload and a line end. value: the same, decoded by its schema, as JSON."
@@ -47,20 +49,20 @@ class Shape(enum.StrEnum):
 
 
 def schema_for(shape: Shape) -> Schema | None:
-    """For the consumer whose messages are printed so."""
+    """Returns the schema for a consumer whose messages are printed in this shape."""
     from magnetar.client import Schema
 
     return Schema.any() if shape is Shape.value else None
 
 
 class Stdout:
-    """Standard output, for data that comes as long as there is a reader."""
+    """Standard output, for data that is written for as long as there is a reader."""
 
     def __init__(self, descriptor: int | None = None) -> None:
         self._descriptor = sys.stdout.fileno() if descriptor is None else descriptor
         mode = os.fstat(self._descriptor).st_mode
         self.is_pipe = stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
-        # A socket counts more than the bytes that wait, so what has left it is seen late, but never early.
+        # A socket reports more than the number of waiting bytes, so consumed data may be noticed late, but never early.
         self._count_waiting = termios.FIONREAD if stat.S_ISFIFO(mode) else termios.TIOCOUTQ
         self.written_bytes = 0
 
@@ -69,23 +71,23 @@ class Stdout:
         self._poll(0)
 
     def taken_bytes(self) -> int:
-        """How much of what was written has left the pipe."""
+        """Returns how many of the written bytes have left the pipe."""
         waiting = fcntl.ioctl(self._descriptor, self._count_waiting, struct.pack("i", 0))
         return self.written_bytes - int(struct.unpack("i", waiting)[0])
 
     async def write(self, data: bytes) -> None:
-        """Waits for a slow reader of a pipe without holding up the event loop, and so the connection to the cluster."""
+        """Writes data, waiting for a slow pipe reader without blocking the event loop and the cluster connection."""
         rest = memoryview(data)
         while rest:
             while self.is_pipe and not self._poll(select.POLLOUT):
                 await self._writable()
-            # A pipe that can be written takes so much without blocking.
+            # A writable pipe accepts PIPE_BUF bytes without blocking.
             written = os.write(self._descriptor, rest[: select.PIPE_BUF] if self.is_pipe else rest)
             self.written_bytes += written
             rest = rest[written:]
 
     async def while_read(self, work: Awaitable[T]) -> T:
-        """The result of `work`. Raises BrokenPipeError soon after the reader of a pipe has gone."""
+        """Returns the result of `work`. Raises BrokenPipeError soon after the reader closes the pipe."""
         task = asyncio.ensure_future(work)
         try:
             while not (await asyncio.wait({task}, timeout=READER_LIVES_S))[0]:
@@ -114,7 +116,12 @@ class Stdout:
 
 @dataclass(slots=True)
 class _Group:
-    """Messages whose last byte is number `end` of what was written; `taken_at`: when they were seen to be taken."""
+    """A group of printed messages.
+
+    Attributes:
+        end: The position of the group's last byte in the output.
+        taken_at: When the group was seen to have left the pipe.
+    """
 
     messages: Sequence[Message]
     end: int
@@ -122,11 +129,14 @@ class _Group:
 
 
 class Printer:
-    """Prints messages, and has each group acknowledged when it was read.
+    """Prints messages, and acknowledges each group once it has been read.
 
-    acknowledge   returns the last acknowledgement of each shard
-    name_topics   JSON has the topic of each message
-    _unread       groups in a pipe, oldest first
+    Args:
+        acknowledge: Acknowledges messages and returns the last acknowledgement for each shard.
+        name_topics: Whether JSON output includes the topic of each message.
+
+    Attributes:
+        _unread: The groups in a pipe that do not count as read yet, oldest first.
     """
 
     def __init__(
@@ -146,11 +156,14 @@ class Printer:
 
     @property
     def is_done(self) -> bool:
-        """Everything that was printed is acknowledged, or on its way there."""
+        """Whether every printed message has been acknowledged or has an acknowledgement in flight."""
         return not self._unread
 
     async def print(self, messages: Sequence[Message]) -> None:
-        """Raises BrokenPipeError if the reader has gone: what it may not have used is not acknowledged."""
+        """Prints the messages.
+
+        Raises BrokenPipeError if the reader has gone. Messages that it may not have used are not acknowledged.
+        """
         if messages:
             await self._stdout.write(as_text(messages, self._shape, name_topics=self._name_topics))
         if not self._stdout.is_pipe:
@@ -173,7 +186,7 @@ class Printer:
             self._acks.update(self._acknowledge(self._unread.popleft().messages))
 
     async def finish(self) -> None:
-        """Returns when all that was printed is read, and acknowledged durably. Raises BrokenPipeError."""
+        """Waits until all printed messages are read and durably acknowledged. Raises BrokenPipeError."""
         self.look()
         while self._unread:
             await asyncio.sleep(CHECK_S)
@@ -184,7 +197,7 @@ class Printer:
 
 
 def as_text(messages: Sequence[Message], shape: Shape, *, name_topics: bool = False) -> bytes:
-    """A group at once: a write a message would cost more than all the rest."""
+    """Formats a whole group for one write, because a write per message would cost more than everything else."""
     if shape is Shape.value:
         from magnetar.client._schema.codecs import value_as_json
 

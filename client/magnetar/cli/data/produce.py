@@ -1,4 +1,4 @@
-"""`magnetar produce`: lines, CSV rows or JSON objects from a file or stdin to a topic."""
+"""`magnetar produce`: sends lines, CSV rows or JSON objects from a file or stdin to a topic."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ if TYPE_CHECKING:
     from magnetar.client import Client, Producer
 
 GROUPS_IN_FLIGHT_MAX = 4
-"""Groups that are sent before the first of them is stored."""
+"""The maximum number of groups that have been sent but not yet stored."""
 PENDING_BYTES_MAX = 1 << 40
-"""The producer has no limit of its own: if a group had to wait for room in it, the next one would pass it."""
+"""Effectively disables the producer's own limit. If a group had to wait for capacity, the next could overtake it."""
 
 
 class Compression(enum.StrEnum):
@@ -136,7 +136,7 @@ def produce(
 
 
 def _check_destination(topic: str, due: datetime | None) -> None:
-    """As sending does. Raises InvalidArgument."""
+    """Validates the topic and the delivery time as sending would. Raises InvalidArgument."""
     from magnetar.client._core.names import full_topic
     from magnetar.client._producer.scheduled import due_time_us
 
@@ -177,7 +177,7 @@ def _check_usage(
     delimiter: str | None,
     header: int | None,
 ) -> None:
-    """Raises CommandFailed for options that do nothing together."""
+    """Raises CommandFailed for options that make no sense together."""
     if message and file != "-":
         raise CommandFailed("--message is the message: leave out the file", EXIT_USAGE)
     if not message and key is not None:
@@ -189,7 +189,7 @@ def _check_usage(
 
 
 def _codec(encoding: str | None) -> str | None:
-    """The name of a text encoding that Python knows. Raises CommandFailed."""
+    """Returns Python's name for a text encoding. Raises CommandFailed if the encoding is unknown."""
     if encoding is None:
         return None
     try:
@@ -220,9 +220,11 @@ async def _send(
     on_stored: Callable[[int], None],
     due: datetime | None = None,
 ) -> None:
-    """Sends several groups at a time, in order. Raises an ExceptionGroup with the error of the first that failed.
+    """Sends the groups in order, several at a time.
 
-    If the input cannot be read, it raises CommandFailed after the messages before that are stored.
+    Raises:
+        ExceptionGroup: Contains the error of the first group that failed.
+        CommandFailed: The input cannot be read. Raised after the preceding messages are stored.
     """
     unreadable: CommandFailed | None = None
     capacity = asyncio.Semaphore(GROUPS_IN_FLIGHT_MAX)
@@ -236,14 +238,14 @@ async def _send(
             pairs = zip(payloads, keys or [None] * len(payloads), strict=True)
             await asyncio.gather(*(producer.send(payload, key=key, deliver_at=due) for payload, key in pairs))
         if before is not None:
-            await before  # Only the beginning of the input counts: a user may go on after it.
+            await before  # Count only a contiguous prefix of the input, so that the user can resume after it.
         on_stored(len(payloads))
         capacity.release()
 
     async def start(before: asyncio.Task[None] | None, group: Group) -> asyncio.Task[None]:
         await capacity.acquire()
         task = sending.create_task(send_group(before, *group))
-        # The task runs up to its first wait, and so puts its messages in order, before the next group is read.
+        # Let the task run to its first await, which queues its messages in order, before the next group is read.
         await asyncio.sleep(0)
         return task
 

@@ -1,4 +1,4 @@
-"""`magnetar read`: prints the messages of a topic, and leaves nothing behind."""
+"""`magnetar read`: prints the messages of a topic without changing anything."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def print_topic(
     shape: Shape,
     floors: Mapping[int, int] | None = None,
 ) -> None:
-    """Prints through a reader. `floors`: the first offset of each shard that is wanted."""
+    """Prints a topic's messages through a reader. `floors` gives the first offset to print in each shard."""
     from magnetar.client import LATEST
 
     stdout = Stdout()

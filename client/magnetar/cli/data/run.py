@@ -39,13 +39,13 @@ if TYPE_CHECKING:
 
 SAMPLE_GROUP_ROWS = 1000
 SAMPLE_S = 30.0
-"""A topic that sends nothing for so long is not read on."""
+"""Sampling stops reading a topic that delivers nothing for this long."""
 
 SIGNALLED = 128
-"""The exit code of a process that a signal has ended, without the number of the signal."""
+"""The exit code of a process killed by a signal is this value plus the signal number."""
 
 MODULE = "magnetar_pipeline"
-"""Name of the user's file among the modules of this process: dataclasses look themselves up there."""
+"""The module name of the user's file. It must be in `sys.modules`, because dataclasses look up their module there."""
 
 
 def run(
@@ -113,7 +113,7 @@ def run(
 
 
 def _serve_metrics(running: PipelineRun, port: int) -> str:
-    """Returns their address. Raises CommandFailed."""
+    """Starts serving metrics and returns their URL. Raises CommandFailed."""
     from magnetar.pipelines._runtime.metrics import HOST, serve_metrics
 
     try:
@@ -124,11 +124,14 @@ def _serve_metrics(running: PipelineRun, port: int) -> str:
 
 
 def _end_on_signals(running: PipelineRun) -> None:
-    """Ends the run at the first one. The second does not wait for the row that is under way: its function may hang."""
+    """Stops the run on the first signal.
+
+    A second signal exits without waiting for the row in progress, because the function that handles it may hang.
+    """
 
     def signalled(number: signal.Signals) -> None:
         if running.options.stopping:
-            os._exit(SIGNALLED + number)  # As after `kill -9`, the next start goes on from what is stored.
+            os._exit(SIGNALLED + number)  # As after `kill -9`, the next start resumes from the stored state.
         running.stop()
 
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -136,7 +139,7 @@ def _end_on_signals(running: PipelineRun) -> None:
 
 
 async def _sample(client: Client, pipeline: Pipeline, start: Position | None, count: int) -> list[bytes]:
-    """The first results of what is stored, if the pipeline began there with empty state."""
+    """Returns the first results that the pipeline would produce from stored messages, starting with empty state."""
     from magnetar.client import EARLIEST, LATEST, Schema
     from magnetar.pipelines._runtime.rows import row_of
     from magnetar.pipelines._runtime.samples import sample_of
@@ -158,7 +161,7 @@ async def _sample(client: Client, pipeline: Pipeline, start: Position | None, co
 
 
 async def _plan(client: Client, pipeline: Pipeline) -> tuple[PipelineSummary | None, PipelineColumns]:
-    """What earlier runs have left, if there was one, and what the steps see."""
+    """Returns the state left by earlier runs, if any, and the columns that the steps see."""
     from magnetar.client import InvalidArgument
     from magnetar.pipelines._tools.admin import describe_pipeline
     from magnetar.pipelines._tools.preview import find_pipeline_columns
@@ -189,7 +192,7 @@ def _show_plan(pipeline: Pipeline, former: PipelineSummary | None, columns: Pipe
 
 
 def load_pipeline(file: Path) -> Pipeline:
-    """The pipeline that the file has as a global variable. Raises CommandFailed."""
+    """Returns the pipeline that the file defines as a global variable. Raises CommandFailed."""
     try:
         import pyarrow  # noqa: F401
     except ImportError:

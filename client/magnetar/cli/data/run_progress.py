@@ -1,4 +1,4 @@
-"""How far `magnetar run` is: one line that is rewritten on a terminal, else a line now and then."""
+"""Shows the progress of `magnetar run`, as one updating line on a terminal and otherwise as periodic lines."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _CLEAR = "\r\x1b[K"
 
 
 class RunProgress:
-    """Writes to stderr, where other lines of the run go, too: these have to come through `note`."""
+    """Writes progress to stderr. Other output of the run also goes there, and must be written through `note`."""
 
     def __init__(self) -> None:
         self._is_terminal = sys.stderr.isatty()
@@ -29,7 +29,7 @@ class RunProgress:
         self._at = time.monotonic()
 
     def note(self, text: str) -> None:
-        """A line of its own, above the one that is rewritten."""
+        """Prints a separate line above the progress line."""
         if self._shown:
             sys.stderr.write(_CLEAR)
         note(text)
@@ -37,7 +37,7 @@ class RunProgress:
         sys.stderr.flush()
 
     async def follow(self, running: PipelineRun) -> None:
-        """Until it is cancelled. Without a terminal, a line says what has changed, and nothing if nothing has."""
+        """Shows progress until cancelled. Without a terminal, a line is printed only if something has changed."""
         try:
             while True:
                 await asyncio.sleep(TERMINAL_S if self._is_terminal else LINE_S)
@@ -54,7 +54,7 @@ class RunProgress:
 
     def _show(self, line: str) -> None:
         if self._is_terminal:
-            self._shown = line[: shutil.get_terminal_size().columns - 1]  # A second row would stay.
+            self._shown = line[: shutil.get_terminal_size().columns - 1]  # A wrapped line could not be erased.
             sys.stderr.write(_CLEAR + self._shown)
             sys.stderr.flush()
         else:

@@ -1,1 +1,1 @@
-"""What all subcommands share: connection options, error handling and output. Start with `command.py`."""
+"""Code shared by all subcommands: connection options, error handling and output. Start with `command.py`."""

@@ -1,4 +1,4 @@
-"""How a command runs: shared options, one event loop, and each error as one line and an exit code."""
+"""Runs a command with the shared options and one event loop, and turns each error into a line and an exit code."""
 
 from __future__ import annotations
 
@@ -38,13 +38,16 @@ REFUSED_GRACE_S = 2.0
 """How long a server may refuse connections, because it restarts, before the command fails."""
 CONNECT_PAUSE_S = 0.1
 UNANSWERED_S = 300.0
-"""How long a command that follows an operation waits for a cluster that does not answer."""
+"""How long a command that follows an operation waits for an unresponsive cluster."""
 UNANSWERED_PAUSE_S = 1.0
 UNANSWERED_NOTE_S = 3.0
-"""A command that waits for a server says so after this time."""
+"""A command that is waiting for a server prints a note after this time."""
 
 GC_THRESHOLDS = (50_000, 20, 20)
-"""Those of brokers and bookies. With thousands of pending sends the garbage collector needs a quarter of the time."""
+"""The GC thresholds, as in brokers and bookies.
+
+With thousands of pending sends, the garbage collector otherwise takes a quarter of the time.
+"""
 
 T = TypeVar("T")
 
@@ -69,7 +72,7 @@ SubscriptionArgument = Annotated[str, typer.Argument(help="Name of the subscript
 
 
 def not_empty(text: str) -> str:
-    """Parses an option for which an empty value is a mistake, such as a variable that is not set."""
+    """Parses an option for which an empty value is a mistake, for example from an unset shell variable."""
     if not text:
         raise typer.BadParameter("must not be empty")
     return text
@@ -96,7 +99,7 @@ def fail(message: str, exit_code: int) -> NoReturn:
 
 @contextmanager
 def ending_with(exit_code: int) -> Iterator[None]:
-    """Ends the command with this code after the output within, also if the reader of that has gone, as `head` does."""
+    """Exits with this code after the block's output, even if the reader has closed the pipe, as `head` does."""
     with suppress(BrokenPipeError):
         yield
     if exit_code:
@@ -129,7 +132,7 @@ async def _until_terminated(main: Coroutine[Any, Any, T]) -> T:
 
 
 def fail_for(error: BaseException) -> NoReturn:
-    """Ends the command for any error: an expected one in its own words, any other without its traceback."""
+    """Exits the command for an error. Expected errors print their message; others are reported without a traceback."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     if isinstance(error, CommandFailed):
@@ -154,7 +157,11 @@ def fail_for(error: BaseException) -> NoReturn:
 
 
 def run_with_client(server: str, timeout: float, body: Callable[[Client], Awaitable[T]], *, waits: bool = False) -> T:
-    """Connects, runs `body`, closes. waits: until there is a server, instead of failing without one."""
+    """Connects a client, runs `body` with it, and closes the client.
+
+    Args:
+        waits: Whether to wait until a server is available instead of failing.
+    """
 
     async def main() -> T:
         await (wait_for_server(server) if waits else find_server(server, timeout))
@@ -167,7 +174,7 @@ def run_with_client(server: str, timeout: float, body: Callable[[Client], Awaita
 
 
 async def until_answered(ask: Callable[[], Awaitable[T]]) -> T:
-    """The result of `ask`, which is repeated while the cluster cannot answer, such as during an election.
+    """Returns the result of `ask`, retrying while the cluster is unavailable, for example during an election.
 
     Raises CommandFailed after UNANSWERED_S. The operation that the command follows continues in the cluster.
     """
@@ -213,7 +220,7 @@ def add_list(
     columns: Sequence[str],
     row: Callable[[T], Sequence[object]],
 ) -> None:
-    """The verb `list` of a noun, with `text` as its help."""
+    """Adds a `list` subcommand to a command group, with `text` as its help."""
 
     @app.command("list", help=text)
     def list_(
@@ -225,8 +232,10 @@ def add_list(
 
 
 async def wait_for_server(server: str) -> None:
-    """Returns when one of the addresses accepts a connection. Says what it waits for. Raises CommandFailed for an
-    invalid address."""
+    """Waits until one of the addresses accepts a connection, and reports what it is waiting for.
+
+    Raises CommandFailed for an invalid address.
+    """
     shown = ""
     while True:
         try:
@@ -241,10 +250,11 @@ async def wait_for_server(server: str) -> None:
 
 
 async def find_server(server: str, timeout: float) -> None:
-    """Returns when one of the addresses accepts a connection.
+    """Waits until one of the addresses accepts a connection.
 
-    Raises CommandFailed: at once for an invalid address, after REFUSED_GRACE_S when all refuse, after `timeout` without
-    an answer.
+    Raises:
+        CommandFailed: Immediately for an invalid address, after REFUSED_GRACE_S if all addresses refuse connections, or
+            after `timeout` without a response.
     """
     source = SERVER_VARIABLE if os.environ.get(SERVER_VARIABLE) == server else "--server"
     addresses = [parse_address(part, source) for part in server.split(",")]
@@ -268,7 +278,7 @@ async def find_server(server: str, timeout: float) -> None:
 
 
 def parse_address(text: str, source: str = "--server") -> tuple[str, int]:
-    """The host, without brackets, and the port. Raises CommandFailed, which names the source of the text."""
+    """Returns the host, without brackets, and the port. Raises CommandFailed with a message that names `source`."""
     try:
         host, port = split_address(text.strip(), port_min=1)
     except ValueError as error:
@@ -277,11 +287,11 @@ def parse_address(text: str, source: str = "--server") -> tuple[str, int]:
 
 
 Problem = type[BaseException] | None
-"""Why a server does not accept connections; None: it does."""
+"""The reason why a server does not accept connections, or None if it does."""
 
 
 async def _first_success(attempts: list[Coroutine[Any, Any, Problem]]) -> list[Problem]:
-    """The results of the attempts up to the first success; the others are cancelled."""
+    """Returns the results of the attempts up to the first success, and cancels the remaining attempts."""
     tasks = [asyncio.create_task(attempt) for attempt in attempts]
     problems: list[Problem] = []
     for done in asyncio.as_completed(tasks):
@@ -304,7 +314,8 @@ async def _try(host: str, port: int, timeout: float) -> Problem:
     except socket.gaierror:
         return socket.gaierror
     except OSError as error:
-        # After attempts at several address families, a refusal is only in the message of an OSError that combines them.
+        # After trying several address families, asyncio reports a refused connection only in the message of a combined
+        # OSError.
         refused = isinstance(error, ConnectionRefusedError) or "Multiple exceptions" in str(error)
         return ConnectionRefusedError if refused else OSError
     writer.close()

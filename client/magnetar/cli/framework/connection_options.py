@@ -1,7 +1,7 @@
-"""Options that every verb which connects to a cluster has beside `--server`: whom it trusts, and who it is.
+"""The TLS and credential options that every subcommand with `--server` also has.
 
-`connect` reads the variables of these options, also in processes that a verb starts. So the verb runs with variables
-that have what its command line says; where that says nothing, what the context says.
+`connect` reads the environment variables of these options, including in child processes. A subcommand therefore runs
+with these variables set from its command line or, for options not given there, from the context file.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ VARIABLES = {
 
 
 def trusting(verb: Callable[..., Any] | None) -> Callable[..., Any] | None:
-    """The verb with OPTIONS, if it has `--server`."""
+    """Returns the subcommand with OPTIONS added, if it has `--server`."""
     if verb is None or "server" not in (signature := inspect.signature(verb)).parameters or hasattr(verb, "has_trust"):
         return verb
 
@@ -75,13 +75,16 @@ def trusting(verb: Callable[..., Any] | None) -> Callable[..., Any] | None:
 
 
 def _is_typed(context: typer.Context, name: str) -> bool:
-    """On the command line: a variable may belong to another cluster than the context."""
+    """Returns whether an option was given on the command line.
+
+    An environment variable does not count, because it may belong to a different cluster than the context file.
+    """
     source = context.get_parameter_source(name)
     return source is not None and source.name == "COMMANDLINE"
 
 
 def _of_context(file: str) -> dict[str, str]:
-    """Raises InvalidArgument."""
+    """Returns the connection settings in a context file. Raises InvalidArgument."""
     from magnetar.client._transport.contexts import NamedFile, read_context
     from magnetar.client.client import DEFAULT_SERVER
 
@@ -93,7 +96,7 @@ def _of_context(file: str) -> dict[str, str]:
 
 @contextmanager
 def _environment(values: Mapping[str, str]) -> Iterator[None]:
-    """With these variables; those that are empty are not set."""
+    """Sets these environment variables for the duration of the block. Variables with empty values are unset."""
     before = {name: os.environ.get(name) for name in values}
 
     def change(wanted: Mapping[str, str | None]) -> None:

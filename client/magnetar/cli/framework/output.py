@@ -19,12 +19,12 @@ WIDTH_WITHOUT_TERMINAL = 160
 
 
 def emit_json(value: Any) -> None:
-    """One JSON document on stdout."""
+    """Prints one JSON document on stdout."""
     sys.stdout.write(json.dumps(value, indent=2 if sys.stdout.isatty() else None) + "\n")
 
 
 def emit_table(columns: Sequence[str], rows: Sequence[Sequence[object]], *, title: str | None = None) -> None:
-    """A table on stdout; numbers are right-aligned."""
+    """Prints a table on stdout, with numbers right-aligned."""
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
@@ -36,29 +36,31 @@ def emit_table(columns: Sequence[str], rows: Sequence[Sequence[object]], *, titl
     for row in rows:
         table.add_row(*(Text(_cell(value)) for value in row))
     console = Console(file=sys.stdout, width=None if sys.stdout.isatty() else WIDTH_WITHOUT_TERMINAL)
-    # Rich would end the process itself if the reader of stdout has gone.
+    # Capture the output, because Rich would exit the process if the reader has closed stdout.
     with console.capture() as capture:
         console.print(table)
     sys.stdout.write("\n".join(line.rstrip() for line in capture.get().splitlines()) + "\n")
 
 
 def emit_facts(facts: Iterable[tuple[str, object]]) -> None:
-    """Names and values below each other."""
+    """Prints one name and value per line."""
     facts = list(facts)
     width = max(len(name) for name, _ in facts)
     sys.stdout.write("".join(f"{name:<{width}}  {_cell(value)}\n" for name, value in facts))
 
 
 def emit_text(text: str) -> None:
-    """What a user wrote. A terminal would obey some characters: there they are escapes."""
+    """Prints user-supplied text. On a terminal, control characters are escaped so that they are not interpreted."""
     if sys.stdout.isatty():
         text = "\n".join(printable(line.expandtabs()) for line in text.splitlines())
     sys.stdout.write(f"{text}\n")
 
 
 def drop_unwritten() -> None:
-    """If stdout cannot be written, such as to a full disk: Python would try again when it ends, and end with a code of
-    its own."""
+    """Discards buffered output if stdout cannot be written, for example because the disk is full.
+
+    Otherwise Python would retry the write at exit, and exit with its own error code.
+    """
     if sys.stdout is None:
         return
     try:
@@ -70,7 +72,7 @@ def drop_unwritten() -> None:
 
 
 def note(text: str) -> None:
-    """A line for people, on stderr."""
+    """Prints a human-readable line on stderr."""
     print(text, file=sys.stderr)
 
 

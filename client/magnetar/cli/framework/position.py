@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def parse_position(text: str, *, message_ids: bool) -> Position:
-    """earliest, latest, a time (UTC unless it has an offset), or a message id. Raises CommandFailed."""
+    """Parses earliest, latest, a time (UTC unless it has an offset) or a message id. Raises CommandFailed."""
     from magnetar.client.errors import InvalidArgument
     from magnetar.client.message_id import MessageId
     from magnetar.client.positions import EARLIEST, LATEST
@@ -33,7 +33,7 @@ def parse_position(text: str, *, message_ids: bool) -> Position:
 
 
 def parse_time(text: str) -> datetime:
-    """UTC unless it has an offset. Raises CommandFailed."""
+    """Parses a time, which is UTC unless it has an offset. Raises CommandFailed."""
     time = _time(text)
     if time is None:
         raise CommandFailed(f"not a time: {text!r}; use one such as 2013-01-31T12:00:00Z", EXIT_USAGE)
@@ -41,9 +41,9 @@ def parse_time(text: str) -> datetime:
 
 
 def _time(text: str) -> datetime | None:
-    """None: it is not a time."""
+    """Parses a time, or returns None if the text is not a time."""
     if text.isdecimal() and len(text) > len("20130131"):
-        return None  # Milliseconds since 1970: Python takes some of them for a day in the year 1767.
+        return None  # Milliseconds since 1970. Python would parse some of these as a date in the year 1767.
     try:
         time = datetime.fromisoformat(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""Parses sizes, rates and periods of options, such as 1.5 GiB, 50MB/s, 36h. Each raises typer.BadParameter."""
+"""Parsers for size, rate and period options, such as 1.5 GiB, 50MB/s and 36h. They raise typer.BadParameter."""
 
 from __future__ import annotations
 

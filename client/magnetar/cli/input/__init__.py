@@ -1,5 +1,6 @@
-"""What `produce` reads: a file as a program, a spreadsheet or a person saved it, cut into messages.
+"""Turns the input of `produce`, as saved by a program, a spreadsheet or a person, into messages.
 
-`compression.py` unpacks, `encoding.py` makes UTF-8 of it, `table.py` finds the header of a CSV file, `rows.py` cuts
-rows, `text_input.py` joins them. All are pure: bytes go in as they come, messages come out.
+`compression.py` decompresses the input, `encoding.py` converts it to UTF-8, `table.py` finds the header of a CSV file,
+`rows.py` splits it into rows, and `text_input.py` combines these steps. None of them does I/O: they take bytes as they
+arrive and return messages.
 """

@@ -1,6 +1,8 @@
-"""Unpacks gzip and zstd, and names other packed formats. Pure.
+"""Decompresses gzip and zstd, and recognizes other archive and binary formats in order to report them.
 
-A compressed megabyte may stand for gigabytes: each block that comes out is bounded, whatever went in.
+A compressed megabyte can expand to gigabytes, so the size of each output block is bounded regardless of the input.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,7 +18,10 @@ if TYPE_CHECKING:
 
 BLOCK_BYTES = 1 << 20
 ZSTD_SLICE_BYTES = 1 << 10
-"""zstd packs at most 128 KiB into 4 bytes, and gives all that it made of a slice at once: 32 MiB at the worst."""
+"""The input size per zstd call.
+
+zstd can compress 128 KiB into 4 bytes and returns all output for a slice at once, which is at most 32 MiB.
+"""
 ZSTD_WINDOW_BYTES_MAX = 128 << 20
 GZIP = b"\x1f\x8b"
 ZSTD = b"\x28\xb5\x2f\xfd"
@@ -37,7 +42,11 @@ class _Packed(Protocol):
 
 
 class Unpacker:
-    """`kind` is "gzip", "zstd", "" for what is not packed, and None until the first bytes are known."""
+    """Detects the compression of an input and decompresses it.
+
+    Attributes:
+        kind: "gzip", "zstd", "" for uncompressed input, or None until the first bytes are known.
+    """
 
     def __init__(self) -> None:
         self.kind: str | None = None
@@ -45,7 +54,7 @@ class Unpacker:
         self._packed: _Packed | None = None
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """The unpacked data, in blocks. Raises MalformedInput."""
+        """Yields the decompressed data in blocks. Raises MalformedInput."""
         if self.kind is None:
             data = self._first = self._first + data
             if any(magic.startswith(data) and magic != data for magic in MAGIC):
@@ -75,7 +84,7 @@ class Unpacker:
 
 
 class _Gzip:
-    """One or several members, as `cat a.gz b.gz` makes them."""
+    """Decompresses one or more gzip members, as produced by `cat a.gz b.gz`."""
 
     def __init__(self) -> None:
         self._member = zlib.decompressobj(wbits=31)
@@ -84,7 +93,7 @@ class _Gzip:
         try:
             while data:
                 if self._member.eof:
-                    data = data.lstrip(b"\0")  # Tapes and some tools fill up with zeros.
+                    data = data.lstrip(b"\0")  # Tapes and some tools pad with zeros.
                     if not data:
                         return
                     self._member = zlib.decompressobj(wbits=31)
@@ -99,7 +108,7 @@ class _Gzip:
 
 
 class _Zstd:
-    """One or several frames."""
+    """Decompresses one or more zstd frames."""
 
     def __init__(self) -> None:
         from zstandard import ZstdDecompressor, ZstdError

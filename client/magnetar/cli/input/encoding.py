@@ -1,7 +1,9 @@
-"""Makes UTF-8 with LF or CRLF line ends of what programs write. Pure.
+"""Converts input text to UTF-8 with LF or CRLF line endings.
 
-A byte order mark says which encoding it is, and zeros between letters say UTF-16. Nothing tells one code page from
-another: what is not UTF-8 needs `--encoding`.
+A byte order mark identifies the encoding, and zero bytes between letters indicate UTF-16. Code pages cannot be told
+apart, so any other input that is not UTF-8 needs `--encoding`.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,21 +21,21 @@ MARKS = {
     codecs.BOM_UTF16_LE: "utf-16-le",
     codecs.BOM_UTF16_BE: "utf-16-be",
 }
-"""UTF-32 before UTF-16: the one's mark begins with the other's."""
+"""The byte order marks. UTF-32 comes before UTF-16, because a UTF-32 mark begins with a UTF-16 mark."""
 LINE_END_SAMPLE_BYTES = 64 << 10
-"""Lines without a line feed within so much end with carriage returns."""
+"""If there is no line feed within this many bytes, lines are assumed to end with carriage returns."""
 
 
 _UTF8_LETTER = re.compile(rb"[\xc3-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}")
-"""Other encodings seldom have such bytes next to each other."""
+"""Matches a multi-byte UTF-8 letter. These byte sequences are rare in other encodings."""
 
 
 class NotInEncoding(MalformedInput):
-    """What comes next is not text in the encoding."""
+    """The next bytes are not valid in the encoding."""
 
 
 class Decoder:
-    """`encoding` is None until it is known."""
+    """Converts input to UTF-8 incrementally. `encoding` is None until it is known."""
 
     def __init__(self, encoding: str | None) -> None:
         self.encoding = encoding
@@ -42,7 +44,7 @@ class Decoder:
         self._incremental: codecs.IncrementalDecoder | None = None
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """Raises NotInEncoding after what came before."""
+        """Yields the data as UTF-8. On invalid bytes, yields the text before them and then raises NotInEncoding."""
         if not self._begun:
             data = self._first = self._first + data
             if self._may_be_a_mark():
@@ -55,11 +57,14 @@ class Decoder:
         yield from self._decoded(data, final=True)
 
     def _may_be_a_mark(self) -> bool:
-        """More bytes could tell. A whole line does not wait for them, unless zeros say that it is none."""
+        """Returns whether more bytes are needed to detect the encoding.
+
+        A complete line does not wait for more bytes, unless zero bytes suggest that it is not really a complete line.
+        """
         return len(self._first) < 4 and (b"\n" not in self._first or b"\0" in self._first)
 
     def _begin(self) -> bytes:
-        """What follows the mark."""
+        """Determines the encoding and returns the data after the byte order mark."""
         self._begun = True
         mark = next((mark for mark in MARKS if self._first.startswith(mark)), b"")
         if self.encoding is None:
@@ -108,14 +113,17 @@ class Decoder:
 
 
 _FIRST_LINE_END = re.compile(rb'(?:[^"\r\n]|"[^"]*")*(\r\n?|\n)')
-"""Outside quotes: a field of a table may hold others."""
+"""Matches the first line ending outside quotes, since a quoted CSV field may contain other line endings."""
 
 
 class LineEnds:
-    """Turns the carriage returns that end lines on old Macs into line feeds; decided once, at the first line end.
+    """Converts classic Mac line endings (carriage returns) to line feeds. The first line ending decides.
 
-    any_bytes  a line may hold a carriage return
-    _waiting   what came before it was decided
+    Args:
+        any_bytes: Whether a line may contain a carriage return as data.
+
+    Attributes:
+        _waiting: The data received before the decision was made.
     """
 
     def __init__(self, *, any_bytes: bool) -> None:

@@ -1,4 +1,7 @@
-"""What is wrong with an input. Pure."""
+"""The errors for malformed input.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -8,4 +11,4 @@ class MalformedInput(Exception):
 
 
 class NoSuchColumn(MalformedInput):
-    """The header has no column of the key's name."""
+    """The header has no column with the key column's name."""

@@ -1,13 +1,15 @@
-"""Cuts text into rows, makes messages of them, and finds each one's key. Pure.
+"""Splits text into rows, turns the rows into messages, and finds the key of each message.
 
-lines  a row is what is between two line ends; it may be empty
-csv    a row may span lines inside a quoted field; rows without a value are skipped, and so is what `table.py` says is
-       the header or above it. The same row again is the header of a file that was appended if it names the key, and is
-       skipped. Else it may be a value of a table without a header
-jsonl  a row is a line with a JSON value; blank ones are skipped
+- lines: A row is the text between two line endings, and may be empty.
+- csv: A row may span lines inside a quoted field. Rows without a value are skipped, as are the header found by
+  `table.py` and everything above it. A row identical to the header is skipped, as the header of an appended file, if it
+  names the key column. Otherwise it is kept, because it may be data in a table without a header.
+- jsonl: A row is a line with a JSON value. Blank lines are skipped.
 
-No row begins with a byte order mark: joined files have one in the middle. A line ends with LF or CRLF. What comes out
-does not depend on how the bytes were cut.
+A byte order mark at the start of a row is removed, because concatenated files have marks in the middle. A line ends
+with LF or CRLF. The output does not depend on how the input was split into chunks.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,10 +23,10 @@ from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.table import FENCE, IS_FENCE, UNKNOWN, Header, HeaderSearch
 
 ROW_BYTES_MAX = 16 << 20
-"""A row that does not end within it is not a row: an unclosed quote, or a file without line ends."""
+"""The maximum row size. A longer row indicates an unclosed quote or a file without line endings."""
 
 BLANK = b" ,;\t|\x1a"
-"""A row of nothing else has no value. Ctrl-Z ends files of DOS programs."""
+"""A row that contains only these bytes has no value. DOS programs end files with Ctrl-Z."""
 BLANK_JSON = b" \t\r\n\v\f\x1a"
 ONE_OBJECT_A_LINE = "`jq -c '.[]' FILE` prints the objects of an array, one a line"
 ESCAPED = 'a quote after a backslash ends a field in CSV: a quote inside it has to be doubled, as in "5"" pipe"'
@@ -40,25 +42,26 @@ class Format(enum.StrEnum):
 
 
 class SentAs(enum.StrEnum):
-    """What is sent of a CSV row."""
+    """The form in which a CSV row is sent."""
 
     text = "text"
     json = "json"
 
 
 class Rows:
-    """Takes text as it comes. `feed(b"")` ends it.
+    """Splits text into messages incrementally. `feed(b"")` signals the end of the input.
 
-    header            of a CSV file, once it was found
-    second_header     the line of the first message if its key is the name of the key's column
-    repeated_headers  rows that are the same as the header
-    objects_in_first  the first JSON value is an array with so many objects
-    failure           why nothing can be read behind the rows that were returned last
-    line              number of the last whole line
-    any_key           a message had one
-    _any_row          a row came after the header, or a JSON value
-    _rest             the line that has not ended
-    _pending          lines of a CSV row that has not ended, of `_pending_bytes` together
+    Attributes:
+        header: The header of a CSV file, once it has been found.
+        second_header: The line number of the first message, if its key equals the name of the key column.
+        repeated_headers: The number of rows identical to the header.
+        objects_in_first: The number of objects in the first JSON value, if that is an array of objects.
+        failure: The reason why nothing can be read after the rows that were returned last.
+        line: The number of the last complete line.
+        any_key: Whether any message had a key.
+        _any_row: Whether a row after the header, or a JSON value, has been seen.
+        _rest: The current incomplete line.
+        _pending: The lines of an incomplete CSV row. `_pending_bytes` is their total size.
     """
 
     def __init__(
@@ -89,7 +92,7 @@ class Rows:
         self._pending_bytes = 0
 
     def feed(self, data: bytes) -> Group:
-        """The messages that are whole now. If they end early, `failure` says why."""
+        """Returns the messages that are now complete. If parsing stopped early, `failure` holds the reason."""
         payloads: list[bytes] = []
         keys: list[bytes | None] = []
         try:
@@ -168,7 +171,7 @@ class Rows:
         )
 
     def _csv_rows(self, lines: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
-        """Each with the number of its last line."""
+        """Yields each CSV row with the number of its last line."""
         for line in lines:
             self.line += 1
             if not self._pending:
@@ -184,7 +187,7 @@ class Rows:
                 if quoted:
                     continue
                 row = b"\n".join(self._pending)
-                # One line that is sent as it is needs no values.
+                # A single line that is sent unchanged does not need to be parsed into values.
                 is_read = len(self._pending) > 1 or self._key_column is not None or self._sent_as is SentAs.json
                 if is_read and dialect.ends_at_backslash(row.removesuffix(b"\r")):
                     raise MalformedInput(f"line {self.line}: {ESCAPED}")

@@ -1,4 +1,4 @@
-"""Where messages of `produce` come from: a file, a pipe, a terminal, or the command line."""
+"""Reads the messages for `produce` from a file, a pipe, a terminal or the command line."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ TABLE_ENDINGS = (".csv", ".tsv", ".csv.gz", ".csv.zst")
 
 
 class InputFailed(CommandFailed):
-    """The input cannot be read any further; all that was yielded before it can be sent."""
+    """The input cannot be read any further. Everything yielded before this error can be sent."""
 
 
 async def read_messages(file: str, reading: Reading, count: int | None, progress: bool) -> AsyncIterator[Group]:
-    """The messages of a file, `-` is standard input; at most `count` of them. Raises InputFailed."""
+    """Yields at most `count` messages from a file, or from standard input for `-`. Raises InputFailed."""
     text = TextInput(reading)
     left = count
     messages = 0
@@ -60,7 +60,7 @@ async def read_messages(file: str, reading: Reading, count: int | None, progress
 
 
 def _report(text: TextInput, file: str, reading: Reading) -> None:
-    """Before the first message is sent, so that a reader can still stop a wrong one."""
+    """Reports anything unusual about the input before the first message is sent, so the user can still abort."""
     unusual = text.unusual()
     if reading.format is Format.lines and file.lower().endswith(TABLE_ENDINGS):
         unusual.append("the header is sent, too; --format csv sends the rows of a table")
@@ -69,13 +69,13 @@ def _report(text: TextInput, file: str, reading: Reading) -> None:
 
 
 def _opened(file: str) -> AbstractContextManager[int]:
-    """The descriptor to read from, closed afterwards unless it is stdin. Raises CommandFailed."""
+    """Returns the descriptor to read from, which is closed afterwards unless it is stdin. Raises CommandFailed."""
     if file == "-":
         if os.isatty(STDIN):
             note("type messages, one a line; Ctrl-D ends")
         return nullcontext(STDIN)
     try:
-        # Else it waits here for the writer of a named pipe, and no signal ends the command.
+        # Without O_NONBLOCK, opening a named pipe waits for a writer, and no signal could end the command.
         descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK)
     except OSError as error:
         raise CommandFailed(
@@ -119,16 +119,16 @@ def _send_bar(descriptor: int) -> Iterator[Callable[[int, int], None]]:
 
 
 async def _read(descriptor: int) -> bytes:
-    """What is there, as soon as something is there; b"" at the end. Raises CommandFailed.
+    """Returns data as soon as any is available, or b"" at the end of the input. Raises CommandFailed.
 
-    A thread that waits for a terminal or a pipe could not be interrupted, so the event loop waits for those.
+    The event loop waits for terminals and pipes, because a thread blocked on them could not be interrupted.
     """
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
     try:
         loop.add_reader(descriptor, readable.set)
     except OSError:
-        # A file, which is always ready, or nothing that can be read at all.
+        # This is a regular file, which is always ready, or something that cannot be read at all.
         return await asyncio.to_thread(_read_now, descriptor)
     try:
         await readable.wait()

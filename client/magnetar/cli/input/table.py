@@ -1,7 +1,9 @@
-"""The header of a CSV file: where it is, what separates its columns, and which of them is the key. Pure.
+"""Finds the header of a CSV file, its column separator, and its key column.
 
-Titles and export details may be above it. Without a key to look for, only what cannot be a header is passed over: a row
-with a separator and one value, a comment of one value, and Excel's `sep=;`.
+Titles and export details may precede the header. If there is no key column to search for, only rows that cannot be a
+header are skipped: a row with a separator but only one value, a comment with one value, and Excel's `sep=;`.
+
+Pure: this module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from magnetar.cli.input.errors import MalformedInput, NoSuchColumn
 
 SEPARATORS = (b",", b";", b"\t", b"|")
 HEADER_SEARCH_ROWS = 10
-"""Rows in which the name of the key is looked for."""
+"""The number of rows searched for the name of the key column."""
 NAMES_SHOWN_MAX = 20
 NAMES_SHOWN_CHARACTERS_MAX = 200
 FENCE = b"```"
@@ -24,16 +26,17 @@ NOT_DOUBLED = 'a quote inside a quoted field has to be doubled, as in "5"" pipe"
 IS_FENCE = "is the fence of a code block: remove it, and the one at the end"
 _QUOTED = re.compile(rb'"[^"]*"')
 _SEPARATED = re.compile(rb",|[;\t|](?! )")
-"""Text has a semicolon before a blank, columns seldom."""
+"""Matches a column separator. A semicolon followed by a space is common in prose but rare between columns."""
 _SEPARATOR_LINE = re.compile(rb'"?sep=(.)"?', re.IGNORECASE)
 
 
 class Dialect:
     """How fields are separated and quoted.
 
-    A field is quoted if its first byte that is not a blank is a quote, up to a quote that is not doubled. Any other
-    holds anything but a separator. Only one way leads through a quoted field: nothing is tried twice. No possessive
-    quantifiers: Python 3.11.2, that of Debian 12, gets them wrong.
+    A field is quoted if its first non-space byte is a quote, and the quoted part extends to a quote that is not
+    doubled. An unquoted field may contain anything except a separator. The patterns can match a quoted field in only
+    one way, so they do not retry alternatives. They avoid possessive quantifiers, which are broken in Python 3.11.2,
+    the version in Debian 12.
     """
 
     def __init__(self, separators: bytes) -> None:
@@ -48,7 +51,7 @@ class Dialect:
         self._rest_of_quoted = re.compile(closing + other + b"(?:" + separator + b"|$)")
 
     def ends_inside_quotes(self, line: bytes, *, inside: bool) -> bool:
-        """Whether a quoted field is open at the end of the line, given whether one is at its start."""
+        """Returns whether a quoted field is open at the end of the line. `inside` says the same for its start."""
         start = 0
         if inside:
             closing = self._rest_of_quoted.match(line)
@@ -60,7 +63,7 @@ class Dialect:
         return self._whole.fullmatch(line, start) is None
 
     def split(self, row: bytes) -> list[bytes]:
-        """The values of a whole row: without their quotes, or without the blanks around them."""
+        """Returns the values of a complete row, without their quotes or surrounding spaces."""
         if b'"' not in row:
             if len(self.separators) > 1:
                 return [value.strip(b" ") for value in re.split(b"[" + re.escape(self.separators) + b"]", row)]
@@ -68,11 +71,11 @@ class Dialect:
         return [self._value(text) for text in self._fields(row)]
 
     def values(self, line: int, row: bytes) -> list[bytes]:
-        """As `split`. Raises MalformedInput if a quote ends a value too early."""
+        """Like `split`, but raises MalformedInput if a quote ends a value too early."""
         return [self._value(text, line) for text in self._fields(row)] if b'"' in row else self.split(row)
 
     def ends_at_backslash(self, row: bytes) -> bool:
-        """Whether a quoted field ends too early, or too late, since its quotes are escaped by a backslash."""
+        """Returns whether a quoted field ends too early or too late because its quotes are escaped with a backslash."""
         for text in self._fields(row) if b'\\"' in row else ():
             quoted = self._quoted.match(text)
             if quoted is not None and b'\\"' in text and text[quoted.end() :].strip(b" "):
@@ -80,7 +83,7 @@ class Dialect:
         return False
 
     def _fields(self, row: bytes) -> Iterator[bytes]:
-        """As they are in the row. With a separator that is inside its quotes, the last one may have an open quote."""
+        """Yields the raw fields. The last field may have an unclosed quote if a separator is inside its quotes."""
         position = 0
         while position <= len(row):
             match = self._field.match(row, position)
@@ -101,12 +104,16 @@ class Dialect:
 
 
 UNKNOWN = Dialect(b"".join(SEPARATORS))
-"""Finds the ends of rows while the separator is not known."""
+"""The dialect used to find the ends of rows while the separator is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """row   None if it has one column: a value may be the same as its name"""
+    """The header of a CSV file.
+
+    Attributes:
+        row: The raw header row. None if there is only one column, because a value may then equal the column name.
+    """
 
     line: int
     dialect: Dialect
@@ -119,7 +126,7 @@ class Header:
 
     def key_of(self, line: int, row: bytes) -> bytes | None:
         assert self.key_index is not None
-        # One value of a plain row is cheaper than all of them.
+        # For a row without quotes, cleaning up only the key is cheaper than cleaning up all values.
         plain = b'"' not in row
         values = row.split(self.dialect.separators) if plain else self.dialect.values(line, row)
         if self.key_index >= len(values):
@@ -132,7 +139,7 @@ class Header:
         return self.key_index is not None and key == self.names[self.key_index].encode()
 
     def as_json(self, line: int, row: bytes) -> bytes:
-        """The row as an object with the names of the columns. Values are text, as in the file."""
+        """Returns the row as a JSON object keyed by column name. Values remain strings, as in the file."""
         values = [value.decode() for value in self.dialect.values(line, row)]
         named = {name: value for name, value in zip(self.names, values, strict=False) if name}
         self.check_names(line, values)
@@ -158,12 +165,13 @@ class Header:
 
 @dataclass(slots=True)
 class HeaderSearch:
-    """Rows are offered one after the other until one is the header.
+    """Searches for the header among rows that are offered one at a time.
 
-    separator    None: found
-    line         the header is the row that begins there; None: found
-    first_title  the first line that was passed over as one
-    _may_be      the first line that has the key's name, and no more names than one above it
+    Attributes:
+        separator: The column separator, or None to detect it.
+        line: The line on which the header begins, or None to detect it.
+        first_title: The first line that was skipped as a title.
+        _may_be: The first line that contains the key column's name but has no more names than a line above it.
     """
 
     key_column: str | None
@@ -174,7 +182,10 @@ class HeaderSearch:
     _may_be: int | None = None
 
     def offer(self, line: int, row: bytes) -> Header | None:
-        """The header if this row is it. Raises MalformedInput, NoSuchColumn after HEADER_SEARCH_ROWS."""
+        """Returns the header if this row is the header.
+
+        Raises MalformedInput, or NoSuchColumn after HEADER_SEARCH_ROWS rows.
+        """
         if row.startswith(FENCE):
             raise MalformedInput(f"line {line} {IS_FENCE}")
         named = _SEPARATOR_LINE.fullmatch(row)
@@ -198,7 +209,7 @@ class HeaderSearch:
         return found
 
     def check_first_row(self, header: Header, line: int, row: bytes) -> None:
-        """Raises MalformedInput if the header may be a title: the row has more columns."""
+        """Raises MalformedInput if the first row has more columns than the header, which may then be a title."""
         if self.line is not None or self.key_column is not None:
             return
         if len(header.names) > 1:
@@ -212,7 +223,7 @@ class HeaderSearch:
                 )
 
     def missing(self) -> MalformedInput:
-        """Why there is no header among the rows that were offered."""
+        """Returns the error that explains why none of the offered rows is the header."""
         rows = [(line, row) for line, row in self._seen if not self._is_title(row)] or self._seen
         names = _names(Dialect(self.separator or _separator_of(rows[0][1])).split(rows[0][1]))
         remedy = f"; if the names are in line {self._may_be}: --header {self._may_be}" if self._may_be else ""
@@ -233,9 +244,9 @@ class HeaderSearch:
         return Header(line, dialect, names, row=row if len(names) > 1 else None)
 
     def _with_key(self, line: int, row: bytes) -> Header | None:
-        """The row has the key's name, and more names than any row above it."""
+        """Returns the header if the row contains the key column's name and has more names than any row above it."""
         assert self.key_column is not None
-        # A comma first, also where there is none: the whole row may be the name.
+        # Try a comma first, even if the row has none, because the whole row may be the name.
         present = [b",", *(separator for separator in SEPARATORS[1:] if separator in row)]
         for separator in [self.separator] if self.separator else present:
             header = self._header(line, row, separator)
@@ -250,7 +261,7 @@ class HeaderSearch:
 
 
 def _separator_of(row: bytes) -> bytes:
-    """The one that occurs most often outside quotes; a comma if none does."""
+    """Returns the separator that occurs most often outside quotes, or a comma if there is none."""
     plain = _QUOTED.sub(b"", row)
     return max(SEPARATORS, key=plain.count)
 
@@ -260,14 +271,17 @@ def _names(values: Sequence[bytes]) -> list[str]:
 
 
 def _shown(names: Sequence[str]) -> str:
-    """On one line, however many and long they are."""
+    """Formats the names on one line, truncating them if necessary."""
     text = ", ".join(filter(None, names[:NAMES_SHOWN_MAX]))
     whole = len(names) <= NAMES_SHOWN_MAX and len(text) <= NAMES_SHOWN_CHARACTERS_MAX
     return text if whole else text[:NAMES_SHOWN_CHARACTERS_MAX] + ", ..."
 
 
 def _place(wanted: str, names: Sequence[str]) -> int | None:
-    """The index of the column with this name, or of the only one that differs in case, blanks or form of accents."""
+    """Returns the index of the column with this name.
+
+    Falls back to the only column whose name differs just in case, whitespace or Unicode normalization.
+    """
     if wanted in names:
         return names.index(wanted)
     alike = [place for place, name in enumerate(names) if _folded(name) == _folded(wanted)]

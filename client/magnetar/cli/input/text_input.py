@@ -1,4 +1,7 @@
-"""An input from its first byte to its last message: unpacked, decoded, cut into rows. Pure."""
+"""The complete input pipeline: decompresses, decodes and splits bytes into messages.
+
+Pure: this module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ SEPARATOR_NAMES = {b",": "commas", b";": "semicolons", b"\t": "tabs", b"|": "bar
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """How to read an input. None: detected in the input."""
+    """How to read an input. Fields that are None are detected from the input."""
 
     format: Format = Format.lines
     key_column: str | None = None
@@ -28,11 +31,14 @@ class Reading:
 
 
 class TextInput:
-    """Takes bytes as they come. `feed(b"")` ends the input.
+    """Converts input bytes to messages incrementally. `feed(b"")` signals the end of the input.
 
-    has_content   a byte came that is not a blank
-    _begins_as    what lines that are sent byte for byte seem to be: text in an encoding, or packed; "" until it shows
-    _is_text      lines of no named encoding are not: they may hold any bytes, and stay as they are
+    Attributes:
+        has_content: Whether a non-whitespace byte has been seen.
+        _begins_as: For lines that are sent byte for byte, the encoding or compression that the input appears to have;
+            "" if none has been detected.
+        _is_text: Whether the input is decoded. It is false for lines without a named encoding, which may contain any
+            bytes and are sent unchanged.
     """
 
     def __init__(self, reading: Reading) -> None:
@@ -54,7 +60,7 @@ class TextInput:
         )
 
     def feed(self, data: bytes) -> Iterator[Group]:
-        """Groups of messages, some of them empty. Raises MalformedInput after the last one that can be read."""
+        """Yields groups of messages, which may be empty. Raises MalformedInput after the last readable message."""
         if not self._is_text and not self.has_content:
             self._begins_as = _seems_to_be(data)
         self.has_content = self.has_content or bool(data.strip())
@@ -80,8 +86,11 @@ class TextInput:
                 raise self._rows.failure
 
     def unusual(self) -> list[str]:
-        """How it was read, where that is not plain UTF-8 with commas; and which line is the header, unless an option
-        says so. Complete when the first message is."""
+        """Returns notes on how the input was read, if it is not plain comma-separated UTF-8.
+
+        The notes also say which line is the header, unless an option specified it. They are complete once the first
+        message is complete.
+        """
         header = self._rows.header
         if self._begins_as:
             return [f"sent byte for byte, although this is {self._begins_as}"]
@@ -111,7 +120,7 @@ class TextInput:
         return found
 
     def unusual_messages(self) -> list[str]:
-        """What shows only at the end."""
+        """Returns notes on anomalies that are known only at the end of the input."""
         found = []
         if self._rows.repeated_headers:
             rows = number_of(self._rows.repeated_headers, "row")
@@ -123,7 +132,7 @@ class TextInput:
 
 
 def _seems_to_be(data: bytes) -> str:
-    """What these first bytes are, with the remedy, if a person would not send them as lines. "": nothing unusual."""
+    """Returns a description and a remedy if the first bytes are unlikely to be meant as lines, and otherwise ""."""
     names = {
         GZIP: "gzip",
         ZSTD: "zstd",

@@ -1,4 +1,4 @@
-"""`magnetar broker`: a server of topics, or several of them."""
+"""`magnetar broker`: runs one or more brokers, which serve topics."""
 
 from __future__ import annotations
 
@@ -42,6 +42,6 @@ def broker(
 
 
 def _arguments(config: Path | None, assignments: list[str] | None, output: Output) -> list[str]:
-    """The options of this command, for each worker."""
+    """Returns the options of this command to pass to each worker."""
     files = [] if config is None else ["--config", str(config)]
     return [*files, *(word for one in assignments or [] for word in ("--set", one)), "--output", output.value]

@@ -1,4 +1,4 @@
-"""`magnetar console`: the cluster in a browser. A standalone has one in its process."""
+"""`magnetar console`: a web UI for the cluster. A standalone server runs a console in its own process."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from magnetar.console.http.site import site_of
 from magnetar.console.server import HOST, PORT, RESPONSE_S, ConsoleServer, Team
 
 LOOK_S = 1.0
-"""Between two looks whether the web server still runs."""
+"""The interval between checks that the web server is still running."""
 
 
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
@@ -38,13 +38,13 @@ NEEDED = ("jinja2", "starlette", "uvicorn")
 
 
 class ConsoleBeside:
-    """A console in the process of a server, which runs whether or not there can be one."""
+    """A console embedded in a server process. The server runs even if the console cannot start."""
 
     def __init__(self) -> None:
         self._web: ConsoleServer | None = None
 
     def start(self, server: str, data_dir: Path) -> None:
-        """Reports its address, or why there is none."""
+        """Starts the console and prints its address, or the reason why it cannot start."""
         missing = [name for name in NEEDED if find_spec(name) is None]
         if missing:
             note(f"magnetar standalone: {server_missing(ModuleNotFoundError(name=missing[0]), 'console')}")
@@ -97,7 +97,7 @@ def console(
     for sign in (signal.SIGINT, signal.SIGTERM):
         signal.signal(sign, lambda *_: stop.set())
     team = team_for(url, host, tls)
-    # In a team each person has the rights of their own token.
+    # With a team login, each person has the permissions of their own token.
     permissions = (
         permissions_for(changes, messages) if team is None else Permissions(changes is not False, messages is not False)
     )
@@ -122,7 +122,10 @@ def console(
 
 
 def team_for(url: str, host: str, certificate: Path | None) -> Team | None:
-    """None: only users of this machine reach it. Fails unless a login is safe."""
+    """Returns the team login configuration, or None if only local users can reach the console.
+
+    Exits the command if logging in would not be secure.
+    """
     from magnetar.client._transport.contexts import client_context
     from magnetar.client.errors import InvalidArgument
     from magnetar.console.http.certificate_renewal import checked_certificate
@@ -152,7 +155,11 @@ def team_for(url: str, host: str, certificate: Path | None) -> Team | None:
 
 
 def permissions_for(changes: bool | None, messages: bool | None) -> Permissions:
-    """The console has no login: with a token, other users of this machine get its rights only if that was asked for."""
+    """Returns the permissions of a console without a login.
+
+    If the console has credentials, other users of this machine get its permissions only if that was explicitly
+    requested.
+    """
     from magnetar.client._transport.contexts import client_context
     from magnetar.client.errors import InvalidArgument
 

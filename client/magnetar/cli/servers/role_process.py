@@ -1,4 +1,4 @@
-"""How a verb runs a server process: its settings and their sources, and the line that it prints when it serves."""
+"""Runs a server process for a subcommand: loads or shows its settings, and prints a line when it is ready."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ PrintConfigOption = Annotated[
 ]
 
 Start = Callable[[Any, Callable[["Ready"], None]], None]
-"""Runs a role with these settings until it is stopped; calls the function when the role serves."""
+"""Runs a role with the given settings until it is stopped, and calls the callback when the role is ready."""
 
 
 def run_role_process(
@@ -43,7 +43,10 @@ def run_role_process(
     print_config: bool,
     output: Output,
 ) -> None:
-    """Loads the settings of `role` and runs it; `start` imports its code. A refusal is a line and exit code 1 or 2."""
+    """Loads the settings of `role` and runs it. `start` imports the role's code.
+
+    An error prints one line and exits with code 1 or 2.
+    """
     end_with_parent()
     with needs_server():
         import_log()
@@ -70,9 +73,9 @@ def run_role_process(
 
 
 def import_log() -> None:
-    """Imports structlog without rich, which it would use if it found it: that takes a tenth of the start of a server.
+    """Imports structlog while hiding rich, whose import would take a tenth of a server's startup time.
 
-    Call it before the first module of a server is imported.
+    Call this before importing any server module.
     """
     if "rich" in sys.modules:
         return
@@ -85,7 +88,7 @@ def import_log() -> None:
 
 @contextmanager
 def needs_server(extra: str = "server") -> Iterator[None]:
-    """Ends the command with a remedy if an import within finds that the packages of `extra` are not installed."""
+    """Exits with installation instructions if an import in the block fails because `extra` is not installed."""
     try:
         yield
     except ModuleNotFoundError as error:
@@ -94,18 +97,18 @@ def needs_server(extra: str = "server") -> Iterator[None]:
 
 @contextmanager
 def announcing() -> Iterator[None]:
-    """For what a server prints when it serves: with a full disk under its output, it serves all the same."""
+    """Wraps a server's ready message, so that the server keeps running even if its output goes to a full disk."""
     try:
         yield
         sys.stdout.flush()
     except BrokenPipeError:
-        raise  # What has started it has ended.
+        raise  # The process that started the server has exited.
     except OSError:
         drop_unwritten()
 
 
 def print_ready(ready: Ready, output: Output) -> None:
-    """One line on stdout that says that the role serves."""
+    """Prints one line on stdout saying that the role is ready."""
     if output is Output.json:
         optional = ("tls_address", "kafka")
         shown = {name: value for name, value in asdict(ready).items() if value or name not in optional}
@@ -119,7 +122,7 @@ def print_ready(ready: Ready, output: Output) -> None:
 
 
 def warn_of_exposure(addresses: list[str]) -> None:
-    """`addresses`: those of this role that other hosts can reach."""
+    """Warns that other hosts can reach this role at `addresses` without security."""
     if addresses:
         where = " and ".join(addresses)
         note(f"magnetar: warning: listening on {where} without security: any host that reaches it can read and write")
@@ -133,5 +136,5 @@ def show_settings(role: str, table: list[tuple[str, Any, str]], output: Output) 
 
 
 def _cell(value: Any) -> str:
-    """As in a settings file, without quotes and separators."""
+    """Formats a value as in a settings file, without quotes or digit separators."""
     return str(value).lower() if isinstance(value, bool) else str(value)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def _host(text: str) -> str:
-    """Parses a host without its port; IPv6 gets its brackets. Raises typer.BadParameter."""
+    """Parses a host without a port, adding brackets to an IPv6 address. Raises typer.BadParameter."""
     try:
         return split_address(f"{bracketed(text)}:{BROKER_PORT}")[0]
     except ValueError:
@@ -28,7 +28,7 @@ def _host(text: str) -> str:
 
 
 def _address(text: str) -> str:
-    """Checks an address; empty is none. Raises typer.BadParameter."""
+    """Validates an address, where an empty string means no address. Raises typer.BadParameter."""
     try:
         if text:
             split_address(text, port_min=1)
