@@ -1,4 +1,5 @@
-# Alert rules for Prometheus. Each summary names the problem, each description the remedy; docs/operations/alerts.md has more.
+# Alert rules for Prometheus. Each summary names the problem and each description the remedy.
+# See docs/operations/alerts.md for details.
 # The jobs are those of prometheus.yaml; `up` is a metric of Prometheus itself.
 groups:
   - name: magnetar-processes
