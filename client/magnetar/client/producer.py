@@ -137,14 +137,7 @@ class Producer(OnlyAsync):
             only_subscription: If set, only this subscription of the topic receives the messages.
             schema: Serializes the application's values to payloads.
         """
-        if not isinstance(batching, Batching):
-            raise InvalidArgument(f"batching must be a Batching, such as Batching(linger=0.005): `{batching}`")
-        if compression not in _CODECS:
-            raise InvalidArgument(f"compression must be none, lz4 or zstd: compression=`{compression}`")
-        if access != "shared":
-            raise InvalidArgument(f"access must be shared: access=`{access}`")
-        if max_pending_bytes < 1:
-            raise InvalidArgument(f"max_pending_bytes must be at least 1: max_pending_bytes=`{max_pending_bytes}`")
+        _check_options(batching, compression, access, max_pending_bytes)
         self.topic = full_topic(topic)
         self.name = "" if name is None else checked_name("producer", name)
         self._lifetime = lifetime
@@ -715,3 +708,14 @@ class Producer(OnlyAsync):
         self._lifetime.check()
         if (error := self._router.unseen()) is not None:
             raise error
+
+
+def _check_options(batching: Batching, compression: Compression, access: Access, max_pending_bytes: int) -> None:
+    if not isinstance(batching, Batching):
+        raise InvalidArgument(f"batching must be a Batching, such as Batching(linger=0.005): `{batching}`")
+    if compression not in _CODECS:
+        raise InvalidArgument(f"compression must be none, lz4 or zstd: compression=`{compression}`")
+    if access != "shared":
+        raise InvalidArgument(f"access must be shared: access=`{access}`")
+    if max_pending_bytes < 1:
+        raise InvalidArgument(f"max_pending_bytes must be at least 1: max_pending_bytes=`{max_pending_bytes}`")
