@@ -24,6 +24,14 @@ class Compatibility(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COMPATIBILITY_FORWARD_TRANSITIVE: _ClassVar[Compatibility]
     COMPATIBILITY_FULL: _ClassVar[Compatibility]
     COMPATIBILITY_FULL_TRANSITIVE: _ClassVar[Compatibility]
+
+class RegistryMode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    REGISTRY_MODE_UNSPECIFIED: _ClassVar[RegistryMode]
+    REGISTRY_MODE_READWRITE: _ClassVar[RegistryMode]
+    REGISTRY_MODE_READONLY: _ClassVar[RegistryMode]
+    REGISTRY_MODE_READONLY_OVERRIDE: _ClassVar[RegistryMode]
+    REGISTRY_MODE_IMPORT: _ClassVar[RegistryMode]
 SCHEMA_TYPE_UNSPECIFIED: SchemaType
 SCHEMA_TYPE_AVRO: SchemaType
 SCHEMA_TYPE_JSON: SchemaType
@@ -36,6 +44,11 @@ COMPATIBILITY_FORWARD: Compatibility
 COMPATIBILITY_FORWARD_TRANSITIVE: Compatibility
 COMPATIBILITY_FULL: Compatibility
 COMPATIBILITY_FULL_TRANSITIVE: Compatibility
+REGISTRY_MODE_UNSPECIFIED: RegistryMode
+REGISTRY_MODE_READWRITE: RegistryMode
+REGISTRY_MODE_READONLY: RegistryMode
+REGISTRY_MODE_READONLY_OVERRIDE: RegistryMode
+REGISTRY_MODE_IMPORT: RegistryMode
 
 class SchemaReference(_message.Message):
     __slots__ = ("name", "subject", "version", "schema_id")
@@ -50,14 +63,20 @@ class SchemaReference(_message.Message):
     def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., version: _Optional[int] = ..., schema_id: _Optional[int] = ...) -> None: ...
 
 class Schema(_message.Message):
-    __slots__ = ("type", "text", "references")
+    __slots__ = ("type", "text", "references", "metadata", "guid", "file_descriptor")
     TYPE_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
     REFERENCES_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
+    GUID_FIELD_NUMBER: _ClassVar[int]
+    FILE_DESCRIPTOR_FIELD_NUMBER: _ClassVar[int]
     type: SchemaType
     text: str
     references: _containers.RepeatedCompositeFieldContainer[SchemaReference]
-    def __init__(self, type: _Optional[_Union[SchemaType, str]] = ..., text: _Optional[str] = ..., references: _Optional[_Iterable[_Union[SchemaReference, _Mapping]]] = ...) -> None: ...
+    metadata: str
+    guid: str
+    file_descriptor: bytes
+    def __init__(self, type: _Optional[_Union[SchemaType, str]] = ..., text: _Optional[str] = ..., references: _Optional[_Iterable[_Union[SchemaReference, _Mapping]]] = ..., metadata: _Optional[str] = ..., guid: _Optional[str] = ..., file_descriptor: _Optional[bytes] = ...) -> None: ...
 
 class SubjectVersion(_message.Message):
     __slots__ = ("schema_id", "deleted")
@@ -68,10 +87,36 @@ class SubjectVersion(_message.Message):
     def __init__(self, schema_id: _Optional[int] = ..., deleted: bool = ...) -> None: ...
 
 class SubjectSettings(_message.Message):
-    __slots__ = ("compatibility",)
+    __slots__ = ("compatibility", "normalize", "mode")
     COMPATIBILITY_FIELD_NUMBER: _ClassVar[int]
+    NORMALIZE_FIELD_NUMBER: _ClassVar[int]
+    MODE_FIELD_NUMBER: _ClassVar[int]
     compatibility: Compatibility
-    def __init__(self, compatibility: _Optional[_Union[Compatibility, str]] = ...) -> None: ...
+    normalize: bool
+    mode: RegistryMode
+    def __init__(self, compatibility: _Optional[_Union[Compatibility, str]] = ..., normalize: bool = ..., mode: _Optional[_Union[RegistryMode, str]] = ...) -> None: ...
+
+class ImportSchemaRequest(_message.Message):
+    __slots__ = ("subject", "version", "schema_id", "schema", "deleted", "dry_run")
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    SCHEMA_ID_FIELD_NUMBER: _ClassVar[int]
+    SCHEMA_FIELD_NUMBER: _ClassVar[int]
+    DELETED_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    subject: str
+    version: int
+    schema_id: int
+    schema: Schema
+    deleted: bool
+    dry_run: bool
+    def __init__(self, subject: _Optional[str] = ..., version: _Optional[int] = ..., schema_id: _Optional[int] = ..., schema: _Optional[_Union[Schema, _Mapping]] = ..., deleted: bool = ..., dry_run: bool = ...) -> None: ...
+
+class ImportSchemaResponse(_message.Message):
+    __slots__ = ("is_new",)
+    IS_NEW_FIELD_NUMBER: _ClassVar[int]
+    is_new: bool
+    def __init__(self, is_new: bool = ...) -> None: ...
 
 class RegisterSchemaRequest(_message.Message):
     __slots__ = ("subject", "schema", "dry_run")
@@ -106,13 +151,15 @@ class CheckSchemaResponse(_message.Message):
     def __init__(self, problems: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReadSchemasRequest(_message.Message):
-    __slots__ = ("schema_ids",)
+    __slots__ = ("schema_ids", "descriptors")
     SCHEMA_IDS_FIELD_NUMBER: _ClassVar[int]
+    DESCRIPTORS_FIELD_NUMBER: _ClassVar[int]
     schema_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, schema_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    descriptors: bool
+    def __init__(self, schema_ids: _Optional[_Iterable[int]] = ..., descriptors: bool = ...) -> None: ...
 
 class ReadSchemasResponse(_message.Message):
-    __slots__ = ("schemas",)
+    __slots__ = ("schemas", "builtin_files")
     class SchemasEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -120,9 +167,18 @@ class ReadSchemasResponse(_message.Message):
         key: int
         value: Schema
         def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[Schema, _Mapping]] = ...) -> None: ...
+    class BuiltinFilesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
     SCHEMAS_FIELD_NUMBER: _ClassVar[int]
+    BUILTIN_FILES_FIELD_NUMBER: _ClassVar[int]
     schemas: _containers.MessageMap[int, Schema]
-    def __init__(self, schemas: _Optional[_Mapping[int, Schema]] = ...) -> None: ...
+    builtin_files: _containers.ScalarMap[str, bytes]
+    def __init__(self, schemas: _Optional[_Mapping[int, Schema]] = ..., builtin_files: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class ListSubjectsRequest(_message.Message):
     __slots__ = ("after", "limit")

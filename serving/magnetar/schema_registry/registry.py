@@ -36,6 +36,7 @@ from magnetar.metadata.model.schema_records import (
     Compatibility,
     SchemaRecord,
     SchemaReference,
+    SubjectSettings,
     SubjectVersion,
 )
 from magnetar.metadata.store import (
@@ -427,7 +428,11 @@ class SchemaRegistry:
         await self._check_level()
         key = self._keyspace.schema_settings(to_key(subject))
         if not dry_run:
-            change = Delete(key) if compatibility is None else Put(key, encode_subject_settings(compatibility))
+            change = (
+                Delete(key)
+                if compatibility is None
+                else Put(key, encode_subject_settings(SubjectSettings(compatibility)))
+            )
             await self._store.txn([], [change])
 
     async def _compatibility(self, subject: str) -> Compatibility:
@@ -436,7 +441,7 @@ class SchemaRegistry:
 
     async def _set_compatibility(self, subject: str) -> Compatibility | None:
         found = await self._store.get(self._keyspace.schema_settings(to_key(subject)))
-        return None if found is None else decode_subject_settings(found.value)
+        return None if found is None else decode_subject_settings(found.value).compatibility
 
     # --- permissions ---
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
@@ -168,16 +169,20 @@ class Schemas(AdminCalls):
 
     async def _by_id(self, ids: Iterable[int]) -> Mapping[int, tuple[Schema, Mapping[str, Schema]]]:
         """Fetches schemas by id, each with the schemas it references. Ids that do not exist are omitted."""
-        wanted, found = sorted(set(ids)), dict[int, pb.Schema]()
+        wanted, found, builtin = sorted(set(ids)), dict[int, pb.Schema](), dict[str, Schema]()
         asked = set(wanted)
         while wanted:
-            request = pb.ReadSchemasRequest(schema_ids=wanted[:READ_MAX])
-            response = (await self._ask("ReadSchemas", request, pb.ReadSchemasResponse)).schemas
-            found.update(response)
-            used = {reference.schema_id for schema in response.values() for reference in schema.references} - asked
+            request = pb.ReadSchemasRequest(schema_ids=wanted[:READ_MAX], descriptors=True)
+            response = await self._ask("ReadSchemas", request, pb.ReadSchemasResponse)
+            found.update(response.schemas)
+            builtin |= {name: _from_descriptor(data) for name, data in response.builtin_files.items()}
+            used = {one.schema_id for schema in response.schemas.values() for one in schema.references} - asked
             asked |= used
             wanted = [*wanted[READ_MAX:], *used]
-        return {one: (_from_message(schema), _named(schema, found)) for one, schema in found.items()}
+        return {
+            one: (_from_message(schema), (builtin if schema.file_descriptor else {}) | _named(schema, found))
+            for one, schema in found.items()
+        }
 
 
 def _named(schema: pb.Schema, found: Mapping[int, pb.Schema]) -> dict[str, Schema]:
@@ -204,7 +209,14 @@ def _to_message(schema: SchemaLike) -> pb.Schema:
 
 
 def _from_message(schema: pb.Schema) -> Schema:
+    if schema.file_descriptor and not schema.text:
+        return _from_descriptor(schema.file_descriptor)
     return Schema(_name_of(_TYPES, schema.type), schema.text)
+
+
+def _from_descriptor(data: bytes) -> Schema:
+    """Returns a Protobuf schema whose text is the descriptor in base64, as Kafka's serialisers for Python send it."""
+    return Schema.protobuf(base64.b64encode(data).decode())
 
 
 def _name_of(names: Mapping[str, int], number: int) -> str:

@@ -2,26 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
-from google.protobuf.message import DecodeError, Message
-
 from magnetar.metadata.model.access_records import AccessMode, Action, GrantRecord, ScramKeys, TokenRecord
-from magnetar.metadata.model.codec import DamagedRecord
+from magnetar.metadata.model.codec import DamagedRecord, parse_record
 from magnetar.v1 import access_pb2 as pb
 
-M = TypeVar("M", bound=Message)
-
-_ACTIONS = {
-    Action.PRODUCE: pb.ACTION_PRODUCE,
-    Action.CONSUME: pb.ACTION_CONSUME,
-    Action.ADMIN: pb.ACTION_ADMIN,
-    Action.OPERATE: pb.ACTION_OPERATE,
-    Action.VIEW: pb.ACTION_VIEW,
-}
+_ACTIONS: dict[Action, pb.Action] = {action: getattr(pb, f"ACTION_{action.name}") for action in Action}
 _ACTION_OF: dict[int, Action] = {number: action for action, number in _ACTIONS.items()}
-_MODES = {
-    AccessMode.OFF: pb.ACCESS_MODE_OFF,
+_MODES: dict[AccessMode, pb.AccessMode] = {mode: getattr(pb, f"ACCESS_MODE_{mode.name}") for mode in AccessMode}
+_MODE_OFF,
     AccessMode.OBSERVE: pb.ACCESS_MODE_OBSERVE,
     AccessMode.ENFORCE: pb.ACCESS_MODE_ENFORCE,
 }
@@ -63,7 +51,7 @@ def encode_grant(grant: GrantRecord) -> bytes:
 
 
 def decode_grant(data: bytes) -> GrantRecord:
-    return grant_from_message(_parsed(pb.Grant(), data))
+    return grant_from_message(parse_record(pb.Grant, data))
 
 
 def token_to_message(token: TokenRecord) -> pb.Token:
@@ -82,7 +70,7 @@ def decode_known_permissions(data: bytes) -> GrantRecord:
 
     To modify a grant, use `decode_grant` instead, so that no action is lost.
     """
-    message = _parsed(pb.Grant(), data)
+    message = parse_record(pb.Grant, data)
     known = [action for action in message.actions if action in _ACTION_OF]
     del message.actions[:]
     message.actions.extend(known)
@@ -99,7 +87,7 @@ def encode_token(token: TokenRecord) -> bytes:
 
 def decode_token(data: bytes) -> TokenRecord:
     """Raises DamagedRecord."""
-    message = _parsed(pb.Token(), data)
+    message = parse_record(pb.Token, data)
     return TokenRecord(
         token_id=message.token_id,
         name=message.name,
@@ -110,14 +98,6 @@ def decode_token(data: bytes) -> TokenRecord:
         created_by=message.created_by,
         created_us=message.created_us,
     )
-
-
-def _parsed(message: M, data: bytes) -> M:
-    try:
-        message.ParseFromString(data)
-    except DecodeError:
-        raise DamagedRecord(f"a stored record cannot be parsed: kind=`{message.DESCRIPTOR.name}`") from None
-    return message
 
 
 def _keys_to_message(keys: ScramKeys) -> pb.ScramKeys:
@@ -147,4 +127,4 @@ def encode_mode(mode: AccessMode) -> bytes:
 
 def decode_mode(data: bytes) -> AccessMode:
     """Raises DamagedRecord."""
-    return mode_from_message(_parsed(pb.AccessSettings(), data).mode)
+    return mode_from_message(parse_record(pb.AccessSettings, data).mode)

@@ -81,7 +81,8 @@ M = TypeVar("M", bound=Message)
 E = TypeVar("E", bound=Enum)
 
 
-def _parse(message_class: type[M], data: bytes) -> M:
+def parse_record(message_class: type[M], data: bytes) -> M:
+    """Parses a stored protobuf message. Raises DamagedRecord."""
     try:
         return message_class.FromString(data)
     except DecodeError as error:
@@ -157,7 +158,7 @@ def encode_shard(record: ShardRecord) -> bytes:
 
 
 def decode_shard(data: bytes) -> ShardRecord:
-    message = _parse(pb.ShardRecord, data)
+    message = parse_record(pb.ShardRecord, data)
     _check(message.shard_id > 0, "ShardRecord", "no id")
     _check(_slots_are_valid(message.first_slot, message.last_slot), "ShardRecord", "slot range")
     owner = None
@@ -194,7 +195,7 @@ def encode_page(segments: Sequence[Segment]) -> bytes:
 
 
 def decode_page(data: bytes) -> tuple[Segment, ...]:
-    return tuple(_segment_from_message(segment) for segment in _parse(pb.SegmentPage, data).segments)
+    return tuple(_segment_from_message(segment) for segment in parse_record(pb.SegmentPage, data).segments)
 
 
 # Ledgers.
@@ -220,7 +221,7 @@ def encode_ledger(record: LedgerRecord) -> bytes:
 
 
 def decode_ledger(data: bytes) -> LedgerRecord:
-    message = _parse(pb.LedgerRecord, data)
+    message = parse_record(pb.LedgerRecord, data)
     record = LedgerRecord(
         ledger_id=message.ledger_id,
         shard_id=message.shard_id,
@@ -281,7 +282,7 @@ def encode_copy(task: CopyTask) -> bytes:
 
 
 def decode_copy(data: bytes) -> CopyTask:
-    message = _parse(pb.CopyTask, data)
+    message = parse_record(pb.CopyTask, data)
     _check(message.ledger_id > 0, "CopyTask", "no ledger")
     _check(message.last_entry >= NO_ENTRY, "CopyTask", "last entry")
     return CopyTask(
@@ -302,7 +303,7 @@ def encode_drain(drain: Drain) -> bytes:
 
 
 def decode_drain(data: bytes) -> Drain:
-    message = _parse(pb.Drain, data)
+    message = parse_record(pb.Drain, data)
     _check(message.bookie_id != "", "Drain", "no bookie")
     return Drain(message.bookie_id, message.since_us)
 
@@ -313,7 +314,7 @@ def encode_loss(loss: Loss) -> bytes:
 
 
 def decode_loss(data: bytes) -> Loss:
-    message = _parse(pb.Loss, data)
+    message = parse_record(pb.Loss, data)
     _check(message.bookie_id != "", "Loss", "no bookie")
     return Loss(message.bookie_id, message.since_us, message.given_up)
 
@@ -325,7 +326,7 @@ def encode_repair(settings: RepairSettings) -> bytes:
 
 
 def decode_repair(data: bytes) -> RepairSettings:
-    message = _parse(pb.RepairSettings, data)
+    message = parse_record(pb.RepairSettings, data)
     _check(0 <= message.delay_s < math.inf, "RepairSettings", "delay")
     _check(message.bytes_per_s > 0, "RepairSettings", "rate")
     return RepairSettings(message.enabled, message.delay_s, message.bytes_per_s)
@@ -366,7 +367,7 @@ def encode_operation(operation: Operation) -> bytes:
 
 
 def decode_operation(data: bytes) -> Operation:
-    message = _parse(pb.Operation, data)
+    message = parse_record(pb.Operation, data)
     _check(message.operation_id != "" and message.mark != b"", "Operation", "no id or mark")
     of_shards = message.goal == pb.GOAL_BROKERS
     _check((message.bytes_per_s > 0) != of_shards, "Operation", "rate")
@@ -408,7 +409,7 @@ def encode_moves(moves: Sequence[Move]) -> bytes:
 
 
 def decode_moves(data: bytes) -> tuple[Move, ...]:
-    message = _parse(pb.MovePage, data)
+    message = parse_record(pb.MovePage, data)
     names = message.bookies
     return tuple(_move_from_message(move, names) for move in message.moves)
 
@@ -471,7 +472,7 @@ def encode_topic(record: TopicRecord) -> bytes:
 
 
 def decode_topic(data: bytes) -> TopicRecord:
-    message = _parse(pb.TopicRecord, data)
+    message = parse_record(pb.TopicRecord, data)
     _check(message.topic != "", "TopicRecord", "no name")
     return TopicRecord(
         topic=message.topic,
@@ -563,7 +564,7 @@ def encode_policy(policy: Policy) -> bytes:
 
 
 def decode_policy(data: bytes) -> Policy:
-    message = _parse(pb.Policy, data)
+    message = parse_record(pb.Policy, data)
     return Policy(scaling_policy_from_message(message.scaling), retention_policy_from_message(message.keeping))
 
 
@@ -632,7 +633,7 @@ def encode_subscription(record: SubscriptionRecord) -> bytes:
 
 
 def decode_subscription(data: bytes) -> SubscriptionRecord:
-    message = _parse(pb.SubscriptionRecord, data)
+    message = parse_record(pb.SubscriptionRecord, data)
     _check(message.topic != "" and message.name != "", "SubscriptionRecord", "no name")
     return SubscriptionRecord(
         topic=message.topic,
@@ -655,7 +656,7 @@ def encode_drained(record: Drained) -> bytes:
 
 
 def decode_drained(data: bytes) -> Drained:
-    message = _parse(pb.Drained, data)
+    message = parse_record(pb.Drained, data)
     _check(len(message.except_slots) <= SLOTS // 8, "Drained", "slots")
     return Drained(message.seeks, message.except_slots)
 
@@ -665,7 +666,7 @@ def encode_producer(record: ProducerRecord) -> bytes:
 
 
 def decode_producer(data: bytes) -> ProducerRecord:
-    message = _parse(pb.ProducerRecord, data)
+    message = parse_record(pb.ProducerRecord, data)
     _check(len(message.producer_id) == PRODUCER_ID_BYTES, "ProducerRecord", "producer id")
     return ProducerRecord(producer_id=message.producer_id, epoch=message.epoch)
 
@@ -696,7 +697,7 @@ def encode_bookie(registration: BookieRegistration) -> bytes:
 
 
 def decode_bookie(data: bytes) -> BookieRegistration:
-    message = _parse(pb.BookieRegistration, data)
+    message = parse_record(pb.BookieRegistration, data)
     _check(message.bookie_id != "", "BookieRegistration", "no id")
     return BookieRegistration(
         bookie_id=message.bookie_id,
@@ -736,7 +737,7 @@ def encode_broker(registration: BrokerRegistration) -> bytes:
 
 
 def decode_broker(data: bytes) -> BrokerRegistration:
-    message = _parse(pb.BrokerRegistration, data)
+    message = parse_record(pb.BrokerRegistration, data)
     _check(message.broker_id != "", "BrokerRegistration", "no id")
     return BrokerRegistration(
         broker_id=message.broker_id,
@@ -763,7 +764,7 @@ def encode_cookie(cookie: Cookie) -> bytes:
 
 
 def decode_cookie(data: bytes) -> Cookie:
-    message = _parse(pb.Cookie, data)
+    message = parse_record(pb.Cookie, data)
     _check(
         all((message.bookie_id, message.instance_id, message.cluster, message.directory_id)), "Cookie", "empty field"
     )
@@ -785,7 +786,7 @@ def encode_restored(restored: Restored) -> bytes:
 
 
 def decode_restored(data: bytes) -> Restored:
-    message = _parse(pb.Restored, data)
+    message = parse_record(pb.Restored, data)
     _check(message.ledgers_below > 0, "Restored", "ledgers")
     return Restored(message.copied_us, message.restored_us, message.ledgers_below)
 

@@ -2,36 +2,24 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
-from google.protobuf.message import DecodeError, Message
-
-from magnetar.metadata.model.codec import DamagedRecord
+from magnetar.metadata.model.codec import DamagedRecord, parse_record
 from magnetar.metadata.model.schema_records import (
     Compatibility,
+    RegistryMode,
     SchemaRecord,
     SchemaReference,
     SchemaType,
+    SubjectSettings,
     SubjectVersion,
 )
 from magnetar.v1 import schemas_pb2 as pb
 
-M = TypeVar("M", bound=Message)
-
-_TYPES = {
-    SchemaType.AVRO: pb.SCHEMA_TYPE_AVRO,
-    SchemaType.JSON: pb.SCHEMA_TYPE_JSON,
-    SchemaType.PROTOBUF: pb.SCHEMA_TYPE_PROTOBUF,
-}
+_TYPES: dict[SchemaType, pb.SchemaType] = {one: getattr(pb, f"SCHEMA_TYPE_{one.name}") for one in SchemaType}
 _TYPE_OF: dict[int, SchemaType] = {number: type for type, number in _TYPES.items()}
-_COMPATIBILITIES = {
-    Compatibility.NONE: pb.COMPATIBILITY_NONE,
-    Compatibility.BACKWARD: pb.COMPATIBILITY_BACKWARD,
-    Compatibility.BACKWARD_TRANSITIVE: pb.COMPATIBILITY_BACKWARD_TRANSITIVE,
-    Compatibility.FORWARD: pb.COMPATIBILITY_FORWARD,
-    Compatibility.FORWARD_TRANSITIVE: pb.COMPATIBILITY_FORWARD_TRANSITIVE,
-    Compatibility.FULL: pb.COMPATIBILITY_FULL,
-    Compatibility.FULL_TRANSITIVE: pb.COMPATIBILITY_FULL_TRANSITIVE,
+_MODES: dict[RegistryMode, pb.RegistryMode] = {one: getattr(pb, f"REGISTRY_MODE_{one.name}") for one in RegistryMode}
+_MODE_OF: dict[int, RegistryMode] = {number: mode for mode, number in _MODES.items()}
+_COMPATIBILITIES: dict[Compatibility, pb.Compatibility] = {
+    one: getattr(pb, f"COMPATIBILITY_{one.name}") for one in Compatibility
 }
 _COMPATIBILITY_OF: dict[int, Compatibility] = {number: one for one, number in _COMPATIBILITIES.items()}
 
@@ -45,15 +33,24 @@ def schema_to_message(schema: SchemaRecord) -> pb.Schema:
         pb.SchemaReference(name=one.name, subject=one.subject, version=one.version, schema_id=one.schema_id)
         for one in schema.references
     ]
-    return pb.Schema(type=_TYPES[schema.type], text=schema.text, references=references)
+    return pb.Schema(
+        type=_TYPES[schema.type],
+        text=schema.text,
+        references=references,
+        metadata=schema.metadata,
+        guid=schema.guid,
+        file_descriptor=schema.descriptor,
+    )
 
 
 def schema_from_message(message: pb.Schema) -> SchemaRecord:
     """Raises DamagedRecord."""
     if message.type not in _TYPE_OF:
-        raise DamagedRecord(f"this server does not know the type of the schema: upgrade it type=`{message.type}`")
+        raise DamagedRecord(f"this server does not know the schema type: upgrade it (type=`{message.type}`)")
     references = tuple(SchemaReference(one.name, one.subject, one.version, one.schema_id) for one in message.references)
-    return SchemaRecord(_TYPE_OF[message.type], message.text, references)
+    return SchemaRecord(
+        _TYPE_OF[message.type], message.text, references, message.metadata, message.guid, message.file_descriptor
+    )
 
 
 def encode_schema(schema: SchemaRecord) -> bytes:
@@ -62,7 +59,7 @@ def encode_schema(schema: SchemaRecord) -> bytes:
 
 def decode_schema(data: bytes) -> SchemaRecord:
     """Raises DamagedRecord."""
-    return schema_from_message(_parsed(pb.Schema(), data))
+    return schema_from_message(parse_record(pb.Schema, data))
 
 
 def encode_subject_version(version: SubjectVersion) -> bytes:
@@ -71,7 +68,7 @@ def encode_subject_version(version: SubjectVersion) -> bytes:
 
 def decode_subject_version(data: bytes) -> SubjectVersion:
     """Raises DamagedRecord."""
-    message = _parsed(pb.SubjectVersion(), data)
+    message = parse_record(pb.SubjectVersion, data)
     return SubjectVersion(message.schema_id, message.deleted)
 
 
@@ -84,22 +81,22 @@ def compatibility_from_message(number: int) -> Compatibility | None:
     if number == pb.COMPATIBILITY_UNSPECIFIED:
         return None
     if number not in _COMPATIBILITY_OF:
-        raise DamagedRecord(f"this server does not know the compatibility: upgrade it compatibility=`{number}`")
+        raise DamagedRecord(f"this server does not know the compatibility level: upgrade it (compatibility=`{number}`)")
     return _COMPATIBILITY_OF[number]
 
 
-def encode_subject_settings(compatibility: Compatibility) -> bytes:
-    return pb.SubjectSettings(compatibility=_COMPATIBILITIES[compatibility]).SerializeToString()
+def encode_subject_settings(settings: SubjectSettings) -> bytes:
+    return pb.SubjectSettings(
+        compatibility=None if settings.compatibility is None else _COMPATIBILITIES[settings.compatibility],
+        normalize=settings.normalize,
+        mode=None if settings.mode is None else _MODES[settings.mode],
+    ).SerializeToString()
 
 
-def decode_subject_settings(data: bytes) -> Compatibility | None:
+def decode_subject_settings(data: bytes) -> SubjectSettings:
     """Raises DamagedRecord."""
-    return compatibility_from_message(_parsed(pb.SubjectSettings(), data).compatibility)
-
-
-def _parsed(message: M, data: bytes) -> M:
-    try:
-        message.ParseFromString(data)
-    except DecodeError:
-        raise DamagedRecord(f"a stored record cannot be parsed: kind=`{message.DESCRIPTOR.name}`") from None
-    return message
+    message = parse_record(pb.SubjectSettings, data)
+    if message.mode and message.mode not in _MODE_OF:
+        raise DamagedRecord(f"this server does not know the registry mode: upgrade it (mode=`{message.mode}`)")
+    normalize = message.normalize if message.HasField("normalize") else None
+    return SubjectSettings(compatibility_from_message(message.compatibility), normalize, _MODE_OF.get(message.mode))

@@ -37,6 +37,28 @@ class Compatibility(Enum):
     FULL_TRANSITIVE = "FULL_TRANSITIVE"
 
 
+class RegistryMode(Enum):
+    """Determines which changes a subject accepts.
+
+    IMPORT accepts only schemas that come with their id. READONLY_OVERRIDE, if set for the cluster, also applies to
+    subjects that have a mode of their own.
+    """
+
+    READWRITE = "READWRITE"
+    READONLY = "READONLY"
+    READONLY_OVERRIDE = "READONLY_OVERRIDE"
+    IMPORT = "IMPORT"
+
+
+@dataclass(frozen=True, slots=True)
+class SubjectSettings:
+    """The settings of a subject or of the cluster. A setting that is None is inherited."""
+
+    compatibility: Compatibility | None = None
+    normalize: bool | None = None
+    mode: RegistryMode | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class SchemaReference:
     """A reference to another schema, which the schema text uses under `name`.
@@ -52,11 +74,20 @@ class SchemaReference:
 
 @dataclass(frozen=True, slots=True)
 class SchemaRecord:
-    """One schema. It never changes."""
+    """One schema. It never changes.
+
+    Attributes:
+        metadata: Confluent's `metadata` object as JSON with sorted keys, or "". It is part of the schema's identity.
+        guid: The GUID that an imported schema had in its first registry. Other schemas have a derived GUID.
+        descriptor: The serialized FileDescriptorProto of a Protobuf schema. If it is empty, brokers compile the text.
+    """
 
     type: SchemaType
     text: str
     references: tuple[SchemaReference, ...] = ()
+    metadata: str = ""
+    guid: str = ""
+    descriptor: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
