@@ -48,6 +48,11 @@ class ProtobufReader:
 
     def read(self, data: bytes) -> Any:
         """Decodes one payload. Raises ValueError, or the protobuf library's exception for malformed bytes."""
+        found, start = self.locate(data)
+        return self._message(found)(GetMessageClass(found).FromString(data[start:]))
+
+    def locate(self, data: bytes) -> tuple[Any, int]:
+        """Returns the descriptor of a payload's message type, and the message's offset. Raises ValueError."""
         levels, at = _number(data, 0)
         if not 0 <= levels <= NESTING_MAX:
             raise ValueError("the place of the message in its schema is wrong")
@@ -56,7 +61,7 @@ class ProtobufReader:
         for _ in range(levels - 1):
             index, at = _number(data, at)
             found = _one_of(found.nested_types, index)
-        return self._message(found)(GetMessageClass(found).FromString(data[at:]))
+        return found, at
 
     def _message(self, descriptor: Any) -> Convert:
         if (known := self._converters.get(descriptor.full_name)) is not None:
