@@ -265,7 +265,7 @@ def test_what_is_before_a_line_that_cannot_be_read_is_stored_and_counted(cluster
     ran = cluster.call("produce", "halves", "--format", "jsonl", input=b'{"a":1}\n{"a":2}\nno\n{"a":3}\n')
     assert ran.code == 1
     assert "line 3 is not JSON" in ran.err
-    assert "stored 2 messages, all that came before it" in ran.err
+    assert "stored 2 messages before the error, and nothing after it" in ran.err
     assert consumed(cluster, "halves", "--no-wait") == ['{"a":1}', '{"a":2}']
 
 
@@ -319,7 +319,7 @@ def test_lines_are_sent_as_they_come(cluster: Any) -> None:
     assert stopped.code == 130
     # The consumer may have received the last message before its producer got the answer.
     assert re.fullmatch(
-        r"magnetar: stopped early: stored (1 message|2 messages); later ones may or may not be\n",
+        r"magnetar: stopped early: stored (1 message|2 messages); later messages may or may not be stored\n",
         stopped.err,
     )
     # The command acknowledges a line a moment after it has left the pipe. After an earlier Ctrl-C it is printed again.

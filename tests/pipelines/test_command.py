@@ -25,7 +25,7 @@ def folder(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("", "a file has one Pipeline as a global variable, and steps.py has 0"),
+        ("", "the file must define exactly one Pipeline as a global variable, but steps.py has 0"),
         (DECLARED + "other = Pipeline('q')", "and steps.py has 2"),
         ("\n\n1 / 0", "steps.py:3: ZeroDivisionError: division by zero"),
         ("x = (", "SyntaxError"),

@@ -16,7 +16,7 @@ INTERRUPTED = 130
 def main() -> None:
     """Runs the command line and exits with its exit code."""
     _open_closed_descriptors()
-    _let_work_go_on_without_stderr()
+    _ignore_stderr_errors()
     _keep_libraries_quiet()
     try:
         # Imported here, so that Ctrl-C during the import is also handled.
@@ -53,7 +53,7 @@ class _Lossy(io.FileIO):
         return len(data) if written is None else written
 
 
-def _let_work_go_on_without_stderr() -> None:
+def _ignore_stderr_errors() -> None:
     """Makes writes to stderr ignore errors, such as a full log disk or a closed pipe.
 
     Otherwise a server would fail wherever it logs something, and a command would exit with a different code or before

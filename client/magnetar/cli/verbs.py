@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from magnetar.cli.framework.command import EXIT_ERROR, EXIT_INTERRUPTED, EXIT_USAGE, fail, fail_for
-from magnetar.cli.framework.connection_options import trusting
+from magnetar.cli.framework.connection_options import with_connection_options
 from magnetar.cli.framework.output import drop_unwritten
 from magnetar.rpc.version import VERSION
 
@@ -33,19 +33,19 @@ _SUBCOMMANDS = {
 """Maps each subcommand to the module in magnetar.cli that defines it."""
 
 _GROUPS = {
-    "topics": "Topics and their shards.",
-    "namespaces": "What topics of a namespace have in common.",
-    "subscriptions": "Durable positions in topics.",
-    "brokers": "The servers of topics.",
-    "bookies": "The storage nodes.",
-    "ledgers": "The replicated segments under the topics.",
-    "rebalance": "Move segments between bookies, or shards between brokers, until each has its even share.",
-    "cluster": "The cluster as a whole.",
-    "access": "Who may do what: grants, tokens, and whether they are enforced.",
-    "certs": "Certificates, for encrypted connections.",
-    "pipelines": "What pipelines have stored. `magnetar run` runs them.",
-    "schemas": "Schemas of messages, and which changes of them are accepted.",
-    "bench": "Measure a cluster, and compare it with the limits of its machine.",
+    "topics": "Manage topics and their shards.",
+    "namespaces": "Manage namespaces, which are groups of topics that share policies.",
+    "subscriptions": "Manage subscriptions, which store the progress of consumers.",
+    "brokers": "List and drain brokers, the servers that clients connect to.",
+    "bookies": "Manage bookies, the storage nodes.",
+    "ledgers": "Inspect ledgers, the replicated segments that store the messages.",
+    "rebalance": "Distribute segments evenly over bookies, or shards over brokers.",
+    "cluster": "Check, configure and back up the cluster.",
+    "access": "Manage access control: grants, tokens and the access mode.",
+    "certs": "Create and list TLS certificates.",
+    "pipelines": "Manage the stored state of pipelines. `magnetar run` runs a pipeline.",
+    "schemas": "Manage message schemas and their compatibility rules.",
+    "bench": "Benchmark a cluster and compare it with the limits of its machine.",
 }
 """The help text of each command group. A group's subcommands are in the `app` of the module with its name."""
 
@@ -62,10 +62,10 @@ def _show_version(wanted: bool) -> None:
 
 def _options(
     version: Annotated[
-        bool, typer.Option("--version", "-V", is_eager=True, callback=_show_version, help="Print the version and end.")
+        bool, typer.Option("--version", "-V", is_eager=True, callback=_show_version, help="Print the version and exit.")
     ] = False,
 ) -> None:
-    """Streams and queues on replicated ledgers: run a cluster, publish, consume, look inside."""
+    """Run and manage a Magnetar cluster, and publish and consume messages."""
 
 
 def build_app(word: str = "") -> typer.Typer:
@@ -84,14 +84,14 @@ def build_app(word: str = "") -> typer.Typer:
         context_settings={"help_option_names": ["--help", "-h"]},
     )
     app.callback()(_options)
-    for verb, module in _SUBCOMMANDS.items():
-        if everything or verb == word:
-            app.command()(getattr(importlib.import_module(f"magnetar.cli.{module}"), verb))
+    for subcommand, module in _SUBCOMMANDS.items():
+        if everything or subcommand == word:
+            app.command()(getattr(importlib.import_module(f"magnetar.cli.{module}"), subcommand))
     for noun, about in _GROUPS.items():
         if everything or noun == word:
-            verbs = typer.Typer() if is_list else importlib.import_module(_group_module(noun)).app
-            app.add_typer(verbs, name=noun, help=about)
-    _let_trust(app)
+            group = typer.Typer() if is_list else importlib.import_module(_group_module(noun)).app
+            app.add_typer(group, name=noun, help=about)
+    _add_connection_options(app)
     return app
 
 
@@ -99,12 +99,12 @@ def _group_module(noun: str) -> str:
     return "magnetar.cli." + _GROUPS_OUTSIDE_ADMIN.get(noun, f"admin.{noun}")
 
 
-def _let_trust(app: typer.Typer) -> None:
+def _add_connection_options(app: typer.Typer) -> None:
     for command in app.registered_commands:
-        command.callback = trusting(command.callback)
+        command.callback = with_connection_options(command.callback)
     for group in app.registered_groups:
         if group.typer_instance is not None:
-            _let_trust(group.typer_instance)
+            _add_connection_options(group.typer_instance)
 
 
 def run_command_line(arguments: list[str]) -> int:
@@ -146,13 +146,13 @@ def _invoke(arguments: list[str]) -> None:
         if not usage:
             # A group was given without a subcommand, and its help has been printed.
             raise typer.Exit(EXIT_USAGE) from None
-        verb, is_whole = _verb(command, arguments)
+        subcommand, is_whole = _recognized_command(command, arguments)
         if not is_whole:
-            usage = usage.replace("No such option:", "No such option before the verb:")
-        fail(f"{_sentence(usage)}; see {verb} --help", EXIT_USAGE)
+            usage = usage.replace("No such option:", "No such option before the subcommand:")
+        fail(f"{_sentence(usage)}; see {subcommand} --help", EXIT_USAGE)
 
 
-def _verb(command: Any, arguments: list[str]) -> tuple[str, bool]:
+def _recognized_command(command: Any, arguments: list[str]) -> tuple[str, bool]:
     """Returns the recognized leading words of a command line, and whether they name a complete subcommand."""
     words = ["magnetar"]
     for word in arguments:
@@ -164,7 +164,7 @@ def _verb(command: Any, arguments: list[str]) -> tuple[str, bool]:
     return " ".join(words), not hasattr(command, "commands")
 
 
-_PLAINER = (
+_REWORDINGS = (
     (r"('--[\w-]+')( / '-\w')+", r"\1"),
     (r"Value error, ", ""),
     (r"Input should be a valid integer\b.*", "must be a whole number"),
@@ -177,6 +177,6 @@ _PLAINER = (
 
 
 def _sentence(text: str) -> str:
-    for theirs, ours in _PLAINER:
+    for theirs, ours in _REWORDINGS:
         text = re.sub(theirs, ours, text)
     return text[:1].lower() + text[1:].rstrip(".")

@@ -22,7 +22,7 @@ UNNAMED_RATE_MIN = 1000
 
 def parse_rate(text: str) -> int:
     """Parses a copy rate into a positive number of bytes per second. Raises ValueError."""
-    return _parse_rate(text, "would never end: use a rate above zero, or pause the operation")
+    return _parse_rate(text, "would never finish: use a rate above zero, or pause the operation")
 
 
 def parse_traffic(text: str) -> int:

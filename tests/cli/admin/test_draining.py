@@ -11,7 +11,7 @@ import pytest
 from magnetar.cli.admin import subscriptions
 from magnetar.cli.admin.bookies import _problem, _progress, _show
 from magnetar.cli.framework import command
-from magnetar.cli.framework.command import EXIT_TIMEOUT, CommandFailed, until_answered
+from magnetar.cli.framework.command import EXIT_TIMEOUT, CommandFailed, retry_while_unavailable
 from magnetar.client import ClusterUnavailable, RepairStatus, SubscriptionDeletion
 
 STATUS = RepairStatus(
@@ -57,17 +57,17 @@ class Silent:
 async def test_following_an_operation_survives_a_moment_without_an_answer(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(command, "UNANSWERED_PAUSE_S", 0.0)
-    assert await until_answered(Silent(3).ask) == "answer"
+    monkeypatch.setattr(command, "UNAVAILABLE_PAUSE_S", 0.0)
+    assert await retry_while_unavailable(Silent(3).ask) == "answer"
     assert capsys.readouterr().err == "waiting for the cluster: no leader is elected\n"
 
 
 async def test_a_cluster_that_stays_silent_is_an_error_that_says_what_continues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(command, "UNANSWERED_S", 0.0)
-    with pytest.raises(CommandFailed, match=r"the operation continues there.* no leader is elected") as failed:
-        await until_answered(Silent(1).ask)
+    monkeypatch.setattr(command, "UNAVAILABLE_S", 0.0)
+    with pytest.raises(CommandFailed, match=r"the operation continues in the cluster.* no leader is elected") as failed:
+        await retry_while_unavailable(Silent(1).ask)
     assert failed.value.exit_code == EXIT_TIMEOUT
 
 

@@ -81,7 +81,7 @@ def test_shards_are_planned_applied_watched_and_rolled_back(cluster: Any, tmp_pa
     assert "started: 4 shards; follow it with" in begun.err
     watched = cluster.call("rebalance", "status", "--watch")
     assert watched.code == 0
-    assert "done        100.0 %, 4 of 4 shards" in watched.out
+    assert "done         100.0 %, 4 of 4 shards" in watched.out
     assert [(one["id"], one["shards"]) for one in asked(cluster, "brokers", "list")] == [("first", 4), ("second", 4)]
     assert cluster.call("rebalance", "apply", saved).is_refused(1, "the plan is out of date", "its owner is second")
     assert "there is nothing to move" in cluster.call("rebalance", "apply", "--goal", "brokers").err

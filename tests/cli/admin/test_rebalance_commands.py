@@ -142,8 +142,8 @@ def test_an_operation_is_throttled_paused_resumed_and_cancelled(fresh: Any) -> N
     assert asked(cluster, "rebalance", "throttle", "2kB/s")["throttle"] == 2_000
     assert asked(cluster, "rebalance", "pause")["state"] == "PAUSED"
     shown = cluster.call("rebalance", "status").out
-    assert "state       PAUSED" in shown
-    assert "throttle    2.0 kB/s" in shown
+    assert "state        PAUSED" in shown
+    assert "throttle     2.0 kB/s" in shown
     assert cluster.call("rebalance", "rollback", name).is_refused(1, "is still running: cancel it")
     assert asked(cluster, "rebalance", "resume", name)["state"] == "RUNNING"
     assert asked(cluster, "rebalance", "cancel")["state"] in ("CANCELLING", "CANCELLED")

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from magnetar.cli.admin.reshard import go_on_after_interrupt, show
+from magnetar.cli.admin.reshard import _with_interrupt_note, show
 from magnetar.cli.admin.topics import lineage
 from magnetar.cli.framework.command import Output
 from magnetar.client import CutDescription, CutPart, ShardDescription
@@ -55,8 +55,8 @@ async def test_ctrl_c_says_that_it_does_not_stop_the_split(capsys: pytest.Captur
         raise asyncio.CancelledError
 
     with pytest.raises(asyncio.CancelledError):
-        await go_on_after_interrupt(interrupted, "split", "t")(None)
-    assert "`magnetar topics describe t` shows whether it was made" in capsys.readouterr().err
+        await _with_interrupt_note(interrupted, "split", "t")(None)
+    assert "`magnetar topics describe t` shows whether it completed" in capsys.readouterr().err
 
 
 def test_the_lineage_of_a_shard_names_both_directions() -> None:

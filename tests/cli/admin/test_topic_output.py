@@ -15,7 +15,7 @@ def test_a_shard_that_stores_no_messages_is_shown_with_the_reason(capsys: pytest
     stalled = ShardDescription(4, (32768, 65535), "OPEN", (), "broker1", 0, 9, (), "fewer than 2 members answer")
     show(TopicDescription("public/default/t", 1, (stores, stalled), ()), segments=False)
     lines = capsys.readouterr().out.splitlines()
-    assert lines[-2:] == ["", "shard 4 stores no messages: fewer than 2 members answer"]
+    assert lines[-2:] == ["", "shard 4 cannot store messages: fewer than 2 members answer"]
     assert not any("shard 3" in line for line in lines)
 
 

@@ -131,6 +131,6 @@ def test_a_consumer_that_is_about_to_be_attached_again_waits() -> None:
 
 def test_messages_that_do_not_come_are_an_error_with_the_reason_and_never_a_quiet_end() -> None:
     waiting = unprinted(described(cursor(1, 0, 3)), timeout_s=0.0)
-    with pytest.raises(CommandFailed, match="3 messages did not come within 0 s: shard 1: a reason") as failed:
+    with pytest.raises(CommandFailed, match="3 messages did not arrive within 0 s: shard 1: a reason") as failed:
         waiting.check(described(cursor(1, 0, 3), consumers=(consumer(ME, 1),)))
     assert failed.value.exit_code == 124

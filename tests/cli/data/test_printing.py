@@ -63,10 +63,10 @@ async def test_a_group_is_acknowledged_when_all_of_it_has_left_the_pipe(pipe: Pi
     await pipe.print(b"c")
     assert pipe.acknowledged == []
     os.read(pipe.reader, 3)
-    pipe.printer.look()
+    pipe.printer.acknowledge_read()
     assert pipe.acknowledged == []
     os.read(pipe.reader, 1)
-    pipe.printer.look()
+    pipe.printer.acknowledge_read()
     assert pipe.acknowledged == [b"a", b"b"]
     os.read(pipe.reader, 2)
     await pipe.printer.finish()
@@ -79,7 +79,7 @@ async def test_what_waits_in_a_socket_is_not_read(pipe: Pipe) -> None:
     await pipe.print(b"a", b"b")
     assert pipe.acknowledged == []
     os.read(pipe.reader, 3)
-    pipe.printer.look()
+    pipe.printer.acknowledge_read()
     assert pipe.acknowledged == []
     os.read(pipe.reader, 1)
     await pipe.printer.finish()
@@ -90,7 +90,7 @@ async def test_what_waits_in_a_socket_is_not_read(pipe: Pipe) -> None:
 async def test_nothing_is_acknowledged_for_a_reader_that_ends_after_it_has_read(pipe: Pipe) -> None:
     await pipe.print(b"a")
     os.read(pipe.reader, 2)
-    pipe.printer.look()
+    pipe.printer.acknowledge_read()
     os.close(pipe.reader)
     with pytest.raises(BrokenPipeError):
         await pipe.printer.finish()

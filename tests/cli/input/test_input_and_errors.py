@@ -127,13 +127,18 @@ def test_ctrl_c_ends_produce_while_it_waits_for_input(magnetar: Any) -> None:
         (("/does/not/exist",), b"", 1, "cannot read /does/not/exist: no such file or directory"),
         (("/",), b"", 1, "is a directory"),
         (("--format", "csv", "--key-column", "c"), b"a,b\n", 2, "there is no column 'c'; the header has a, b"),
-        (("--format", "csv", "--key-column", "b"), b"a,b\n1\n", 1, "line 2: 1 columns and none for the key 'b'"),
+        (
+            ("--format", "csv", "--key-column", "b"),
+            b"a,b\n1\n",
+            1,
+            "line 2: the row has only 1 columns, so the key column 'b' is missing",
+        ),
         (("--format", "jsonl"), b"{}\nx\n", 1, "line 2 is not JSON"),
         (("--format", "csv"), b"id,name\r\n", 1, "the input has no messages"),
         (("--as", "json"), b"a\n", 2, "--as, --delimiter and --header need --format csv"),
         (("--format", "csv", "--delimiter", "ab"), b"a\n", 2, "'--delimiter': 'ab' is not one character"),
         (("--encoding", "klingon"), b"a\n", 2, "'--encoding': 'klingon' is not known"),
-        (("--key", "k"), b"a\n", 2, "--key belongs to --message"),
+        (("--key", "k"), b"a\n", 2, "--key needs --message"),
         (("--after", "400d"), b"a\n", 2, "up to 366 days ahead"),
         ((), b"x" * ((5 << 20) + 1), 1, "line 1: the message has 5,242,881 bytes"),
     ],
@@ -196,7 +201,7 @@ def test_a_schema_may_begin_with_a_byte_order_mark(tmp_path: Path) -> None:
 
 def test_a_taken_port_for_metrics_is_named(refusing_address: str) -> None:
     port = refusing_address.rpartition(":")[2]
-    with pytest.raises(CommandFailed, match=f"on port {port}, choose another --http-port: address already in use"):
+    with pytest.raises(CommandFailed, match=f"on port {port}: address already in use; choose another --http-port"):
         run._serve_metrics(Mock(), int(port))
 
 
@@ -235,7 +240,7 @@ async def test_a_silent_address_fails_after_the_timeout(monkeypatch: pytest.Monk
         await asyncio.Event().wait()
 
     monkeypatch.setattr(command.asyncio, "open_connection", silent)
-    with pytest.raises(CommandFailed, match=r"no answer from 10.0.0.1:1 within 0.05 s") as failed:
+    with pytest.raises(CommandFailed, match=r"no response from 10.0.0.1:1 within 0.05 s") as failed:
         await find_server("10.0.0.1:1", 0.05)
     assert failed.value.exit_code == 124
 

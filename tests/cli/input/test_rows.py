@@ -89,7 +89,7 @@ def test_a_column_that_is_not_there_is_named_with_those_that_are() -> None:
 
 
 def test_a_row_without_the_key_column_is_named_by_its_line() -> None:
-    with pytest.raises(MalformedInput, match="line 4: 1 columns and none for the key 'b'"):
+    with pytest.raises(MalformedInput, match="line 4: the row has only 1 columns, so the key column 'b' is missing"):
         read(b'a,b\n"x\ny",1\nz\n', Format.csv, "b")
 
 

@@ -148,13 +148,13 @@ def test_lines_are_sent_byte_for_byte_unless_an_encoding_is_named() -> None:
     [
         (TABLE.encode("cp1252"), r"line 2: this is not UTF-8 \(byte 0xfc\): name the encoding"),
         (b"PK\x03\x04...", "an Excel workbook: .*save the sheet as CSV"),
-        (gzip.compress(TABLE.encode(), mtime=0)[:-9], "ends early: the file is not whole"),
-        (zstandard.compress(TABLE.encode())[:-9], "ends early: the file is not whole"),
+        (gzip.compress(TABLE.encode(), mtime=0)[:-9], "ends early: the file is truncated"),
+        (zstandard.compress(TABLE.encode())[:-9], "ends early: the file is truncated"),
         (gzip.compress(TABLE.encode(), mtime=0)[:20] + b"xxxxxxxxxxxxxxxxxxx", "the gzip data is damaged"),
-        (b"id,name\n1,Ann,x\n", "line 2: column 3 has a value, and no name in line 1; --header"),
-        (b"Person,,Place,\nid,name,city,x\n", "line 2: column 4 has a value, and no name in line 1; --header"),
+        (b"id,name\n1,Ann,x\n", "line 2: column 3 has a value but no name in line 1; use --header"),
+        (b"Person,,Place,\nid,name,city,x\n", "line 2: column 4 has a value but no name in line 1; use --header"),
         (b"```csv\nid\n1\n```\n", "line 1 is the fence of a code block"),
-        (b"city,\nRome,\nOslo,\n", "no line has two values: --header 1 if line 1 has the name"),
+        (b"city,\nRome,\nOslo,\n", "no line has two values: if line 1 names the only column, use --header 1"),
         (b"id,id\n1,2\n", "line 1: two columns have the name 'id'"),
     ],
 )
@@ -166,7 +166,7 @@ def test_what_cannot_be_read_is_named(data: bytes, words: str) -> None:
 @pytest.mark.parametrize("names", ["id,name\n1,Ann\n", "id;name\n1;Ann\n", "id\tname\n1\tAnn\n"])
 def test_a_line_that_may_be_a_title_or_a_header_is_not_guessed(names: str) -> None:
     data = f"Customers\n\n{names}".encode()
-    with pytest.raises(MalformedInput, match="--header 3 if the names are in line 3, --header 1 if there is one"):
+    with pytest.raises(MalformedInput, match="--header 3 if the names are in line 3, or --header 1 if there is one"):
         read(data)
     row = names.splitlines()[1].encode()
     assert read(data, header_line=3)[0] == [row]
@@ -203,7 +203,7 @@ def test_a_workbook_that_is_sent_as_lines_is_reported() -> None:
 @pytest.mark.parametrize("title", ["Sales, 2024", "Sales, 2024,"])
 def test_a_title_with_a_comma_is_not_taken_as_the_header(title: str) -> None:
     data = f"{title}\n{TABLE}".encode()
-    with pytest.raises(MalformedInput, match="line 2: column 3 has a value, and no name in line 1; --header"):
+    with pytest.raises(MalformedInput, match="line 2: column 3 has a value but no name in line 1; use --header"):
         read(data)
     assert read(data, header_line=2) == read(TABLE.encode())
 
@@ -241,7 +241,7 @@ def test_files_that_were_joined_are_read_as_one() -> None:
     rows = read(TABLE.encode())[0]
     assert read_with_remarks(second + second, key_column="id") == (
         rows * 2,
-        "1 row like the header, as in joined files: not sent",
+        "1 row identical to the header, as in concatenated files: not sent",
     )
     lines = codecs.BOM_UTF8 + LINES.encode()
     assert read(lines + lines, format=Format.jsonl)[0] == [line.encode() for line in LINES.splitlines()] * 2
@@ -250,7 +250,9 @@ def test_files_that_were_joined_are_read_as_one() -> None:
 def test_rows_of_a_table_without_a_header_are_sent_also_if_they_are_like_the_first() -> None:
     payloads, remarks = read_with_remarks(b"login,ok\nlogin,ok\nlogout,ok\nlogin,ok\n")
     assert payloads == [b"login,ok", b"logout,ok", b"login,ok"]
-    assert remarks == "the header is in line 1: login, ok; 2 rows like the header, as in joined files: sent as messages"
+    assert remarks == (
+        "the header is in line 1: login, ok; 2 rows identical to the header, as in concatenated files: sent as messages"
+    )
     assert read_with_remarks(b"word\nword\n")[0] == [b"word"], "a value may be the name of its only column"
 
 
@@ -271,7 +273,7 @@ def test_an_array_of_objects_on_one_line_is_reported() -> None:
         (b'[{"a":1}]\n', "line 1 is not a JSON object: it has no field 'a'; `jq"),
         (
             '{"a":"Zürich"}\n{"a":"'.encode() + b'\xeb"}',
-            r"line 2: .*\(byte 0xeb\), as other letters are: correct it, or",
+            r"line 2: .*\(byte 0xeb\), although other characters are: correct it, or",
         ),
         (b'{"a":"\xeb"}\n{"a":"Z\xfcrich"}', "line 1: this is not UTF-8 .*: name the encoding"),
     ],
@@ -290,7 +292,7 @@ def test_messages_before_the_first_bad_line_are_given_out() -> None:
 
 
 def test_a_message_above_the_limit_is_named_by_its_line() -> None:
-    with pytest.raises(MalformedInput, match="line 2: the message has 11 bytes, and 10 are the limit"):
+    with pytest.raises(MalformedInput, match="line 2: the message has 11 bytes, but the limit is 10"):
         read(b"short\n12345678901\n", format=Format.lines, message_bytes_max=10)
 
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from magnetar.client import AccessDecision, AccessGrant, AccessIdentity, AccessStatus, AccessToken, Client, NewToken
 
 app = typer.Typer(no_args_is_help=True)
-tokens = typer.Typer(help="Tokens for programs and people.", no_args_is_help=True)
+tokens = typer.Typer(help="Create, list and revoke tokens.", no_args_is_help=True)
 app.add_typer(tokens, name="token")
 
 ACTIONS = ("produce", "consume", "admin", "view", "operate")
@@ -53,9 +53,9 @@ def _actions(text: str) -> list[str]:
 
 
 PrincipalArgument = Annotated[str, typer.Argument(help="token:NAME, user:SUBJECT or anonymous.")]
-ActionsHelp = "produce, consume, admin, view or operate; several with commas."
-TopicsHelp = "A topic, or tenant/namespace/topic; each part may end in *."
-SubscriptionHelp = "For which subscriptions consume counts; may end in *."
+ActionsHelp = "Comma-separated list of produce, consume, admin, view and operate."
+TopicsHelp = "A topic name or tenant/namespace/topic. Each part may end in *."
+SubscriptionHelp = "The subscription to which the consume action applies. It may end in *."
 
 
 @app.command()
@@ -69,7 +69,7 @@ def grant(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Allows a principal some actions on topics."""
+    """Allows a principal to perform actions on topics."""
 
     async def body(client: Client) -> list[AccessGrant]:
         return await client.admin.access.grant(principal, topics, actions, subscriptions=subscription, dry_run=dry_run)
@@ -81,18 +81,18 @@ def grant(
 def revoke(
     principal: PrincipalArgument,
     actions: Annotated[
-        Any, typer.Argument(parser=_actions, metavar="ACTIONS", help=f"{ActionsHelp} Without it, all that it has.")
+        Any, typer.Argument(parser=_actions, metavar="ACTIONS", help=f"{ActionsHelp} Default: all actions.")
     ] = None,
     topics: Annotated[
         str | None,
         typer.Argument(
-            parser=not_empty, metavar="TOPICS", help="The topics as the grant names them; default: all topics."
+            parser=not_empty, metavar="TOPICS", help="The topics, exactly as in the grant. Default: all topics."
         ),
     ] = None,
     subscription: Annotated[
         str | None,
         typer.Option(
-            "--subscription", parser=not_empty, metavar="TEXT", help="The subscription as the grant names it."
+            "--subscription", parser=not_empty, metavar="TEXT", help="The subscription, exactly as in the grant."
         ),
     ] = None,
     dry_run: DryRunOption = False,
@@ -100,7 +100,7 @@ def revoke(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Takes back what was granted; streams that need it end within a second."""
+    """Revokes grants. Producers and consumers that depend on them are disconnected within a second."""
 
     async def body(client: Client) -> list[AccessGrant]:
         return await client.admin.access.revoke(
@@ -132,14 +132,16 @@ def _shown(time: datetime) -> str:
 
 @app.command("list")
 def list_(
-    principal: Annotated[str | None, typer.Argument(help="Only the grants of this one.")] = None,
-    topic: Annotated[str | None, typer.Option("--topic", help="Only those for this topic.")] = None,
-    by: Annotated[str | None, typer.Option("--by", metavar="PRINCIPAL", help="Only those that it has given.")] = None,
+    principal: Annotated[str | None, typer.Argument(help="List only the grants of this principal.")] = None,
+    topic: Annotated[str | None, typer.Option("--topic", help="List only the grants for this topic.")] = None,
+    by: Annotated[
+        str | None, typer.Option("--by", metavar="PRINCIPAL", help="List only the grants that this principal made.")
+    ] = None,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Lists grants, on all topics that you administer."""
+    """Lists the grants on all topics that you administer."""
     show_list(lambda client: client.admin.access.list(principal, topic, by), COLUMNS, _row, output, server, timeout)
 
 
@@ -147,13 +149,15 @@ def list_(
 def check(
     principal: PrincipalArgument,
     action: Annotated[str, typer.Argument(help="produce, consume, admin, view or operate.")],
-    topic: Annotated[str | None, typer.Argument(help="Without it, any topic is enough.")] = None,
-    subscription: Annotated[str | None, typer.Option("--subscription", help="For consume.")] = None,
+    topic: Annotated[str | None, typer.Argument(help="The topic to check. Default: any topic.")] = None,
+    subscription: Annotated[
+        str | None, typer.Option("--subscription", help="The subscription to check, for the consume action.")
+    ] = None,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows whether grants allow something, and which one does; the exit code is 1 if none does."""
+    """Shows the grant that allows an action. Exits with 1 if no grant allows it."""
 
     async def body(client: Client) -> AccessDecision:
         return await client.admin.access.check(principal, action, topic, subscription=subscription)  # type: ignore[arg-type]  # The client checks it.
@@ -174,7 +178,7 @@ def whoami(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows the principal of your token, and what it was granted."""
+    """Shows the principal of your token and its grants."""
 
     async def body(client: Client) -> AccessIdentity:
         return await client.admin.access.whoami()
@@ -185,22 +189,24 @@ def whoami(
         return
     print(found.principal)
     if found.expires is not None:
-        note(f"its token ends at {_shown(found.expires)}")
+        note(f"the token expires at {_shown(found.expires)}")
     if found.mode != "enforce":
-        note(f"every client may do everything: the access mode is {found.mode}")
+        note(f"grants are not enforced, because the access mode is {found.mode}")
     if found.grants:
         emit_table(COLUMNS, [_row(one) for one in found.grants])
 
 
 @app.command()
 def mode(
-    mode: Annotated[AccessModeOption | None, typer.Argument(help="Change it; without this, show it.")] = None,
+    mode: Annotated[
+        AccessModeOption | None, typer.Argument(help=("The new mode. Omit it to show the current mode."))
+    ] = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows or changes whether brokers refuse what no grant allows (enforce), only log it (observe), or neither."""
+    """Shows or sets the access mode: requests without a grant are rejected (enforce), logged (observe) or allowed."""
 
     async def body(client: Client) -> AccessStatus:
         return await client.admin.access.mode(None if mode is None else mode.value, dry_run=dry_run)
@@ -210,22 +216,23 @@ def mode(
         emit_json({**plain(status), "dry_run": dry_run})
         return
     print(status.mode)
-    for obstacle in status.obstacles:
-        note(f"not possible yet: {obstacle}")
+    for blocker in status.obstacles:
+        note(f"not possible yet: {blocker}")
 
 
 @tokens.command()
 def create(
-    name: Annotated[str, typer.Argument(help="The token is for the principal token:NAME.")],
+    name: Annotated[str, typer.Argument(help="Name of the token. Its principal is token:NAME.")],
     expires: Annotated[
-        float, typer.Option("--expires", parser=parse_period, metavar="PERIOD", help="When it ends, such as 90d.")
+        float,
+        typer.Option("--expires", parser=parse_period, metavar="PERIOD", help="The token's lifetime, such as 90d."),
     ],
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Creates a token and prints it, once: the cluster does not keep it."""
+    """Creates a token and prints its secret. The cluster does not store the secret, so it is shown only once."""
 
     async def body(client: Client) -> NewToken:
         return await client.admin.access.tokens.create(name, expires=timedelta(seconds=expires), dry_run=dry_run)
@@ -234,10 +241,13 @@ def create(
     if output is Output.json:
         emit_json({**plain(created), "dry_run": dry_run})
     elif dry_run:
-        note(f"a token for token:{name} would be created, until {_shown(created.expires)}")
+        note(f"would create a token for token:{name} that expires at {_shown(created.expires)}")
     else:
         print(created.secret)
-        note(f"a token for token:{name}, id {created.id}, until {_shown(created.expires)}: it is not shown again")
+        note(
+            f"created token {created.id} for token:{name}, which expires at {_shown(created.expires)}; the secret "
+            "is not shown again"
+        )
 
 
 add_list(
@@ -257,7 +267,7 @@ def revoke_token(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Ends a token: its streams end within a second."""
+    """Revokes a token. Producers and consumers that use it are disconnected within a second."""
 
     async def body(client: Client) -> AccessToken:
         return await client.admin.access.tokens.revoke(id, dry_run=dry_run)

@@ -46,14 +46,19 @@ def peek(
     subscription: SubscriptionArgument,
     state: Annotated[
         State | None,
-        typer.Option(help="waiting: no consumer has it. pending: a consumer has it. delayed: it comes again later."),
+        typer.Option(
+            help=(
+                "Show only messages in this state: waiting (not delivered), pending (delivered but not acknowledged) "
+                "or delayed (to be redelivered later)."
+            )
+        ),
     ] = None,
-    count: Annotated[int, typer.Option("--count", "-n", "-c", min=1, help="How many to show.")] = 10,
+    count: Annotated[int, typer.Option("--count", "-n", "-c", min=1, help="Number of messages to show.")] = 10,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows messages that a subscription has not acknowledged, and where they are; changes nothing."""
+    """Shows the unacknowledged messages of a subscription and their states, without consuming them."""
 
     async def body(client: Client) -> Sequence[PeekedMessage]:
         wanted: MessageState | None = None if state is None else state.value
@@ -81,12 +86,12 @@ def peek(
 
 
 def locate(
-    id: Annotated[str, typer.Argument(metavar="ID", help="The message id as programs log it, such as 7:88123.")],
+    id: Annotated[str, typer.Argument(metavar="ID", help="The message id, such as 7:88123.")],
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Finds a message by its id: its topic, and its state in each subscription."""
+    """Finds a message by its id, and shows its topic and its state in each subscription."""
 
     async def body(client: Client) -> MessageLocation:
         from magnetar.client import MessageId
@@ -128,15 +133,15 @@ def skip(
         int | None, typer.Option("--count", "-n", "-c", min=1, help="Skip this number of messages, the oldest first.")
     ] = None,
     until: Annotated[str | None, typer.Option(help="Skip messages published before this ISO 8601 time.")] = None,
-    id: Annotated[str | None, typer.Option("--id", help="One message, by its id: see `peek`.")] = None,
+    id: Annotated[str | None, typer.Option("--id", help="Skip the message with this id, as `peek` shows it.")] = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Acknowledges messages that no consumer has to handle; a consumer that has some of them may still do so."""
+    """Acknowledges messages without delivering them. Consumers may still handle those that they already received."""
     if [count, until, id].count(None) != 2:
-        raise CommandFailed("name the messages by one of --count, --until and --id", EXIT_USAGE)
+        raise CommandFailed("select the messages with exactly one of --count, --until and --id", EXIT_USAGE)
     time = None if until is None else _parse_time(until)
 
     async def body(client: Client) -> int:

@@ -15,9 +15,9 @@ from magnetar.cli.servers.role_process import needs_server
 if TYPE_CHECKING:
     from magnetar.roles.metadata_backup import Backup
 
-FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The backup, compressed.")]
+FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The compressed backup file.")]
 MetadataOption = Annotated[
-    str, typer.Option("--metadata", metavar="URL", help="The metadata store, as in the settings of servers.")
+    str, typer.Option("--metadata", metavar="URL", help="URL of the metadata store, as in the servers' settings.")
 ]
 TlsOption = Annotated[
     str, typer.Option("--tls-dir", metavar="DIR", help="For etcds://: directory with tls.crt, tls.key and ca.crt.")
@@ -37,7 +37,7 @@ def backup(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Check an existing backup, and write nothing.")] = False,
     output: OutputOption = Output.table,
 ) -> None:
-    """Copies the metadata of a cluster into a file while everything runs. Messages are not in it."""
+    """Copies the metadata of a running cluster to a file. The backup contains no messages."""
     with needs_server():
         from magnetar.roles import metadata_backup as copies
     try:
@@ -58,14 +58,14 @@ def restore(
     joined: Annotated[
         str,
         typer.Option(
-            "--joined", metavar="IDS", help="Bookies that joined after the backup: topics wait for them, too."
+            "--joined", metavar="IDS", help="Bookies that joined after the backup. Topic recovery also waits for them."
         ),
     ] = "",
     tls_dir: TlsOption = "",
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
 ) -> None:
-    """Fills an empty metadata store from a backup, while all brokers and bookies are stopped."""
+    """Restores a backup into an empty metadata store. Stop all brokers and bookies first."""
     with needs_server():
         from magnetar.roles import metadata_backup as copies
     names = [name.strip() for name in joined.split(",")] if joined else []
@@ -76,8 +76,8 @@ def restore(
     _show(found, output)
     if not dry_run:
         note(
-            "magnetar: start all bookies, also those that joined after the backup, and then the brokers: any bookie "
-            "can have the last messages of a topic"
+            "magnetar: start all bookies, including those that joined after the backup, and then the brokers: any "
+            "bookie may hold the last messages of a topic"
         )
 
 

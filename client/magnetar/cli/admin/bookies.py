@@ -20,8 +20,8 @@ from magnetar.cli.framework.command import (
     ServerOption,
     TimeoutOption,
     add_list,
+    retry_while_unavailable,
     run_with_client,
-    until_answered,
 )
 from magnetar.cli.framework.output import Size, emit_json, human_seconds, note, number_of, plain
 
@@ -41,7 +41,7 @@ def _state(bookie: BookieDescription) -> str:
 
 add_list(
     app,
-    "Lists all bookies, lost ones too: their state, ledgers, bytes, and copies still to be made.",
+    "Lists all bookies, including lost ones. The copies column counts the ledger copies that are still to be made.",
     lambda client: client.admin.bookies.list(),
     ["bookie", "address", "state", "rack", "ledgers", "copies", "bytes", "disk free", "full in"],
     lambda one: (
@@ -54,33 +54,33 @@ add_list(
 @app.command()
 def drain(
     bookie: BookieArgument,
-    wait: Annotated[bool, typer.Option("--wait", help="Show the progress, and end when the bookie is empty.")] = False,
+    wait: Annotated[bool, typer.Option("--wait", help="Show progress and wait until the bookie is empty.")] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Empties a bookie while it serves: it gets no new ledgers, and its ledgers move to other bookies.
+    """Moves the ledgers of a running bookie to other bookies, and places no new ledgers on it.
 
-    Ctrl-C ends the waiting, not the drain. `undrain` ends the drain.
+    Ctrl-C only stops waiting. To cancel the drain, use `undrain`.
     """
 
     async def body(client: Client) -> BookieOrder:
-        order = await client.admin.bookies.drain(bookie, dry_run=dry_run)
-        if order.warning:
-            note(f"warning: {order.warning}")
+        result = await client.admin.bookies.drain(bookie, dry_run=dry_run)
+        if result.warning:
+            note(f"warning: {result.warning}")
         if wait and not dry_run:
             await _wait_until_empty(client, bookie)
-            order = replace(order, ledgers=0)
-        return order
+            result = replace(result, ledgers=0)
+        return result
 
-    order = run_with_client(server, timeout, body)
+    result = run_with_client(server, timeout, body)
     if output is Output.json:
-        emit_json({**plain(order), "dry_run": dry_run})
+        emit_json({**plain(result), "dry_run": dry_run})
     elif dry_run:
-        note(f"{number_of(order.ledgers, 'ledger')} would move off {bookie}")
-    elif order.ledgers:
-        note(f"{number_of(order.ledgers, 'ledger')} to move off {bookie}: see `magnetar bookies list`")
+        note(f"{number_of(result.ledgers, 'ledger')} would move off {bookie}")
+    elif result.ledgers:
+        note(f"{number_of(result.ledgers, 'ledger')} to move off {bookie}: see `magnetar bookies list`")
     else:
         note(f"{bookie} is empty: stop it and run `magnetar bookies decommission {bookie}`, or keep it as a spare")
 
@@ -90,7 +90,7 @@ async def _wait_until_empty(client: Client, bookie: str) -> None:
     start, most = time.monotonic(), 0
     shown = ""
     while True:
-        known = await until_answered(client.admin.bookies.list)
+        known = await retry_while_unavailable(client.admin.bookies.list)
         found = next((one for one in known if one.id == bookie), None)
         left = 0 if found is None else found.ledgers
         if not left:
@@ -99,10 +99,10 @@ async def _wait_until_empty(client: Client, bookie: str) -> None:
             return
         if found is not None and not found.draining:
             raise CommandFailed(
-                f"the drain of {bookie} was ended with {number_of(left, 'ledger')} left: start it again with "
+                f"the drain of {bookie} was cancelled with {number_of(left, 'ledger')} left: start it again with "
                 f"`magnetar bookies drain {bookie}`"
             )
-        problem = _problem(bookie, await until_answered(client.admin.cluster.repair))
+        problem = _problem(bookie, await retry_while_unavailable(client.admin.cluster.repair))
         most = max(most, left)
         shown = _show(shown, _progress(most, left, time.monotonic() - start), problem)
         await asyncio.sleep(POLL_S)
@@ -143,18 +143,18 @@ def undrain(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Ends a drain: the bookie keeps the ledgers that it still has, and gets new ones again."""
+    """Cancels a drain. The bookie keeps its remaining ledgers and receives new ones again."""
 
     async def body(client: Client) -> BookieOrder:
         return await client.admin.bookies.undrain(bookie, dry_run=dry_run)
 
-    order = run_with_client(server, timeout, body)
+    result = run_with_client(server, timeout, body)
     if output is Output.json:
-        emit_json({**plain(order), "dry_run": dry_run})
-    elif not order.changed:
+        emit_json({**plain(result), "dry_run": dry_run})
+    elif not result.changed:
         note(f"{bookie} was not draining")
     else:
-        note(f"{bookie} {'would keep' if dry_run else 'keeps'} {number_of(order.ledgers, 'ledger')}")
+        note(f"{bookie} {'would keep' if dry_run else 'keeps'} {number_of(result.ledgers, 'ledger')}")
 
 
 @app.command()
@@ -165,7 +165,7 @@ def decommission(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Removes a stopped and empty bookie from the cluster; refuses while any ledger is stored on it."""
+    """Removes a stopped bookie from the cluster. Fails if the bookie still stores a ledger."""
 
     async def body(client: Client) -> None:
         await client.admin.bookies.decommission(bookie, dry_run=dry_run)
@@ -185,7 +185,7 @@ def forget_disk(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Lets a bookie whose disk is lost for good start once with an empty directory; it copies from others."""
+    """Allows a bookie that has lost its disk to start once with an empty directory and copy its data back."""
 
     async def body(client: Client) -> int:
         return await client.admin.bookies.forget_disk(bookie, dry_run=dry_run)
@@ -195,7 +195,7 @@ def forget_disk(
         emit_json({"id": bookie, "ledgers": ledgers, "dry_run": dry_run})
     else:
         note(
-            f"{bookie} {'could' if dry_run else 'can'} start with an empty directory, and copies "
-            f"{number_of(ledgers, 'ledger')} from others: until `magnetar cluster health` ends with 0, stop no "
-            "other bookie"
+            f"{bookie} {'could' if dry_run else 'can'} start with an empty directory and copy "
+            f"{number_of(ledgers, 'ledger')} from other bookies: do not stop another bookie until `magnetar cluster "
+            "health` exits with 0"
         )

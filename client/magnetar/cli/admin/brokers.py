@@ -18,8 +18,8 @@ from magnetar.cli.framework.command import (
     ServerOption,
     TimeoutOption,
     add_list,
+    retry_while_unavailable,
     run_with_client,
-    until_answered,
 )
 from magnetar.cli.framework.output import emit_json, note, number_of, plain
 from magnetar.cli.framework.progress import steps_bar
@@ -34,7 +34,7 @@ app = typer.Typer(no_args_is_help=True)
 
 add_list(
     app,
-    "Lists the running brokers: their state, number of shards, and addresses.",
+    "Lists the running brokers with their states, shard counts and addresses.",
     lambda client: client.admin.brokers.list(),
     ["broker", "state", "shards", "address", "http", "version"],
     lambda one: (one.id, one.state, one.shards, one.address, one.http_address, one.version),
@@ -45,14 +45,15 @@ add_list(
 def drain(
     broker: BrokerArgument,
     wait: Annotated[
-        bool, typer.Option("--wait", help="Wait until it has no shards; --timeout limits the time without progress.")
+        bool,
+        typer.Option("--wait", help="Wait until the broker has no shards. --timeout limits the time without progress."),
     ] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Hands a broker's shards off to the others, without errors for clients; it gets none until it is undrained."""
+    """Moves a broker's shards to other brokers without client errors. It receives no shards until `undrain`."""
 
     async def body(client: Client) -> BrokerDrain:
         drained = await client.admin.brokers.drain(broker, dry_run=dry_run)
@@ -79,7 +80,7 @@ def undrain(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Lets a broker own shards again. Those that it handed off stay where they are until loads or brokers change."""
+    """Allows a drained broker to own shards again. Shards move back only when the load or the brokers change."""
 
     async def body(client: Client) -> bool:
         return await client.admin.brokers.undrain(broker, dry_run=dry_run)
@@ -101,24 +102,22 @@ async def _until_drained(client: Client, drained: BrokerDrain, timeout: float) -
         while left:
             await asyncio.sleep(POLL_S)
             asked_at = loop.time()
-            running = await until_answered(client.admin.brokers.list)
+            running = await retry_while_unavailable(client.admin.brokers.list)
             moved_at += loop.time() - asked_at  # Time without a response does not count.
             found = next((one for one in running if one.id == drained.broker), None)
             if found is None:
-                raise CommandFailed(
-                    f"{drained.broker} has stopped: the other brokers take over the shards that it had left"
-                )
+                raise CommandFailed(f"{drained.broker} has stopped: the other brokers take over its remaining shards")
             if found.shards and found.state == "SERVING":
                 raise CommandFailed(
-                    f"the drain of {drained.broker} was ended by another command: start it again with "
-                    f"`magnetar brokers drain {drained.broker}` shards=`{found.shards}`"
+                    f"the drain of {drained.broker} was cancelled by another command: start it again with `magnetar "
+                    f"brokers drain {drained.broker}` (shards=`{found.shards}`)"
                 )
             if found.shards != left:
                 left, moved_at = found.shards, loop.time()
                 show(drained.shards - left)
             elif loop.time() - moved_at > timeout:
                 raise CommandFailed(
-                    f"{drained.broker} has {number_of(left, 'shard')} left and handed off none for {timeout:g} s: "
-                    "it keeps trying; see its log",
+                    f"{drained.broker} has {number_of(left, 'shard')} left and handed off none for {timeout:g} s: it "
+                    "keeps trying, and its log shows the cause",
                     EXIT_TIMEOUT,
                 )

@@ -40,7 +40,7 @@ def health(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Checks the whole cluster; names each problem with its remedy, and exits with 10 if there is one."""
+    """Checks the cluster and lists each problem with its remedy. Exits with 10 if there is a problem."""
 
     async def body(client: Client) -> ClusterHealth:
         return await client.admin.cluster.health()
@@ -66,25 +66,28 @@ def health(
 @app.command()
 def repair(
     on: Annotated[
-        bool | None, typer.Option("--on/--off", help="Off: no new copy is started, such as during maintenance.")
+        bool | None, typer.Option("--on/--off", help="Enable or disable new copies, for example during maintenance.")
     ] = None,
     throttle: Annotated[
         int | None,
         typer.Option("--throttle", parser=parse_rate, metavar="RATE", help="Copy rate of each bookie, such as 50MB/s."),
     ] = None,
     delay: Annotated[
-        float | None, typer.Option("--delay", min=0, help="Seconds to wait for a single lost bookie to come back.")
+        float | None,
+        typer.Option("--delay", min=0, help="Seconds to wait for a single lost bookie before repair starts."),
     ] = None,
     forget_unknown: Annotated[
         bool,
-        typer.Option("--forget-unknown", help="After a restore: let bookies delete ledgers that the metadata lacks."),
+        typer.Option(
+            "--forget-unknown", help="After a restore, let bookies delete ledgers that are not in the metadata."
+        ),
     ] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows which copies repair still has to make; changes its settings for the whole cluster, at once."""
+    """Shows the ledger copies that repair still has to make, or changes the cluster's repair settings."""
 
     async def body(client: Client) -> RepairStatus:
         return await client.admin.cluster.repair(
@@ -100,7 +103,7 @@ def repair(
     emit_facts(
         [
             ("repair", "on" if found.enabled else "off"),
-            ("throttle", f"{human_rate(found.throttle)} each bookie"),
+            ("throttle", f"{human_rate(found.throttle)} per bookie"),
             ("delay", human_seconds(found.delay)),
             *((f"lost {one.id}", "given up" if one.given_up else "waited for") for one in found.lost),
             *((f"copies, {reason}", copies) for reason, copies in found.copies.items()),
@@ -115,15 +118,17 @@ def repair(
 def check_rollout(
     bookies: Annotated[
         int | None,
-        typer.Option("--bookies", min=1, help="How many stay: those whose ids end with this number or more would go."),
+        typer.Option(
+            "--bookies", min=1, help="Number of bookies that remain. Those numbered N or higher would be removed."
+        ),
     ] = None,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Checks whether all servers may restart one by one, as for an upgrade to this version.
+    """Checks whether the servers can be restarted one at a time, for example to upgrade to this version.
 
-    Exits with 1 if not, and with 124 if no broker answers.
+    Exits with 1 if they cannot, and with 124 if no broker responds.
     """
     with needs_server():
         from magnetar.roles.versions import level_blocker
@@ -146,13 +151,13 @@ def check_rollout(
 @app.command()
 def traffic(
     count: Annotated[
-        int, typer.Option("--count", "-n", "-c", min=1, max=1000, help="The most rows in each list.")
+        int, typer.Option("--count", "-n", "-c", min=1, max=1000, help="Maximum number of rows in each table.")
     ] = 20,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows the busiest topics, and the subscriptions that keep most from being deleted."""
+    """Shows the busiest topics, and the subscriptions whose backlogs retain the most data."""
 
     async def body(client: Client) -> ClusterTraffic:
         return await client.admin.cluster.traffic(count=count)
@@ -162,7 +167,7 @@ def traffic(
         emit_json(plain(found))
         return
     for broker in found.silent:
-        note(f"broker {broker} does not answer: its shards are missing here")
+        note(f"broker {broker} is not responding, so its shards are not included")
     emit_table(
         ["topic", "messages/s", "in", "out"],
         [
@@ -191,14 +196,14 @@ def traffic(
 @app.command()
 def level(
     raise_it: Annotated[
-        bool, typer.Option("--raise", help="Use what all brokers know. You cannot go back to an older version then.")
+        bool, typer.Option("--raise", help="Enable the features that all brokers support. This prevents a downgrade.")
     ] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows which features of newer versions the cluster uses; raises its level after an upgrade."""
+    """Shows the cluster's feature level, or raises it after an upgrade."""
 
     async def body(client: Client) -> ClusterLevel:
         cluster = client.admin.cluster
@@ -219,7 +224,7 @@ def level(
         ]
     )
     if found.possible > found.level:
-        note("raise the level with --raise once you are sure not to go back to the older version")
+        note("raise the level with --raise once you are sure that you will not downgrade")
 
 
 app.command("policy")(policies.of_cluster)

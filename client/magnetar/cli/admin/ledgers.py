@@ -55,7 +55,7 @@ def describe(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows a ledger: its state, quorums, and which bookies store which entries."""
+    """Shows a ledger's state and quorums, and which bookies store which entries."""
 
     async def body(client: Client) -> LedgerDescription:
         return await client.admin.ledgers.describe(ledger)
@@ -91,7 +91,7 @@ def verify(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Reads every copy of a closed ledger and compares the checksums; exits with 10 if any is wrong."""
+    """Reads every copy of a closed ledger and verifies the checksums. Exits with 10 if a copy is wrong."""
 
     async def body(client: Client) -> LedgerVerification:
         return await client.admin.ledgers.verify(ledger)
@@ -115,16 +115,16 @@ def verify(
 
 @app.command()
 def recover(
-    ledger: Annotated[int, typer.Argument(min=1, help="Id of the ledger, as `magnetar cluster health` names it.")],
+    ledger: Annotated[int, typer.Argument(min=1, help="Id of the ledger, as `magnetar cluster health` shows it.")],
     accept_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Go on without the entries that no bookie has. This is final.")
+        bool, typer.Option("--accept-loss", help="Give up the entries that no bookie has. This cannot be undone.")
     ] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows what a ledger has lost for good; with --accept-loss, its topic goes on without that."""
+    """Shows the entries that a ledger has permanently lost. With --accept-loss, its topic continues without them."""
     accepted = accept_loss and not dry_run
 
     async def body(client: Client) -> LedgerLoss:
@@ -149,18 +149,18 @@ def recover(
 
 def _next_step(found: LedgerLoss, accepted: bool) -> str:
     if not found.needed:
-        return "nothing to accept: bookies have all entries, or its broker recovers it"
+        return "nothing to accept: the bookies have all entries, or the broker is recovering the ledger"
     if accepted:
         return "the loss is accepted"
     if found.waits_for:
         first = min(found.waits_for)
         return (
-            "bookies that may have the entries do not answer: start them again; only if a disk is lost for good, start "
-            f"its bookie with an empty directory and --repair-bookie {first}"
+            "bookies that may have the entries are not responding: start them again; only if a disk is permanently "
+            f"lost, start its bookie with an empty directory and --repair-bookie {first}"
         )
     if found.state == "CLOSED":
-        return "with --accept-loss, readers and subscriptions pass what is lost"
-    later = "" if found.end_known else "; no broker knows how many messages were published later, they are lost, too"
+        return "with --accept-loss, readers and subscriptions skip the lost entries"
+    later = "" if found.end_known else "; an unknown number of messages that were published later are also lost"
     return f"with --accept-loss, the ledger ends after these entries, and subscriptions continue there{later}"
 
 

@@ -37,7 +37,7 @@ async def _found(client: Client) -> list[PipelineSummary]:
 
 add_list(
     app,
-    "Lists pipelines: where they run, and how many rows wait for them.",
+    "Lists pipelines with the hosts on which they run and the number of rows that they have yet to process.",
     _found,
     ["pipeline", "state", "host", "reads", "rows waiting", "results pending", "dead letters", "rows missing",
      "size of state", "windows closed up to", "waiting for"],
@@ -57,7 +57,7 @@ def reset(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Lets a stopped pipeline read its topics again, with empty state. Its results are published again, too."""
+    """Clears the state of a stopped pipeline, so that it reads its topics and publishes its results again."""
     position = parse_position(start, message_ids=False)
 
     async def body(client: Client) -> None:
@@ -66,7 +66,7 @@ def reset(
         await (check_stopped(client, pipeline) if dry_run else reset_pipeline(client, pipeline, position))
 
     run_with_client(server, timeout, body)
-    _show(pipeline, f"{pipeline} begins again from {start} at its next start", dry_run, output)
+    _show(pipeline, f"{pipeline} will read from {start} when it is next started", dry_run, output)
 
 
 @app.command()
@@ -77,7 +77,7 @@ def delete(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Deletes the state and the subscriptions of a stopped pipeline. The topics that it has written stay."""
+    """Deletes the state and the subscriptions of a stopped pipeline. Its output topics are kept."""
 
     async def body(client: Client) -> None:
         from magnetar.pipelines._tools.admin import check_stopped, delete_pipeline

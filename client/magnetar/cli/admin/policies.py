@@ -85,28 +85,32 @@ def _shown_period(period: timedelta) -> str:
 
 
 VALUES = {
-    "auto": Value(Auto, {"help": "Let brokers split and merge shards; by-use: in topics that appeared by use."}),
-    "min_shards": _shards("Brokers leave at least so many shards."),
-    "max_shards": _shards("Brokers make at most so many shards."),
+    "auto": Value(Auto, {"help": "Split and merge shards automatically. by-use: only in auto-created topics."}),
+    "min_shards": _shards("Minimum number of shards that automatic merges leave."),
+    "max_shards": _shards("Maximum number of shards that automatic splits create."),
     "split_above": Value(
         int,
-        {"parser": parse_traffic, "metavar": "RATE", "help": "Split a shard with more traffic, such as 16MB/s."},
+        {
+            "parser": parse_traffic,
+            "metavar": "RATE",
+            "help": "Split a shard whose traffic exceeds this rate, such as 16MB/s.",
+        },
         human_rate,
     ),
-    "retention": _period("Keep acknowledged messages for so long after they were published, such as 7d.", "none"),
-    "retention_bytes": _size("Keep at most so much of them in a shard, such as 10GB.", "no limit"),
-    "ttl": _period("Drop messages of this age, also if subscriptions have not acknowledged them.", "never"),
-    "quota_bytes": _size("A subscription may leave so much unacknowledged in a shard.", "no limit"),
+    "retention": _period("How long acknowledged messages are kept after they were published, such as 7d.", "none"),
+    "retention_bytes": _size("Maximum size of the acknowledged messages kept per shard, such as 10GB.", "no limit"),
+    "ttl": _period("Drop messages at this age, even if they are not acknowledged.", "never"),
+    "quota_bytes": _size("Maximum backlog of a subscription per shard.", "no limit"),
     "quota_action": Value(
-        AtQuota, {"help": "At the quota, let producers wait, or drop the oldest messages of subscriptions."}
+        AtQuota, {"help": "Whether a full quota blocks producers or drops the oldest messages of the backlog."}
     ),
-    "expire_subscriptions": _period("Delete a subscription without a consumer for so long.", "never"),
+    "expire_subscriptions": _period("Delete a subscription that has had no consumer for this long.", "never"),
 }
 """The policy values by their field names in PolicyDescription, which are also the names of the options."""
 
 Field = Enum("Field", {name: name.replace("_", "-") for name in VALUES}, type=str)  # type: ignore[misc]
 UnsetOption = Annotated[
-    list[Field] | None, typer.Option("--unset", help="Remove this value; can be given several times.")
+    list[Field] | None, typer.Option("--unset", help="Remove this value, so that it is inherited. Repeatable.")
 ]
 
 
@@ -118,7 +122,7 @@ def _with_values(command: Callable[..., None]) -> Callable[..., None]:
         _option(name, value.kind | None, None, f"--{name.replace('_', '-')}", **value.option)
         for name, value in VALUES.items()
     ]
-    added.append(_option("yes", bool, False, "--yes", help="Confirm a change by which messages are lost."))
+    added.append(_option("yes", bool, False, "--yes", help="Confirm a change that can delete unacknowledged messages."))
 
     def run(**arguments: Any) -> None:
         given = {name: arguments.pop(name) for name in VALUES}
@@ -152,7 +156,7 @@ def of_topic(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows or changes when the topic's shards split and merge by themselves, and what it keeps for how long."""
+    """Shows or changes a topic's policy for automatic splits and merges, retention and quotas."""
     changes = _changes(values, unset, dry_run)
     _run(lambda client: client.admin.topics.policy(topic, **changes), dry_run, output, server, timeout)
 
@@ -167,7 +171,7 @@ def of_namespace(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows or changes when shards split and merge, and what is kept, where topics of a namespace have no value."""
+    """Shows or changes a namespace's policy. Its topics inherit the values that they do not set."""
     changes = _changes(values, unset, dry_run)
     _run(lambda client: client.admin.namespaces.policy(namespace, **changes), dry_run, output, server, timeout)
 
@@ -181,7 +185,7 @@ def of_cluster(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows or changes when shards split and merge, and what is kept, where topic and namespace have no value."""
+    """Shows or changes the cluster's policy. Namespaces and topics inherit the values that they do not set."""
     changes = _changes(values, unset, dry_run)
     _run(lambda client: client.admin.cluster.policy(**changes), dry_run, output, server, timeout)
 

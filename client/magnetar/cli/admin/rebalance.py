@@ -27,8 +27,8 @@ from magnetar.cli.framework.command import (
     ServerOption,
     TimeoutOption,
     ending_with,
+    retry_while_unavailable,
     run_with_client,
-    until_answered,
 )
 from magnetar.cli.framework.output import emit_json, note, plain
 from magnetar.cli.framework.progress import steps_bar
@@ -52,11 +52,12 @@ class GoalChoice(enum.StrEnum):
 GoalOption = Annotated[
     GoalChoice,
     typer.Option(
-        "--goal", help="What to even out: bytes or segments of bookies, or the load and number of shards of brokers."
+        "--goal", help="What to balance: the bytes or segments of bookies, or the load and shard count of brokers."
     ),
 ]
 MaxBytesOption = Annotated[
-    int | None, typer.Option("--max-bytes", parser=parse_size, metavar="SIZE", help="Most bytes to move, such as 10GB.")
+    int | None,
+    typer.Option("--max-bytes", parser=parse_size, metavar="SIZE", help="Maximum size to move, such as 10GB."),
 ]
 TopicOption = Annotated[str | None, typer.Option("--topic", help="Move only segments or shards of this topic.")]
 ThrottleOption = Annotated[
@@ -65,14 +66,19 @@ ThrottleOption = Annotated[
         "--throttle",
         parser=parse_rate,
         metavar="RATE",
-        help="Rate of all copies together; default: that of the saved plan, or 50MB/s.",
+        help="Total rate of all copies. Default: the rate in the saved plan, or 50MB/s.",
     ),
 ]
 OperationArgument = Annotated[str, typer.Argument(help="Id of the operation.")]
 CurrentArgument = Annotated[
-    str | None, typer.Argument(help="Id of the operation; default: the newest unfinished one, else the newest.")
+    str | None,
+    typer.Argument(
+        help=("Id of the operation. Default: the newest unfinished operation, or else the newest operation.")
+    ),
 ]
-LiveArgument = Annotated[str | None, typer.Argument(help="Id of the operation; default: the only unfinished one.")]
+LiveArgument = Annotated[
+    str | None, typer.Argument(help=("Id of the operation. Default: the only unfinished operation."))
+]
 
 
 # Plans.
@@ -84,12 +90,12 @@ def plan(
     max_bytes: MaxBytesOption = None,
     topic: TopicOption = None,
     throttle: ThrottleOption = None,
-    moves: Annotated[bool, typer.Option("--moves", help="Show every move in the table, too.")] = False,
+    moves: Annotated[bool, typer.Option("--moves", help="Also list every move.")] = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows which moves would even them out; exits with 3 if there are any. `apply` accepts its JSON."""
+    """Shows the moves that would balance the cluster. Exits with 3 if there are any. `apply` reads its JSON output."""
     from magnetar.client._admin.rebalance_results import THROTTLE_DEFAULT
 
     _check_bytes(goal, throttle, max_bytes)
@@ -120,7 +126,7 @@ def apply(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Starts an operation that carries out a plan, and prints its id. Refuses a plan that is out of date."""
+    """Starts an operation that executes a plan, and prints its id. Fails if the plan is out of date."""
     if file is not None and (max_bytes is not None or topic is not None or goal is not GoalChoice.bytes):
         raise CommandFailed(
             "a saved plan has its own goal, size and topic: leave out --goal, --max-bytes and --topic", EXIT_USAGE
@@ -193,15 +199,17 @@ def _as_json(found: RebalanceOperation) -> dict[str, Any]:
 @app.command()
 def status(
     operation: CurrentArgument = None,
-    watch: Annotated[bool, typer.Option("--watch", help="Follow it until it ends; Ctrl-C only ends watching.")] = False,
-    every: Annotated[bool, typer.Option("--all", help="List every operation that the cluster remembers.")] = False,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Show progress until it ends. Ctrl-C does not cancel it.")
+    ] = False,
+    every: Annotated[bool, typer.Option("--all", help="List all recorded operations.")] = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows the progress of an operation: percent, rate, time left, each node, and why it is stalled.
+    """Shows the progress of an operation, in total and for each server, and the reason if it is stalled.
 
-    With --watch it exits with 1 if the operation was cancelled or skipped moves.
+    With --watch, exits with 1 if the operation was cancelled or skipped moves.
     """
     if every:
         if watch or operation is not None:
@@ -240,7 +248,7 @@ async def _follow(client: Client, found: RebalanceOperation, output: Output) -> 
         while found.ended is None:
             progress.show(found, write)
             await asyncio.sleep(WATCH_S)
-            found = await until_answered(partial(client.admin.rebalance.status, found.operation))
+            found = await retry_while_unavailable(partial(client.admin.rebalance.status, found.operation))
         progress.show(found, write)
     return found
 
@@ -255,60 +263,62 @@ def _write_json(found: RebalanceOperation) -> None:
 
 @app.command()
 def throttle(
-    rate: Annotated[int, typer.Argument(parser=parse_rate, metavar="RATE", help="Such as 50MB/s.")],
+    rate: Annotated[int, typer.Argument(parser=parse_rate, metavar="RATE", help="The new rate, such as 50MB/s.")],
     operation: LiveArgument = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Changes the rate of all copies of an operation together, at once and until the operation ends."""
+    """Changes the total copy rate of a running operation."""
     outcome = f"copies at {human_rate(rate)}"
 
-    async def order(client: Client, name: str) -> RebalanceOperation:
+    async def request(client: Client, name: str) -> RebalanceOperation:
         return await client.admin.rebalance.throttle(name, rate, dry_run=dry_run)
 
-    _order(order, operation, outcome, dry_run, output, server, timeout)
+    _send_request(request, operation, outcome, dry_run, output, server, timeout)
 
 
-def _add_order(
-    verb: str, outcome: str, text: str, change: Callable[[Client, str, bool], Awaitable[RebalanceOperation]]
+def _add_state_change(
+    subcommand: str, outcome: str, text: str, change: Callable[[Client, str, bool], Awaitable[RebalanceOperation]]
 ) -> None:
     """Adds a subcommand that changes the state of an operation."""
 
-    @app.command(verb, help=text)
-    def order(
+    @app.command(subcommand, help=text)
+    def request(
         operation: LiveArgument = None,
         dry_run: DryRunOption = False,
         output: OutputOption = Output.table,
         server: ServerOption = DEFAULT_SERVER,
         timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
     ) -> None:
-        _order(lambda client, name: change(client, name, dry_run), operation, outcome, dry_run, output, server, timeout)
+        _send_request(
+            lambda client, name: change(client, name, dry_run), operation, outcome, dry_run, output, server, timeout
+        )
 
 
-_add_order(
+_add_state_change(
     "pause",
     "is paused",
-    "Pauses an operation: copies and hand-offs in progress are completed, no others are started.",
+    "Pauses an operation. Copies and hand-offs in progress are completed, but no new ones start.",
     lambda client, name, dry_run: client.admin.rebalance.pause(name, dry_run=dry_run),
 )
-_add_order(
+_add_state_change(
     "resume",
     "is resumed",
     "Resumes a paused operation.",
     lambda client, name, dry_run: client.admin.rebalance.resume(name, dry_run=dry_run),
 )
-_add_order(
+_add_state_change(
     "cancel",
     "is cancelled",
-    "Ends an operation and drops its unfinished copies. Finished moves stay; `rollback` reverses them.",
+    "Cancels an operation and discards its unfinished copies. Use `rollback` to reverse the completed moves.",
     lambda client, name, dry_run: client.admin.rebalance.cancel(name, dry_run=dry_run),
 )
 
 
-def _order(
-    order: Callable[[Client, str], Awaitable[RebalanceOperation]],
+def _send_request(
+    request: Callable[[Client, str], Awaitable[RebalanceOperation]],
     operation: str | None,
     outcome: str,
     dry_run: bool,
@@ -317,7 +327,7 @@ def _order(
     timeout: float,
 ) -> None:
     async def body(client: Client) -> RebalanceOperation:
-        return await order(client, operation or await _live(client))
+        return await request(client, operation or await _live(client))
 
     changed = run_with_client(server, timeout, body)
     if output is Output.json:
@@ -340,7 +350,9 @@ def rollback(
     operation: OperationArgument,
     throttle: Annotated[
         int | None,
-        typer.Option("--throttle", parser=parse_rate, metavar="RATE", help="Default: that of the operation."),
+        typer.Option(
+            "--throttle", parser=parse_rate, metavar="RATE", help="Total copy rate. Default: the operation's rate."
+        ),
     ] = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
@@ -365,7 +377,7 @@ def verify(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Reads every copy of the ledgers that an operation moved and compares checksums; exits with 10 if any is wrong."""
+    """Verifies the checksums of all copies of the ledgers that an operation moved. Exits with 10 if one is wrong."""
 
     async def body(client: Client) -> RebalanceVerification:
         wanted = await client.admin.rebalance.status(operation)

@@ -112,7 +112,7 @@ def show_started(started: RebalanceOperation, dry_run: bool) -> None:
 
 def show_operations(found: Sequence[RebalanceOperation]) -> None:
     emit_table(
-        ["operation", "goal", "state", "percent", "moves", "bytes", "created", "takes back"],
+        ["operation", "goal", "state", "percent", "moves", "bytes", "created", "rollback of"],
         [
             (
                 one.operation, one.goal, one.state, one.percent, one.moves,
@@ -135,7 +135,7 @@ def show_status(found: RebalanceOperation) -> None:
             ("operation", found.operation),
             ("state", found.state),
             ("goal", found.goal),
-            ("takes back", found.rollback_of),
+            ("rollback of", found.rollback_of),
             ("done", f"{found.percent:.1f} %, {found.moves_done:,} of {_things(found, found.moves)}"),
             *copies,
             ("skipped", _skipped(found)),
@@ -147,7 +147,7 @@ def show_status(found: RebalanceOperation) -> None:
         ]
     )
     print()
-    columns = ["gets", "of that done", "gives", "of that done"]
+    columns = ["incoming", "received", "outgoing", "sent"]
     if found.of_brokers:
         emit_table(
             ["broker", *columns],

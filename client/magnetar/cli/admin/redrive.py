@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 def redrive(
     topic: Annotated[str, typer.Argument(help="A dead letter topic, such as orders.mailer.dead.", show_default=False)],
     to: Annotated[
-        str | None, typer.Option("--to", help="Publish them to this topic instead, for all its subscriptions.")
+        str | None, typer.Option("--to", help="Publish the messages to this topic instead, for all its subscriptions.")
     ] = None,
     count: CountOption = None,
     dry_run: DryRunOption = False,
@@ -34,7 +34,7 @@ def redrive(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Publishes dead letters again, for the subscription in which they failed."""
+    """Republishes dead letters to the subscription in which they failed."""
 
     async def body(client: Client) -> Redriven:
         return await client.admin.topics.redrive(topic, to=to, count=count, dry_run=dry_run)
@@ -51,4 +51,4 @@ def show(redriven: Redriven, dry_run: bool, output: Output) -> None:
             [(target.topic, target.subscription or "(all)", target.messages) for target in redriven.targets],
         )
     else:
-        note(f"{redriven.topic} has no dead letters that were not published again")
+        note(f"{redriven.topic} has no dead letters left to republish")

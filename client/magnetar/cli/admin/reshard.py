@@ -28,11 +28,9 @@ if TYPE_CHECKING:
 
 def split(
     topic: TopicArgument,
-    shard: Annotated[int | None, typer.Option(min=1, help="Id of the shard; without it, the busiest one.")] = None,
-    at: Annotated[
-        list[int] | None, typer.Option(help="A slot that begins another part; can be given several times.")
-    ] = None,
-    parts: Annotated[int, typer.Option(min=2, help="Number of parts, with equal traffic.")] = 2,
+    shard: Annotated[int | None, typer.Option(min=1, help="Id of the shard. Default: the busiest shard.")] = None,
+    at: Annotated[list[int] | None, typer.Option(help="The first slot of a new shard. Repeatable.")] = None,
+    parts: Annotated[int, typer.Option(min=2, help="Number of new shards, each with equal traffic.")] = 2,
     key: Annotated[
         str | None, typer.Option(parser=not_empty, metavar="KEY", help="Give the slot of this key a shard of its own.")
     ] = None,
@@ -41,33 +39,33 @@ def split(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Splits a shard while it is in use; each key keeps its order."""
+    """Splits a shard while it is in use. The messages of each key stay in order."""
 
     async def body(client: Client) -> CutDescription:
         return await client.admin.topics.split(topic, shard, at=at or (), parts=parts, key=key, dry_run=dry_run)
 
-    done = run_with_client(server, timeout, body if dry_run else go_on_after_interrupt(body, "split", topic))
+    done = run_with_client(server, timeout, body if dry_run else _with_interrupt_note(body, "split", topic))
     show(done, "split", dry_run, output)
 
 
 def merge(
     topic: TopicArgument,
-    shard: Annotated[list[int], typer.Option(min=1, help="Id of a shard; give it for each of the neighbours.")],
+    shard: Annotated[list[int], typer.Option(min=1, help="Id of a shard. Repeat it for each adjacent shard to merge.")],
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Merges neighbouring shards while they are in use; each key keeps its order."""
+    """Merges adjacent shards while they are in use. The messages of each key stay in order."""
 
     async def body(client: Client) -> CutDescription:
         return await client.admin.topics.merge(topic, shard, dry_run=dry_run)
 
-    done = run_with_client(server, timeout, body if dry_run else go_on_after_interrupt(body, "merge", topic))
+    done = run_with_client(server, timeout, body if dry_run else _with_interrupt_note(body, "merge", topic))
     show(done, "merged", dry_run, output)
 
 
-def go_on_after_interrupt(
+def _with_interrupt_note(
     body: Callable[[Client], Awaitable[CutDescription]], what: str, topic: str
 ) -> Callable[[Client], Awaitable[CutDescription]]:
     """Wraps `body` to tell the user that Ctrl-C stops only the command, and not the brokers' split or merge."""
@@ -76,7 +74,10 @@ def go_on_after_interrupt(
         try:
             return await body(client)
         except asyncio.CancelledError:
-            note(f"the {what} is not stopped by this: `magnetar topics describe {topic}` shows whether it was made")
+            note(
+                f"interrupting does not cancel the {what}: `magnetar topics describe {topic}` shows whether it "
+                "completed"
+            )
             raise
 
     return watched

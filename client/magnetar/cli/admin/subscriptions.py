@@ -45,7 +45,7 @@ def list_(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Lists the subscriptions of a topic, and the consumer groups of Kafka clients, with their backlogs."""
+    """Lists the subscriptions and Kafka consumer groups of a topic with their backlogs."""
     show_list(
         lambda client: client.admin.subscriptions.list(topic),
         ["subscription", "type", "backlog", "consumers"],
@@ -62,7 +62,7 @@ def describe(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows a subscription's backlog, cursors and consumers, and why messages wait."""
+    """Shows a subscription's backlog, cursors and consumers, and the reason if messages are waiting."""
 
     async def body(client: Client) -> SubscriptionDescription:
         return await client.admin.subscriptions.describe(topic, subscription)
@@ -126,7 +126,7 @@ def seek(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Moves a subscription to a position in every shard; a message id moves it only in the shard of that message."""
+    """Moves a subscription to a position in every shard. A message id moves it only in that message's shard."""
     position = parse_position(to, message_ids=True)
 
     async def body(client: Client) -> Sequence[CursorDescription]:
@@ -137,7 +137,7 @@ def seek(
         emit_json({"topic": topic, "subscription": subscription, "shards": plain(cursors), "dry_run": dry_run})
     else:
         for cursor in cursors:
-            verb = "would go to" if dry_run else "is at"
+            verb = "would move to" if dry_run else "is at"
             note(f"shard {cursor.shard} {verb} offset {cursor.floor:,} of {cursor.end_offset:,}")
 
 
@@ -150,7 +150,7 @@ def delete(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Deletes a subscription; the messages stay for other subscriptions."""
+    """Deletes a subscription. Other subscriptions of the topic keep their messages."""
     from magnetar.client.errors import MagnetarError
 
     async def body(client: Client) -> tuple[SubscriptionDeletion, bool]:

@@ -45,7 +45,9 @@ def create(
     partitions: Annotated[
         int | None,
         typer.Option(
-            min=1, max=SHARDS_MAX, help="Instead: number of partitions for Kafka clients, which never split or merge."
+            min=1,
+            max=SHARDS_MAX,
+            help="Create fixed partitions for Kafka clients instead of shards that split and merge.",
         ),
     ] = None,
     dry_run: DryRunOption = False,
@@ -68,7 +70,7 @@ def create(
 
 @app.command("list")
 def list_(
-    prefix: Annotated[str, typer.Argument(help="List only this tenant or tenant/namespace; empty for all.")] = "",
+    prefix: Annotated[str, typer.Argument(help="List only the topics of this tenant or tenant/namespace.")] = "",
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
@@ -91,12 +93,12 @@ def list_(
 @app.command()
 def describe(
     topic: TopicArgument,
-    segments: Annotated[bool, typer.Option("--segments", help="Show every segment in the table, too.")] = False,
+    segments: Annotated[bool, typer.Option("--segments", help="Also list every segment.")] = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows a topic's shards: their slots, owners, offsets and bytes, and why publishing is stalled."""
+    """Shows a topic's shards with their slots, owners, offsets and sizes, and the reason if publishing is stalled."""
 
     async def body(client: Client) -> TopicDescription:
         return await client.admin.topics.describe(topic)
@@ -124,10 +126,10 @@ def show(description: TopicDescription, segments: bool) -> None:
     )
     if description.cuts:
         print()
-        emit_table(["time", "change", "reason"], [_cut_row(cut) for cut in description.cuts[-RESHARDS_SHOWN:]])
+        emit_table(["time", "change", "reason"], [_reshard_row(cut) for cut in description.cuts[-RESHARDS_SHOWN:]])
     for shard in description.shards:
         if shard.stalled_because:
-            print(f"\nshard {shard.shard} stores no messages: {shard.stalled_because}")
+            print(f"\nshard {shard.shard} cannot store messages: {shard.stalled_because}")
     if segments:
         print()
         emit_table(
@@ -143,7 +145,7 @@ def show(description: TopicDescription, segments: bool) -> None:
         )  # fmt: skip
 
 
-def _cut_row(cut: PastCut) -> tuple[object, ...]:
+def _reshard_row(cut: PastCut) -> tuple[object, ...]:
     verb = "split" if cut.kind == "split" else "merged"
     parents, children = ([part.shard or 0 for part in parts] for parts in (cut.parents, cut.children))
     return (cut.time, f"{_listed(parents)} {verb} into {_listed(children)}", cut.reason)

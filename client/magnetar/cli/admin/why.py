@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 def why(
     topic: TopicArgument,
     subscription: Annotated[
-        str | None, typer.Argument(help="Name of the subscription; without it, all of the topic, and publishing.")
+        str | None, typer.Argument(help="Name of the subscription. Default: check publishing and all subscriptions.")
     ] = None,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Says why messages do not arrive, and what to do about it."""
+    """Explains why messages are not delivered, and what to do about it."""
 
     async def body(client: Client) -> tuple[Sequence[Cause], list[tuple[str, str | None]]]:
         found = await client.admin.subscriptions.explain(topic, subscription)

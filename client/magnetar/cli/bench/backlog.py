@@ -32,7 +32,7 @@ class Form(enum.StrEnum):
     messages = "messages"
 
 
-FormOption = Annotated[Form, typer.Option(help="Receive batches as columns, or an object for each message.")]
+FormOption = Annotated[Form, typer.Option(help="Receive whole batches, or one object per message.")]
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,7 +110,9 @@ def _forget_pages(folder: Path) -> None:
 def catch_up(
     size: TimedSizeOption = 1024,
     backlog: BacklogOption = BACKLOG_BYTES,
-    tail_rate: Annotated[float, typer.Option(min=0, max=10_000, help="MB/s of a live tail beside it; 0: none.")] = 0.0,
+    tail_rate: Annotated[
+        float, typer.Option(min=0, max=10_000, help=("MB/s of concurrent live traffic, or 0 for none."))
+    ] = 0.0,
 ) -> Load:
-    """Reads a backlog larger than the broker's cache; with --tail-rate, also measures how that slows a live tail."""
+    """Reads a backlog larger than the broker's cache. With --tail-rate, also measures the effect on live traffic."""
     return CatchUp(size, backlog, tail_rate)

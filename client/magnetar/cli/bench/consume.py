@@ -74,5 +74,5 @@ def consume(
         int, typer.Option(min=1, max=SUBSCRIPTIONS_MAX, help="Subscriptions that read all messages at the same time.")
     ] = 1,
 ) -> Load:
-    """Consumes a backlog from the broker's cache, again and again, after the publisher has stopped."""
+    """Measures how fast consumers read a backlog from the broker's cache."""
     return Consume(size, backlog, form, subscriptions)

@@ -41,7 +41,7 @@ class EndToEnd(Load):
 @verb
 def end_to_end(
     size: TimedSizeOption = 1024,
-    rate: Annotated[float, typer.Option(min=0.1, max=RATE_MAX, help="Messages a second.")] = 1000.0,
+    rate: Annotated[float, typer.Option(min=0.1, max=RATE_MAX, help="Messages per second.")] = 1000.0,
 ) -> Load:
-    """Publishes at a rate and consumes at once: percentiles of the time from a message's due time to its receipt."""
+    """Publishes at a fixed rate and measures the latency from each message's scheduled send time to its receipt."""
     return EndToEnd(size, rate)

@@ -53,7 +53,7 @@ class Failover(Load):
             )
         if self.fault is Fault.broker and local.brokers <= runs:
             raise CommandFailed(
-                f"each run kills a broker, and one must be left: use --local {local.bookies},{runs + 1}",
+                f"each run kills a broker, and one broker must remain: use --local {local.bookies},{runs + 1}",
                 EXIT_USAGE,
             )
         if self.fault is Fault.bookie and local.bookies < 3:
@@ -124,10 +124,10 @@ class _Publishing:
 @verb
 def failover(
     size: SizeOption = 1024,
-    rate: Annotated[float, typer.Option(min=1.0, max=RATE_MAX, help="Messages a second.")] = 1000.0,
+    rate: Annotated[float, typer.Option(min=1.0, max=RATE_MAX, help="Messages per second.")] = 1000.0,
     fault: Annotated[
-        Fault, typer.Option(help="broker: SIGKILL of the topic's owner. bookie: SIGSTOP of one that stores it.")
+        Fault, typer.Option(help="broker: kill the topic's broker. bookie: pause one of its bookies.")
     ] = Fault.broker,
 ) -> Load:
-    """Publishes at a rate on a cluster of its own, before and after a fault: the pause, and percentiles of both."""
+    """Starts a cluster, and measures the pause and the publish latencies when a broker or bookie fails."""
     return Failover(size, rate, fault)

@@ -19,5 +19,5 @@ class Latency(Publish):
 
 @verb
 def latency(size: SizeOption = 1024, rate: RateOption = 0.0) -> Load:
-    """Sends messages individually, one after the other or at a rate: percentiles of the time until each is stored."""
+    """Measures the latency of publishing single messages, sequentially or at a fixed rate."""
     return Latency(size=size, mode=Mode.single, in_flight=in_flight_at_a_rate(size) if rate else 1, rate=rate)

@@ -102,11 +102,11 @@ class Publish(Load):
         tally = Tally()
         begin = time.perf_counter()
         schedule = Schedule(seconds, self.rate / group)
-        turns = _ProducerRotation(producers)
+        rotation = _ProducerRotation(producers)
         if self.mode is Mode.nowait:
-            await _send_nowait(schedule, turns, payloads, tally)
+            await _send_nowait(schedule, rotation, payloads, tally)
         else:
-            send = partial(_send_many if self.mode is Mode.many else _send_single, turns, payloads, tally)
+            send = partial(_send_many if self.mode is Mode.many else _send_single, rotation, payloads, tally)
             await (call_when_due if self.rate else call_when_free)(schedule, send, self.in_flight)
         for producer in producers:
             await producer.flush()
@@ -133,21 +133,21 @@ class _ProducerRotation:
         return producer
 
 
-async def _send_many(turns: _ProducerRotation, payloads: Payloads, tally: Tally, due: float) -> None:
+async def _send_many(rotation: _ProducerRotation, payloads: Payloads, tally: Tally, due: float) -> None:
     group = payloads.next()
-    await turns.next().send_many(group.payloads, keys=group.keys)
+    await rotation.next().send_many(group.payloads, keys=group.keys)
     tally.latencies.record(time.perf_counter() - due)
     tally.add(len(group.payloads), group.payload_bytes)
 
 
-async def _send_single(turns: _ProducerRotation, payloads: Payloads, tally: Tally, due: float) -> None:
+async def _send_single(rotation: _ProducerRotation, payloads: Payloads, tally: Tally, due: float) -> None:
     group = payloads.next()
-    await turns.next().send(group.payloads[0], key=group.keys[0] if group.keys else None)
+    await rotation.next().send(group.payloads[0], key=group.keys[0] if group.keys else None)
     tally.latencies.record(time.perf_counter() - due)
     tally.add(1, group.payload_bytes)
 
 
-async def _send_nowait(schedule: Schedule, turns: _ProducerRotation, payloads: Payloads, tally: Tally) -> None:
+async def _send_nowait(schedule: Schedule, rotation: _ProducerRotation, payloads: Payloads, tally: Tally) -> None:
     from magnetar.client import QueueFull
 
     def stored(due: float, _receipt: Receipt) -> None:
@@ -155,7 +155,7 @@ async def _send_nowait(schedule: Schedule, turns: _ProducerRotation, payloads: P
 
     receipts: deque[Receipt] = deque(maxlen=RECEIPTS_MAX)
     while (due := await schedule.next()) is not None:
-        group, producer = payloads.next(), turns.next()
+        group, producer = payloads.next(), rotation.next()
         receipt: Receipt | None = None
         for payload, key in zip(group.payloads, group.keys or [None] * NOWAIT_BURST, strict=True):
             while True:
@@ -180,7 +180,7 @@ def publish(
         typer.Option(
             min=1,
             max=100_000,
-            help="Messages per send_many, default 1000 or 1 MiB; in other modes the most per batch.",
+            help="Messages per send_many call (default: 1000, or 1 MiB). In other modes, the maximum per batch.",
         ),
     ] = None,
     in_flight: Annotated[
@@ -188,21 +188,25 @@ def publish(
         typer.Option(
             min=1,
             max=IN_FLIGHT_MAX,
-            help="Concurrent calls; default: many 8, single 1, at a rate 10,000 or 100 MB.",
+            help="Concurrent calls. Default: 8 in mode many, 1 in mode single, and up to 10,000 with --rate.",
         ),
     ] = None,
     keys: Annotated[int, typer.Option(min=0, max=1_000_000, help="Distinct keys; 0 sends without keys.")] = 0,
-    topics: Annotated[int, typer.Option(min=1, max=TOPICS_MAX, help="Topics to publish to, in turn.")] = 1,
+    topics: Annotated[
+        int, typer.Option(min=1, max=TOPICS_MAX, help=("Number of topics, which are used round-robin."))
+    ] = 1,
     rate: RateOption = 0.0,
     backlog: Annotated[int, typer.Option(min=0, help="Bytes of payload to publish before the first run.")] = 0,
-    compression: Annotated[Compression, typer.Option(help="Also makes the payloads compressible.")] = Compression.none,
+    compression: Annotated[
+        Compression, typer.Option(help=("Compress batches, and generate compressible payloads."))
+    ] = Compression.none,
     file: Annotated[
         Path | None,
         typer.Option(exists=True, dir_okay=False, help="Send the rows of this CSV file (.gz too); --size is ignored."),
     ] = None,
     key_column: Annotated[str | None, typer.Option(help="Column of --file with the keys.")] = None,
 ) -> Load:
-    """Publishes: rate, latency, CPU, memory and bytes written, next to the machine's own limits."""
+    """Measures the throughput, latency and resource usage of publishing, and the limits of this machine."""
     if key_column is not None and file is None:
         raise CommandFailed("--key-column needs --file: it names one of its columns", EXIT_USAGE)
     if in_flight is None:

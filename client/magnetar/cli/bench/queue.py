@@ -75,5 +75,5 @@ def queue(
     consumers: Annotated[int, typer.Option(min=1, max=CONSUMERS_MAX, help="Consumers that share the queue.")] = 1,
     prefetch: Annotated[int, typer.Option(min=1, max=1_000_000, help="Messages buffered by each consumer.")] = PREFETCH,
 ) -> Load:
-    """Consumes a backlog by a queue, each message acknowledged individually, until all acknowledgements are durable."""
+    """Measures how fast queue consumers receive a backlog and durably acknowledge each message."""
     return Queue(size, backlog, form, consumers, prefetch)

@@ -8,16 +8,16 @@ from magnetar.cli.framework.output import emit_table, note
 
 FACTS = {
     "pause_s": "longest pause after the fault",
-    "p999_ratio": "p99.9 after the fault, by that in quiet",
-    "tail_p99_ratio": "p99 of the tail beside the reading, by that in quiet",
+    "p999_ratio": "p99.9 after the fault, relative to before",
+    "tail_p99_ratio": "p99 of live traffic during the read, relative to before",
 }
 
 
 def show(result: dict[str, Any]) -> None:
     emit_table(["what", "figure"], [*_load(result), *_limits(result), *_processes(result)])
     note(
-        "mb = 10^6 bytes of payload; latency is that of a call, or since a message was due if there is a rate"
-        + ("; of the run with the median rate" if len(result["runs"]) > 1 else "")
+        "MB = 10^6 bytes of payload; latency is the duration of a call or, with a rate, the time since a message was "
+        "due" + ("; the figures are from the run with the median rate" if len(result["runs"]) > 1 else "")
     )
 
 
@@ -31,7 +31,7 @@ def _load(result: dict[str, Any]) -> list[tuple[str, object]]:
         rows.append(("latency p50 / p99 / p99.9 / max", _latencies(result["latency_ms"])))
     for name in ("quiet_ms", "tail_quiet_ms", "tail_beside_ms"):
         if result.get(name):
-            rows.append((name.removesuffix("_ms").replace("_", " ") + ", the same", _latencies(result[name])))
+            rows.append((name.removesuffix("_ms").replace("_", " ") + " latency", _latencies(result[name])))
     rows += [(text, result[name]) for name, text in FACTS.items() if result.get(name) is not None]
     if len(result["runs"]) > 1:
         rows.append(("messages/s of each run", " / ".join(f"{run['msgs_per_s']:,.0f}" for run in result["runs"])))
@@ -49,7 +49,7 @@ def _limits(result: dict[str, Any]) -> list[tuple[str, object]]:
         ("gRPC, frames/s of 100 bytes", f"{result['grpc_frames_per_s']:,.0f}"),
         ("gRPC, MB/s of 1 MiB frames", f"{result['grpc_mb_per_s']:,.0f}"),
         ("frames per message, at all servers", "unknown" if frames is None else f"{frames:.4f}"),
-        ("cores busy, with all that runs here", f"{result['cpu_busy']:.0%}"),
+        ("CPU usage of the whole machine", f"{result['cpu_busy']:.0%}"),
     ]
 
 

@@ -32,14 +32,16 @@ SECONDS_MAX = 86_400.0
 RATE_MAX = 1e8
 SIZE_MAX = 5 << 20
 
-SizeOption = Annotated[int, typer.Option(min=0, max=SIZE_MAX, help="Bytes of one payload.")]
+SizeOption = Annotated[int, typer.Option(min=0, max=SIZE_MAX, help="Payload size in bytes.")]
 TimedSizeOption = Annotated[
-    int, typer.Option(min=8, max=SIZE_MAX, help="Bytes of one payload; the first eight hold its due time.")
+    int, typer.Option(min=8, max=SIZE_MAX, help="Payload size in bytes, including an 8-byte timestamp.")
 ]
 RateOption = Annotated[
     float,
     typer.Option(
-        min=0, max=RATE_MAX, help="Messages a second; latencies count from each due time. 0: as many as possible."
+        min=0,
+        max=RATE_MAX,
+        help=("Messages per second, or 0 for no limit. Latencies count from the scheduled send time."),
     ),
 ]
 BacklogOption = Annotated[int, typer.Option("--bytes", min=1, help="Bytes of payload to publish first and then read.")]
@@ -73,9 +75,7 @@ def _measure(
     ] = None,
     local: Annotated[
         str | None,
-        typer.Option(
-            help="BOOKIES,BROKERS of a cluster to start for it, one process each; default 3,1, for failover 3,2."
-        ),
+        typer.Option(help="Start a cluster with BOOKIES,BROKERS processes. Default: 3,1, or 3,2 for failover."),
     ] = None,
     data_dir: Annotated[
         Path,
@@ -85,7 +85,7 @@ def _measure(
     warm_up: Annotated[
         float, typer.Option(min=0.0, max=SECONDS_MAX, help="Seconds of load before the first run.")
     ] = 1.0,
-    runs: Annotated[int, typer.Option(min=1, max=RUNS_MAX, help="Runs; the result is that of the median rate.")] = 1,
+    runs: Annotated[int, typer.Option(min=1, max=RUNS_MAX, help="Number of runs. The median run is reported.")] = 1,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,

@@ -80,7 +80,7 @@ def consume(
         ),
     ],
     subscription: Annotated[
-        str, typer.Option("--subscription", "-g", help="The durable position to read from and to acknowledge in.")
+        str, typer.Option("--subscription", "-g", help="The subscription, which stores how far you have read.")
     ],
     type: Annotated[Type, typer.Option(help="stream: in order. queue: each message to one consumer.")] = Type.stream,
     start: Annotated[
@@ -90,24 +90,24 @@ def consume(
         ),
     ] = None,
     count: CountOption = None,
-    no_wait: Annotated[bool, typer.Option("--no-wait", "-e", help="End when everything stored was printed.")] = False,
+    no_wait: Annotated[bool, typer.Option("--no-wait", "-e", help="Exit after printing the stored messages.")] = False,
     output: Annotated[Shape, typer.Option("--output", help=SHAPE_HELP)] = Shape.raw,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Print what the subscription has before it, and change nothing.")
+        bool, typer.Option("--dry-run", help="Print the subscription's backlog without acknowledging it.")
     ] = False,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Prints messages as they come, until Ctrl-C, --count or --no-wait; acknowledges what was read."""
+    """Prints and acknowledges the messages of a subscription, until Ctrl-C, --count or --no-wait stops it."""
     if dry_run and is_pattern(topic):
-        raise typer.BadParameter("--dry-run looks at one topic: name it")
+        raise typer.BadParameter("--dry-run does not accept a pattern: name one topic")
     position = parse_position(start or "latest", message_ids=False)
     options = PrintOptions(topic, subscription, type, position, count, no_wait, output, timeout)
 
     async def body(client: Client) -> None:
         if not is_pattern(topic):
             await _report_what_exists(client, options, from_given=start is not None, may_create=not dry_run)
-        await (_look(client, options) if dry_run else _consume(client, options))
+        await (_print_backlog(client, options) if dry_run else _consume(client, options))
 
     run_with_client(server, timeout, body)
 
@@ -122,8 +122,9 @@ async def _report_what_exists(client: Client, options: PrintOptions, *, from_giv
     except SubscriptionNotFound:
         if not from_given and may_create:
             note(
-                f"subscription {options.subscription} is new and gets what comes from now on; `magnetar subscriptions "
-                f"seek {options.topic} {options.subscription} --to earliest` moves it to the first message"
+                f"subscription {options.subscription} is new and receives only messages published from now on; "
+                f"`magnetar subscriptions seek {options.topic} {options.subscription} --to earliest` moves it to the "
+                "first message"
             )
         return
     except TopicNotFound as unknown:
@@ -133,8 +134,8 @@ async def _report_what_exists(client: Client, options: PrintOptions, *, from_giv
         return
     if from_given:
         note(
-            f"subscription {options.subscription} exists and continues where it was: --from is for a new one; "
-            f"`magnetar subscriptions seek {options.topic} {options.subscription} --to ...` moves it"
+            f"subscription {options.subscription} exists and continues where it was: --from applies only to a new "
+            f"subscription; `magnetar subscriptions seek {options.topic} {options.subscription} --to ...` moves it"
         )
 
 
@@ -253,7 +254,7 @@ class Unprinted:
             left = sum(cursors[shard].backlog_messages for shard in self._ends)
             reasons = "; ".join(description.waiting_for) or "the server gives no reason"
             raise CommandFailed(
-                f"{left:,} messages did not come within {self.options.timeout_s:g} s: {reasons}", EXIT_TIMEOUT
+                f"{left:,} messages did not arrive within {self.options.timeout_s:g} s: {reasons}", EXIT_TIMEOUT
             )
 
     def _is_elsewhere(self, cursor: CursorDescription, description: SubscriptionDescription) -> bool:
@@ -268,7 +269,7 @@ class Unprinted:
         return cursor.backlog_messages <= sum(one.unacked_messages for one in attached.values())
 
 
-async def _look(client: Client, options: PrintOptions) -> None:
+async def _print_backlog(client: Client, options: PrintOptions) -> None:
     """Prints the subscription's backlog through a reader, which changes nothing in the cluster.
 
     Messages that were acknowledged out of order are also printed, because only the cursors' ack floors are known here.

@@ -39,7 +39,7 @@ CHECK_S = 0.02
 """How often a pipe is checked while the command waits for its reader."""
 
 
-SHAPE_HELP = "raw: the payload and a line end. value: the same, decoded by its schema, as JSON."
+SHAPE_HELP = "raw: each payload on a line. json: each message with its metadata. value: each decoded value as JSON."
 
 
 class Shape(enum.StrEnum):
@@ -170,9 +170,9 @@ class Printer:
             self._acks.update(self._acknowledge(messages))
         elif messages:
             self._unread.append(_Group(messages, self._stdout.written_bytes))
-        self.look()
+        self.acknowledge_read()
 
-    def look(self) -> None:
+    def acknowledge_read(self) -> None:
         """Acknowledges what was read. Raises BrokenPipeError."""
         self._stdout.check()
         if not self._unread:
@@ -187,10 +187,10 @@ class Printer:
 
     async def finish(self) -> None:
         """Waits until all printed messages are read and durably acknowledged. Raises BrokenPipeError."""
-        self.look()
+        self.acknowledge_read()
         while self._unread:
             await asyncio.sleep(CHECK_S)
-            self.look()
+            self.acknowledge_read()
         acks, self._acks = self._acks, {}
         for ack in acks.values():
             await ack

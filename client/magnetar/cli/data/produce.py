@@ -50,18 +50,18 @@ class Compression(enum.StrEnum):
 
 
 CompressionOption = Annotated[
-    Compression, typer.Option("--compression", "-z", help="Compress messages as sent and stored.")
+    Compression, typer.Option("--compression", "-z", help="Compress messages in transit and in storage.")
 ]
 
 AtOption = Annotated[
     str | None, typer.Option("--at", metavar="TIME", help="Deliver at this time, such as 2027-01-31T12:00:00Z.")
 ]
 MessageOption = Annotated[
-    list[str] | None, typer.Option("--message", "-m", help="Send this text; no file is read. Can be repeated.")
+    list[str] | None, typer.Option("--message", "-m", help="Send this text instead of reading a file. Repeatable.")
 ]
 AfterOption = Annotated[
     float | None,
-    typer.Option("--after", parser=parse_period, metavar="PERIOD", help="Deliver so long after now: 90s, 3d."),
+    typer.Option("--after", parser=parse_period, metavar="PERIOD", help="Deliver after this delay, such as 90s or 3d."),
 ]
 
 
@@ -71,7 +71,9 @@ def produce(
     message: MessageOption = None,
     key: Annotated[str | None, typer.Option("--key", "-k", help="The key of --message.")] = None,
     key_column: Annotated[str | None, typer.Option(help="Column (csv) or field (jsonl) with the key.")] = None,
-    format: Annotated[Format, typer.Option(help="csv: sends the rows, without the header.")] = Format.lines,
+    format: Annotated[
+        Format, typer.Option(help=("Format of the input. The header of a csv file is not sent."))
+    ] = Format.lines,
     sent_as: Annotated[
         SentAs, typer.Option("--as", help="Send a csv row as its text, or as an object with the column names.")
     ] = SentAs.text,
@@ -88,7 +90,7 @@ def produce(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Sends each line, row or JSON object as one message, and ends when all of them are stored."""
+    """Sends each line, CSV row or JSON object as one message, and waits until all of them are stored."""
     due = _due_time(at, after)
     _check_usage(file, message, key, key_column, format, sent_as, delimiter, header)
     reading = Reading(format, key_column, sent_as, _codec(encoding), _separator(delimiter), header)
@@ -126,11 +128,11 @@ def produce(
             run_with_client(server, timeout, send)
     except InputFailed as failure:
         if stored and not dry_run:
-            note(f"magnetar: stored {_messages(stored)}, all that came before it; nothing after it")
+            note(f"magnetar: stored {_messages(stored)} before the error, and nothing after it")
         raise failure
     except (typer.Exit, CommandFailed):
         if stored and not dry_run:
-            note(f"magnetar: stopped early: stored {_messages(stored)}; later ones may or may not be")
+            note(f"magnetar: stopped early: stored {_messages(stored)}; later messages may or may not be stored")
         raise
     _show(topic, stored, due, output, dry_run=dry_run)
 
@@ -157,7 +159,7 @@ def _show(topic: str, stored: int, due: datetime | None, output: Output, *, dry_
 def _due_time(at: str | None, after: float | None) -> datetime | None:
     """Raises CommandFailed."""
     if at is not None and after is not None:
-        raise CommandFailed("--at and --after are two ways to say the same: use one of them", EXIT_USAGE)
+        raise CommandFailed("--at and --after both set the delivery time: use one of them", EXIT_USAGE)
     if at is not None:
         return parse_time(at)
     return None if after is None else datetime.now(UTC) + timedelta(seconds=after)
@@ -179,9 +181,9 @@ def _check_usage(
 ) -> None:
     """Raises CommandFailed for options that make no sense together."""
     if message and file != "-":
-        raise CommandFailed("--message is the message: leave out the file", EXIT_USAGE)
+        raise CommandFailed("--message cannot be combined with a file: leave out the file", EXIT_USAGE)
     if not message and key is not None:
-        raise CommandFailed("--key belongs to --message; the keys of a file are named by --key-column", EXIT_USAGE)
+        raise CommandFailed("--key needs --message: for a file, use --key-column", EXIT_USAGE)
     if key_column is not None and format is Format.lines:
         raise CommandFailed("--key-column needs --format csv or jsonl", EXIT_USAGE)
     if format is not Format.csv and (sent_as is SentAs.json or delimiter is not None or header is not None):

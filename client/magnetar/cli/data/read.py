@@ -27,12 +27,12 @@ def read(
     topic: TopicArgument,
     start: Annotated[str, typer.Option("--from", "-o", help="earliest, latest or an ISO 8601 time.")] = "earliest",
     count: CountOption = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for more at the end.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep waiting for new messages.")] = False,
     output: Annotated[Shape, typer.Option("--output", help=SHAPE_HELP)] = Shape.raw,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Prints the messages that a topic has, without a subscription: nothing is kept or changed."""
+    """Prints the stored messages of a topic, without creating a subscription or acknowledging anything."""
     position = parse_position(start, message_ids=False)
 
     async def body(client: Client) -> None:

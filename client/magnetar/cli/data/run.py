@@ -52,18 +52,26 @@ def run(
     file: Annotated[Path, typer.Argument(help="Python file with a Pipeline.", dir_okay=False)],
     start: Annotated[
         str | None,
-        typer.Option("--from", "-o", help="At the first start: earliest, which is the default, latest or a time."),
+        typer.Option("--from", "-o", help="Where the first run starts: earliest (default), latest or a time."),
     ] = None,
-    no_wait: Annotated[bool, typer.Option("--no-wait", "-e", help="End when all that is stored is done.")] = False,
+    no_wait: Annotated[
+        bool, typer.Option("--no-wait", "-e", help="Exit after processing the stored messages.")
+    ] = False,
     drop: Annotated[
         list[str] | None,
-        typer.Option(help="Delete the state of a removed step or topic, or the results that wait for a table."),
+        typer.Option(help="Delete the state of a removed step or topic, or the pending results for a table."),
     ] = None,
     http_port: Annotated[
-        int | None, typer.Option(min=0, max=65535, help="Serve /metrics on this port of 127.0.0.1; 0: a free one.")
+        int | None,
+        typer.Option(min=0, max=65535, help=("Serve /metrics on this port of 127.0.0.1. 0 picks a free port.")),
     ] = None,
     memory: Annotated[
-        str | None, typer.Option(help="For tables and open windows of queries; else a quarter of the machine's.")
+        str | None,
+        typer.Option(
+            help=(
+                "Memory limit for the tables and open windows of queries. Default: a quarter of the machine's memory."
+            )
+        ),
     ] = None,
     sample: Annotated[int | None, typer.Option(min=1, help="Print the first results, and store nothing.")] = None,
     dry_run: DryRunOption = False,
@@ -71,7 +79,7 @@ def run(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Runs the pipeline of a file until Ctrl-C. The next start goes on where it stopped, on any machine."""
+    """Runs the pipeline in a file until Ctrl-C. The next run resumes where this one stopped, on any machine."""
     position = None if start is None else parse_position(start, message_ids=False)
     pipeline = load_pipeline(file)
     if sample is not None:
@@ -120,7 +128,7 @@ def _serve_metrics(running: PipelineRun, port: int) -> str:
         return f"http://{HOST}:{serve_metrics(running, port)}/metrics"
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
-        raise CommandFailed(f"cannot serve metrics on port {port}, choose another --http-port: {reason}") from None
+        raise CommandFailed(f"cannot serve metrics on port {port}: {reason}; choose another --http-port") from None
 
 
 def _end_on_signals(running: PipelineRun) -> None:
@@ -145,18 +153,18 @@ async def _sample(client: Client, pipeline: Pipeline, start: Position | None, co
     from magnetar.pipelines._runtime.samples import sample_of
     from magnetar.pipelines._tools.dry_run import DryRun
 
-    rehearsal, found = DryRun(pipeline), list[bytes]()
-    for topic in rehearsal.without_columns:
-        rehearsal.learn(topic, *await sample_of(client, topic))
-    for topic in rehearsal.topics:
+    dry_run, found = DryRun(pipeline), list[bytes]()
+    for topic in dry_run.without_columns:
+        dry_run.learn(topic, *await sample_of(client, topic))
+    for topic in dry_run.topics:
         first = EARLIEST if start is None or topic in pipeline.tables else start
         async with client.reader(topic, start=first, stop=LATEST, schema=Schema.any()) as reader:
             while messages := await reader.receive_batch(SAMPLE_GROUP_ROWS, timeout=SAMPLE_S):
                 rows = [row_of(message) for message in messages]
-                found += [result.payload for _, result in rehearsal.handle(topic, rows)]
+                found += [result.payload for _, result in dry_run.handle(topic, rows)]
                 if len(found) >= count:
                     return found[:count]
-    found += [result.payload for _, result in rehearsal.close_windows()]
+    found += [result.payload for _, result in dry_run.close_windows()]
     return found[:count]
 
 
@@ -186,9 +194,9 @@ def _show_plan(pipeline: Pipeline, former: PipelineSummary | None, columns: Pipe
     if unknown := [topic for topic, types in columns.topics.items() if not types]:
         note(f"no rows yet, so their columns are unknown: {', '.join(unknown)}")
     if former is None:
-        note(f"{pipeline.name} has never run: it would begin where --from says")
+        note(f"{pipeline.name} has never run: it would start at the --from position")
     else:
-        note(f"{pipeline.name} would go on: {number_of(former.lag_messages, 'row')} to handle")
+        note(f"{pipeline.name} would resume: {number_of(former.lag_messages, 'row')} to handle")
 
 
 def load_pipeline(file: Path) -> Pipeline:
@@ -215,5 +223,7 @@ def load_pipeline(file: Path) -> Pipeline:
         raise CommandFailed(f"{place}: {type(error).__name__}: {error}", EXIT_USAGE) from None
     found = {id(one): one for one in vars(module).values() if isinstance(one, Pipeline)}
     if len(found) != 1:
-        raise CommandFailed(f"a file has one Pipeline as a global variable, and {file} has {len(found)}", EXIT_USAGE)
+        raise CommandFailed(
+            f"the file must define exactly one Pipeline as a global variable, but {file} has {len(found)}", EXIT_USAGE
+        )
     return next(iter(found.values()))

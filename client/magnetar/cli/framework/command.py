@@ -37,10 +37,10 @@ DEFAULT_TIMEOUT_S = 30.0
 REFUSED_GRACE_S = 2.0
 """How long a server may refuse connections, because it restarts, before the command fails."""
 CONNECT_PAUSE_S = 0.1
-UNANSWERED_S = 300.0
+UNAVAILABLE_S = 300.0
 """How long a command that follows an operation waits for an unresponsive cluster."""
-UNANSWERED_PAUSE_S = 1.0
-UNANSWERED_NOTE_S = 3.0
+UNAVAILABLE_PAUSE_S = 1.0
+UNAVAILABLE_NOTE_S = 3.0
 """A command that is waiting for a server prints a note after this time."""
 
 GC_THRESHOLDS = (50_000, 20, 20)
@@ -61,11 +61,11 @@ ServerOption = Annotated[
     str,
     typer.Option("--server", "-s", envvar=SERVER_VARIABLE, help="host:port of one or more brokers, comma-separated."),
 ]
-OutputOption = Annotated[Output, typer.Option("--output", help="A table for people, or JSON for programs.")]
+OutputOption = Annotated[Output, typer.Option("--output", help="Print a table or JSON.")]
 TimeoutOption = Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the cluster.")]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and change nothing.")]
 CountOption = Annotated[
-    int | None, typer.Option("--count", "-n", "-c", min=1, help="End after this number of messages.")
+    int | None, typer.Option("--count", "-n", "-c", min=1, help="Stop after this number of messages.")
 ]
 TopicArgument = Annotated[str, typer.Argument(help="tenant/namespace/topic, or a bare name in public/default.")]
 SubscriptionArgument = Annotated[str, typer.Argument(help="Name of the subscription.")]
@@ -173,10 +173,10 @@ def run_with_client(server: str, timeout: float, body: Callable[[Client], Awaita
     return run(main())
 
 
-async def until_answered(ask: Callable[[], Awaitable[T]]) -> T:
+async def retry_while_unavailable(ask: Callable[[], Awaitable[T]]) -> T:
     """Returns the result of `ask`, retrying while the cluster is unavailable, for example during an election.
 
-    Raises CommandFailed after UNANSWERED_S. The operation that the command follows continues in the cluster.
+    Raises CommandFailed after UNAVAILABLE_S. The operation that the command follows continues in the cluster.
     """
     from magnetar.client import RetriableError
 
@@ -185,16 +185,16 @@ async def until_answered(ask: Callable[[], Awaitable[T]]) -> T:
         try:
             return await ask()
         except RetriableError as error:
-            if time.monotonic() - start >= UNANSWERED_S:
+            if time.monotonic() - start >= UNAVAILABLE_S:
                 raise CommandFailed(
-                    f"the cluster has not answered for {UNANSWERED_S:g} s; the operation continues there, check it "
-                    f"later: {error}",
+                    f"the cluster has not responded for {UNAVAILABLE_S:g} s; the operation continues in the cluster, "
+                    f"so check it later: {error}",
                     EXIT_TIMEOUT,
                 ) from None
             if str(error) != shown:
                 shown = str(error)
                 note(f"waiting for the cluster: {shown}")
-        await asyncio.sleep(UNANSWERED_PAUSE_S)
+        await asyncio.sleep(UNAVAILABLE_PAUSE_S)
 
 
 def show_list(
@@ -239,14 +239,14 @@ async def wait_for_server(server: str) -> None:
     shown = ""
     while True:
         try:
-            return await find_server(server, UNANSWERED_NOTE_S)
+            return await find_server(server, UNAVAILABLE_NOTE_S)
         except CommandFailed as error:
             if error.exit_code == EXIT_USAGE:
                 raise
             if str(error) != shown:
                 shown = str(error)
                 note(f"waiting for the cluster: {shown}")
-        await asyncio.sleep(UNANSWERED_PAUSE_S)
+        await asyncio.sleep(UNAVAILABLE_PAUSE_S)
 
 
 async def find_server(server: str, timeout: float) -> None:
@@ -266,7 +266,7 @@ async def find_server(server: str, timeout: float) -> None:
             return
         waited = time.monotonic() - start
         if waited >= timeout or TimeoutError in problems:
-            raise CommandFailed(f"no answer from {server} within {timeout:g} s: check the address", EXIT_TIMEOUT)
+            raise CommandFailed(f"no response from {server} within {timeout:g} s: check the address", EXIT_TIMEOUT)
         if ConnectionRefusedError not in problems:
             raise CommandFailed(f"cannot reach {server}: unknown host, or no route to it; set another with --server")
         if waited >= REFUSED_GRACE_S:

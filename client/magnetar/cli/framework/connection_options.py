@@ -25,12 +25,15 @@ def _file(flag: str, variable: str, text: str) -> Any:
 
 OPTIONS: Mapping[str, Any] = {
     "context_file": _file("--context", CONTEXT_VARIABLE, "TOML file with server, ca, token_file, certificate."),
-    "ca": _file("--ca", "MAGNETAR_CA", "The certificate of the cluster's CA: uses TLS."),
-    "token_file": _file("--token-file", "MAGNETAR_TOKEN_FILE", "File with a token, which says who you are."),
+    "ca": _file("--ca", "MAGNETAR_CA", "The cluster's CA certificate. Enables TLS."),
+    "token_file": _file("--token-file", "MAGNETAR_TOKEN_FILE", "File with the token to authenticate with."),
     "certificate": Annotated[
         str,
         typer.Option(
-            "--certificate", envvar="MAGNETAR_CERTIFICATE", metavar="DIR", help="An operator's tls.crt and tls.key."
+            "--certificate",
+            envvar="MAGNETAR_CERTIFICATE",
+            metavar="DIR",
+            help="Directory with an operator's tls.crt and tls.key.",
         ),
     ],
 }
@@ -41,14 +44,18 @@ VARIABLES = {
 }
 
 
-def trusting(verb: Callable[..., Any] | None) -> Callable[..., Any] | None:
+def with_connection_options(subcommand: Callable[..., Any] | None) -> Callable[..., Any] | None:
     """Returns the subcommand with OPTIONS added, if it has `--server`."""
-    if verb is None or "server" not in (signature := inspect.signature(verb)).parameters or hasattr(verb, "has_trust"):
-        return verb
+    if (
+        subcommand is None
+        or "server" not in (signature := inspect.signature(subcommand)).parameters
+        or hasattr(subcommand, "has_connection_options")
+    ):
+        return subcommand
 
     has_context = "context" in signature.parameters
 
-    @functools.wraps(verb)
+    @functools.wraps(subcommand)
     def run(*arguments: Any, context: typer.Context, **options: Any) -> Any:
         given = {name: options.pop(name) for name in OPTIONS}
         if has_context:
@@ -60,7 +67,7 @@ def trusting(verb: Callable[..., Any] | None) -> Callable[..., Any] | None:
             given = {name: given[name] if name in typed else found[name] for name in VARIABLES}
         changes = {variable: given[name] for name, variable in VARIABLES.items()}
         with _environment({**changes, CONTEXT_VARIABLE: ""}):
-            return verb(*arguments, **options)
+            return subcommand(*arguments, **options)
 
     added = [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default="", annotation=annotation)
@@ -69,8 +76,8 @@ def trusting(verb: Callable[..., Any] | None) -> Callable[..., Any] | None:
     if not has_context:
         added.append(inspect.Parameter("context", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context))
     run.__signature__ = signature.replace(parameters=[*signature.parameters.values(), *added])  # type: ignore[attr-defined]
-    run.__annotations__ = {**verb.__annotations__, **OPTIONS, "context": typer.Context}
-    run.has_trust = True  # type: ignore[attr-defined]
+    run.__annotations__ = {**subcommand.__annotations__, **OPTIONS, "context": typer.Context}
+    run.has_connection_options = True  # type: ignore[attr-defined]
     return run
 
 

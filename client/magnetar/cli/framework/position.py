@@ -50,5 +50,5 @@ def _time(text: str) -> datetime | None:
         return None
     if time.tzinfo is None:
         time = time.replace(tzinfo=UTC)
-        note(f"{text} names no zone: taken as {time.isoformat()}")
+        note(f"{text} has no time zone, so it is read as {time.isoformat()}")
     return time

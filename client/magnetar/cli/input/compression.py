@@ -28,8 +28,8 @@ ZSTD = b"\x28\xb5\x2f\xfd"
 OTHERS = {
     b"PK\x03\x04": "a zip archive or an Excel workbook: unpack it, or save the sheet as CSV",
     b"\xd0\xcf\x11\xe0": "an old Excel workbook: save the sheet as CSV",
-    **{b"BZh%d1AY&SY" % level: "packed by bzip2: send what `bzcat` prints" for level in range(1, 10)},
-    b"\xfd7zXZ": "packed by xz: send what `xzcat` prints",
+    **{b"BZh%d1AY&SY" % level: "compressed with bzip2: send the output of `bzcat`" for level in range(1, 10)},
+    b"\xfd7zXZ": "compressed with xz: send the output of `xzcat`",
     b"%PDF-": "a PDF document, not text",
     b"PAR1\x15": "a Parquet file: convert it to CSV or JSON lines",
 }
@@ -104,7 +104,7 @@ class _Gzip:
 
     def end(self) -> None:
         if not self._member.eof:
-            raise MalformedInput("the gzip data ends early: the file is not whole")
+            raise MalformedInput("the gzip data ends early: the file is truncated")
 
 
 class _Zstd:
@@ -131,4 +131,4 @@ class _Zstd:
 
     def end(self) -> None:
         if not self._frame.eof:
-            raise MalformedInput("the zstd data ends early: the file is not whole")
+            raise MalformedInput("the zstd data ends early: the file is truncated")

@@ -72,7 +72,9 @@ class Decoder:
         elif mark:
             named = codecs.lookup(self.encoding).name.removesuffix("-sig")
             if named[:6] != MARKS[mark][:6]:
-                raise MalformedInput(f"its first bytes mark it as {MARKS[mark]}: leave out --encoding {self.encoding}")
+                raise MalformedInput(
+                    f"the byte order mark identifies the input as {MARKS[mark]}: leave out --encoding {self.encoding}"
+                )
             if named != MARKS[mark]:
                 mark = b""  # This codec reads the mark itself.
         self._incremental = codecs.getincrementaldecoder(self.encoding)()
@@ -105,7 +107,8 @@ class Decoder:
         found = f"byte 0x{error.object[error.start]:02x}" if error.start < len(error.object) else "its end"
         if self.encoding == "utf-8" and _UTF8_LETTER.search(error.object):
             return (
-                f"this is not UTF-8 ({found}), as other letters are: correct it, or name the encoding with --encoding"
+                f"this is not UTF-8 ({found}), although other characters are: correct it, or name the encoding with "
+                "--encoding"
             )
         if self.encoding == "utf-8":
             return f"this is not UTF-8 ({found}): name the encoding, for example --encoding cp1252"

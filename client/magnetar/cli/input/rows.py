@@ -28,7 +28,7 @@ ROW_BYTES_MAX = 16 << 20
 BLANK = b" ,;\t|\x1a"
 """A row that contains only these bytes has no value. DOS programs end files with Ctrl-Z."""
 BLANK_JSON = b" \t\r\n\v\f\x1a"
-ONE_OBJECT_A_LINE = "`jq -c '.[]' FILE` prints the objects of an array, one a line"
+ONE_OBJECT_A_LINE = "`jq -c '.[]' FILE` prints the objects of an array, one per line"
 ESCAPED = 'a quote after a backslash ends a field in CSV: a quote inside it has to be doubled, as in "5"" pipe"'
 
 Group = tuple[list[bytes], list[bytes | None] | None]
@@ -143,9 +143,7 @@ class Rows:
             raise self._search.missing()
         if self.header is None and self._search.first_title is not None:
             line = self._search.first_title
-            raise MalformedInput(
-                f"no line has two values: --header {line} if line {line} has the name of the only column"
-            )
+            raise MalformedInput(f"no line has two values: if line {line} names the only column, use --header {line}")
 
     def _whole_lines(self, data: bytes) -> list[bytes]:
         end = data.rfind(b"\n") + 1 if data else 0
@@ -167,7 +165,7 @@ class Rows:
 
     def _too_large(self, number: int, size_bytes: int) -> MalformedInput:
         return MalformedInput(
-            f"line {number}: the message has {size_bytes:,} bytes, and {self._message_bytes_max:,} are the limit"
+            f"line {number}: the message has {size_bytes:,} bytes, but the limit is {self._message_bytes_max:,}"
         )
 
     def _csv_rows(self, lines: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
@@ -203,7 +201,9 @@ class Rows:
             names = [name for name in self.header.names if name]
             twice = next((name for name in names if names.count(name) > 1), None)
             if twice is not None:
-                raise MalformedInput(f"line {number}: two columns have the name {twice!r}; an object needs two names")
+                raise MalformedInput(
+                    f"line {number}: two columns have the name {twice!r}; --as json needs unique names"
+                )
 
     def _json_rows(self, lines: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
         for line in lines:

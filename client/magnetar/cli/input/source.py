@@ -53,7 +53,7 @@ async def read_messages(file: str, reading: Reading, count: int | None, progress
             if advance is not None:
                 advance(len(data), 0)
     if not messages and text.has_content:
-        raise InputFailed("the input has no messages: under its header is nothing")
+        raise InputFailed("the input has no messages: there are no rows below its header")
     if messages:
         for unusual in text.unusual_messages():
             note(unusual)
@@ -72,7 +72,7 @@ def _opened(file: str) -> AbstractContextManager[int]:
     """Returns the descriptor to read from, which is closed afterwards unless it is stdin. Raises CommandFailed."""
     if file == "-":
         if os.isatty(STDIN):
-            note("type messages, one a line; Ctrl-D ends")
+            note("type one message per line, and press Ctrl-D to finish")
         return nullcontext(STDIN)
     try:
         # Without O_NONBLOCK, opening a named pipe waits for a writer, and no signal could end the command.

@@ -131,7 +131,9 @@ class Header:
         values = row.split(self.dialect.separators) if plain else self.dialect.values(line, row)
         if self.key_index >= len(values):
             name = self.names[self.key_index]
-            raise MalformedInput(f"line {line}: {len(values)} columns and none for the key {name!r}")
+            raise MalformedInput(
+                f"line {line}: the row has only {len(values)} columns, so the key column {name!r} is missing"
+            )
         key = values[self.key_index]
         return (key.strip(b" ") if plain else key) or None
 
@@ -155,8 +157,8 @@ class Header:
         unnamed = [number for number, value in enumerate(values, 1) if value and not self._has_name(number)]
         if unnamed and unnamed != [1]:
             raise MalformedInput(
-                f"line {line}: column {unnamed[-1]} has a value, and no name in line {self.line}; "
-                "--header N says which line has the names"
+                f"line {line}: column {unnamed[-1]} has a value but no name in line {self.line}; use --header N to "
+                "select the line with the names"
             )
 
     def _has_name(self, number: int) -> bool:
@@ -218,8 +220,8 @@ class HeaderSearch:
             separator = re.escape(self.separator) if self.separator else _SEPARATED
             if re.search(separator, _QUOTED.sub(b"", row)):
                 raise MalformedInput(
-                    f"line {line} has several columns, and line {header.line} one: "
-                    f"--header {line} if the names are in line {line}, --header {header.line} if there is one column"
+                    f"line {line} has several columns, but line {header.line} has one: use --header {line} if the "
+                    f"names are in line {line}, or --header {header.line} if there is one column"
                 )
 
     def missing(self) -> MalformedInput:

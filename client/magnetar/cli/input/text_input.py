@@ -65,21 +65,21 @@ class TextInput:
             self._begins_as = _seems_to_be(data)
         self.has_content = self.has_content or bool(data.strip())
         if not self._is_text:
-            yield from self._cut(data, end=not data)
+            yield from self._split(data, end=not data)
             return
         try:
             for block in self._unpacker.feed(data) if data else self._unpacker.end():
                 for text in self._decoder.feed(block):
-                    yield from self._cut(self._line_ends.feed(text))
+                    yield from self._split(self._line_ends.feed(text))
             if not data:
                 for text in self._decoder.end():
-                    yield from self._cut(self._line_ends.feed(text))
-                yield from self._cut(self._line_ends.end())
-                yield from self._cut(b"", end=True)
+                    yield from self._split(self._line_ends.feed(text))
+                yield from self._split(self._line_ends.end())
+                yield from self._split(b"", end=True)
         except NotInEncoding as error:
             raise MalformedInput(f"line {self._rows.line + 1}: {error}") from None
 
-    def _cut(self, text: bytes, *, end: bool = False) -> Iterator[Group]:
+    def _split(self, text: bytes, *, end: bool = False) -> Iterator[Group]:
         if text or end:
             yield self._rows.feed(text)
             if self._rows.failure is not None:
@@ -94,7 +94,7 @@ class TextInput:
         header = self._rows.header
         if self._begins_as:
             return [f"sent byte for byte, although this is {self._begins_as}"]
-        found = [f"packed by {self._unpacker.kind}"] if self._unpacker.kind else []
+        found = [f"compressed with {self._unpacker.kind}"] if self._unpacker.kind else []
         if self._decoder.encoding not in (None, "utf-8"):
             found.append(f"encoded as {self._decoder.encoding}")
         if self._line_ends.are_carriage_returns:
@@ -125,7 +125,7 @@ class TextInput:
         if self._rows.repeated_headers:
             rows = number_of(self._rows.repeated_headers, "row")
             sent = "sent as messages" if self._reading.key_column is None else "not sent"
-            found.append(f"{rows} like the header, as in joined files: {sent}")
+            found.append(f"{rows} identical to the header, as in concatenated files: {sent}")
         if self._reading.key_column is not None and not self._rows.any_key:
             found.append(f"no message has a key: {self._reading.key_column!r} has no value in any of them")
         return found

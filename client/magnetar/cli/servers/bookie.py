@@ -19,7 +19,9 @@ def bookie(
     print_config: PrintConfigOption = False,
     repair_bookie: Annotated[
         str | None,
-        typer.Option(metavar="ID", help="Start this bookie empty: its directory was lost, the others have its data."),
+        typer.Option(
+            metavar="ID", help="Start this bookie with an empty directory and copy its data from other bookies."
+        ),
     ] = None,
     output: OutputOption = Output.table,
 ) -> None:

@@ -20,7 +20,7 @@ def broker(
     workers: Annotated[
         int | None,
         typer.Option(
-            min=1, max=64, help="Number of brokers, one process each: <id>-0, <id>-1, ... at the port, port + 2, ..."
+            min=1, max=64, help="Run this many broker processes, named ID-0, ID-1, ..., on every second port."
         ),
     ] = None,
     print_config: PrintConfigOption = False,

@@ -26,7 +26,7 @@ def init(
     cluster: ClusterOption = "magnetar",
     output: OutputOption = Output.table,
 ) -> None:
-    """Creates the CA of a cluster. Its ca.key stays off the servers: who has it can pretend to be any of them."""
+    """Creates a cluster's CA. Keep its ca.key off the servers, because that key can impersonate any of them."""
     with needs_server():
         from magnetar.roles.certificates import CertificatesError, create_authority
     try:
@@ -42,13 +42,15 @@ def issue(
     role: Annotated[str, typer.Argument(metavar="ROLE", help="broker, bookie, metadata, or operator/NAME.")],
     host: Annotated[
         list[str] | None,
-        typer.Option("--host", help="Host name or IP address by which others connect; several with commas."),
+        typer.Option("--host", help="Comma-separated host names or IP addresses under which the server is reached."),
     ] = None,
-    days: Annotated[int, typer.Option("--days", min=1, max=DAYS_MAX, help="Until it ends.")] = DAYS,
+    days: Annotated[
+        int, typer.Option("--days", min=1, max=DAYS_MAX, help="Days until the certificate expires.")
+    ] = DAYS,
     cluster: ClusterOption = "magnetar",
     output: OutputOption = Output.table,
 ) -> None:
-    """Issues a certificate: DIR/ROLE is a directory for tls_dir. A running server takes a new one by itself."""
+    """Issues a certificate into DIR/ROLE, for use as tls_dir. A running server reloads a renewed certificate."""
     hosts = [name.strip() for names in host or [] for name in names.split(",") if name.strip()]
     with needs_server():
         from magnetar.roles.certificates import CertificatesError, issue_certificate
@@ -64,7 +66,7 @@ def show(
     folder: Annotated[Path, typer.Argument(metavar="DIR", parser=directory, help="Directory with certificates.")],
     output: OutputOption = Output.table,
 ) -> None:
-    """Lists the certificates in a directory and below it: whom each names, and when it ends."""
+    """Lists the certificates in a directory and its subdirectories, with their identities and expiry dates."""
     with needs_server():
         from magnetar.roles.certificates import CertificatesError, certificates_in
     try:

@@ -28,7 +28,7 @@ from magnetar.console.http.permissions import Permissions
 from magnetar.console.http.site import site_of
 from magnetar.console.server import HOST, PORT, RESPONSE_S, ConsoleServer, Team
 
-LOOK_S = 1.0
+CHECK_S = 1.0
 """The interval between checks that the web server is still running."""
 
 
@@ -37,7 +37,7 @@ LOOPBACK = ("127.0.0.1", "localhost", "::1")
 NEEDED = ("jinja2", "starlette", "uvicorn")
 
 
-class ConsoleBeside:
+class EmbeddedConsole:
     """A console embedded in a server process. The server runs even if the console cannot start."""
 
     def __init__(self) -> None:
@@ -64,30 +64,47 @@ class ConsoleBeside:
 
 
 def console(
-    port: Annotated[int, typer.Option(min=0, max=65535, help="Port to listen on; 0 takes any free one.")] = PORT,
+    port: Annotated[int, typer.Option(min=0, max=65535, help="Port to listen on. 0 picks a free port.")] = PORT,
     url: Annotated[
-        str, typer.Option(help="Where others reach it, such as https://console.example: they log in with their tokens.")
+        str,
+        typer.Option(
+            help=("The console's public URL, such as https://console.example. Users then log in with their tokens.")
+        ),
     ] = "",
-    host: Annotated[str, typer.Option(help="Address to listen on. Another one than 127.0.0.1 needs --url.")] = HOST,
+    host: Annotated[
+        str, typer.Option(help=("Address to listen on. Any address other than 127.0.0.1 needs --url."))
+    ] = HOST,
     tls: Annotated[
         Path | None,
-        typer.Option("--tls", metavar="DIR", help="Folder with tls.crt and tls.key. Default: a proxy speaks TLS."),
+        typer.Option(
+            "--tls", metavar="DIR", help="Directory with tls.crt and tls.key. Omit it if a proxy terminates TLS."
+        ),
     ] = None,
     data_dir: Annotated[
         Path | None,
-        typer.Option("--data-dir", metavar="DIR", help="Keeps the history of its charts. Default: it is forgotten."),
+        typer.Option(
+            "--data-dir", metavar="DIR", help="Directory for the history of the charts. Default: memory only."
+        ),
     ] = None,
     changes: Annotated[
-        bool | None, typer.Option("--changes/--read-only", help="Offer changes. Default: only without a token.")
+        bool | None,
+        typer.Option(
+            "--changes/--read-only",
+            help="Allow changes to the cluster. Default: only if the console has no credentials.",
+        ),
     ] = None,
     messages: Annotated[
-        bool | None, typer.Option("--messages/--no-messages", help="Show what messages contain. Default: as --changes.")
+        bool | None,
+        typer.Option(
+            "--messages/--no-messages",
+            help="Show the contents of messages. Default: only if the console has no credentials.",
+        ),
     ] = None,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = RESPONSE_S,
 ) -> None:
-    """Shows the cluster in a browser, until Ctrl-C or SIGTERM."""
+    """Serves the web console until Ctrl-C or SIGTERM."""
     with needs_server("console"):
         import jinja2 as jinja2
         import uvicorn as uvicorn
@@ -109,15 +126,15 @@ def console(
         address = web.start()
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
-        fail(f"the console cannot listen on port {port}, choose another --port: {reason}", EXIT_ERROR)
+        fail(f"the console cannot listen on port {port}: {reason}; choose another --port", EXIT_ERROR)
     if output is Output.json:
         emit_json({"console": address})
     else:
         print(f"magnetar console: open {address}")
     sys.stdout.flush()
-    while not stop.wait(LOOK_S):
+    while not stop.wait(CHECK_S):
         if web.wait(0.0):
-            fail("the console has ended; MAGNETAR_LOG=debug shows why", EXIT_ERROR)
+            fail("the console has stopped unexpectedly; MAGNETAR_LOG=debug shows why", EXIT_ERROR)
     web.stop()
 
 
@@ -132,7 +149,10 @@ def team_for(url: str, host: str, certificate: Path | None) -> Team | None:
 
     if not url:
         if host != HOST or certificate is not None:
-            fail("a console that others reach has a login: give its address with --url https://HOST", EXIT_USAGE)
+            fail(
+                "a console that other hosts can reach needs a login: give its address with --url https://HOST",
+                EXIT_USAGE,
+            )
         return None
     try:
         site = site_of(url)
@@ -145,12 +165,14 @@ def team_for(url: str, host: str, certificate: Path | None) -> Team | None:
         fail("--tls needs an address that begins with https://: change --url", EXIT_USAGE)
     if found.token_file is None or found.certificate is not None:
         fail(
-            "a console with a login needs a token of its own, with the right to view: give it with --token-file or "
+            "a console with a login needs a token of its own with the view permission: give it with --token-file or "
             "--context, without a certificate",
             EXIT_USAGE,
         )
     if certificate is None and host not in LOOPBACK:
-        note("magnetar console: tokens come from the proxy in plain text: give --tls, too, unless that network is safe")
+        note(
+            "magnetar console: the proxy forwards tokens in plain text: also use --tls, unless that network is trusted"
+        )
     return Team(site, host, certificate)
 
 

@@ -17,7 +17,7 @@ def metadata(
     print_config: PrintConfigOption = False,
     output: OutputOption = Output.table,
 ) -> None:
-    """Runs a metadata store with the API of etcd v3 on one file, not replicated, until Ctrl-C or SIGTERM."""
+    """Runs an unreplicated, single-file metadata store with the etcd v3 API, until Ctrl-C or SIGTERM."""
 
     def start() -> Start:
         from magnetar.roles.metadata import run_metadata

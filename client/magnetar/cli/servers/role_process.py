@@ -28,7 +28,7 @@ SetOption = Annotated[
     typer.Option("--set", metavar="KEY=VALUE", help="One setting; overrides environment and file. Repeatable."),
 ]
 PrintConfigOption = Annotated[
-    bool, typer.Option("--print-config", help="Print every setting and where it came from, and end.")
+    bool, typer.Option("--print-config", help="Print every setting and its source, and exit.")
 ]
 
 Start = Callable[[Any, Callable[["Ready"], None]], None]

@@ -10,7 +10,7 @@ import typer
 
 from magnetar.cli.framework.command import EXIT_ERROR, Output, OutputOption, directory, fail
 from magnetar.cli.framework.output import emit_json, note, number_of
-from magnetar.cli.servers.console import ConsoleBeside
+from magnetar.cli.servers.console import EmbeddedConsole
 from magnetar.cli.servers.role_process import announcing, import_log, needs_server, warn_of_exposure
 from magnetar.roles.child import end_with_parent
 from magnetar.rpc.address import BROKER_PORT, bracketed, split_address
@@ -53,7 +53,7 @@ def standalone(
         "magnetar-data"
     ),
     host: Annotated[str, typer.Option(parser=_host, metavar="HOST", help="Address to listen on.")] = "127.0.0.1",
-    port: Annotated[int, typer.Option(min=0, max=65535, help="Port for clients; 0 takes any free one.")] = 7650,
+    port: Annotated[int, typer.Option(min=0, max=65535, help="Port for clients. 0 picks a free port.")] = 7650,
     http_port: Annotated[
         int | None, typer.Option(min=0, max=65535, help="Port for /metrics, /livez, /readyz; default: port + 1.")
     ] = None,
@@ -61,11 +61,14 @@ def standalone(
         int | None, typer.Option(min=0, max=65535, help="Port for Kafka clients, usually 9092; default: none.")
     ] = None,
     bookies: Annotated[
-        int | None, typer.Option(min=1, max=9, help="Storage nodes; default: those of the data directory, or 1.")
+        int | None,
+        typer.Option(min=1, max=9, help=("Number of bookies. Default: as many as the data directory has, or 1.")),
     ] = None,
     repair_bookie: Annotated[
         str | None,
-        typer.Option(metavar="ID", help="Start this bookie empty: its directory was lost, the others have its data."),
+        typer.Option(
+            metavar="ID", help="Start this bookie with an empty directory and copy its data from other bookies."
+        ),
     ] = None,
     advertise: Annotated[
         str | None,
@@ -74,30 +77,35 @@ def standalone(
         ),
     ] = None,
     secure: Annotated[
-        bool, typer.Option("--secure", help="Clients need TLS and a token. The data directory stays secure.")
+        bool, typer.Option("--secure", help="Require TLS and a token. The data directory remembers this setting.")
     ] = False,
     console: Annotated[
         bool | None,
-        typer.Option(help="Show it in a browser of this machine; default: yes, unless it is secure or prints JSON."),
+        typer.Option(
+            help=("Serve the web console on this machine. Default: yes, except in secure mode or with JSON output.")
+        ),
     ] = None,
     output: OutputOption = Output.table,
 ) -> None:
-    """Runs a whole cluster in one process until Ctrl-C or SIGTERM; the data stays in --data-dir."""
+    """Runs a whole cluster in one process until Ctrl-C or SIGTERM. Its data is stored in --data-dir."""
     end_with_parent()
     with needs_server():
         import_log()
         from magnetar.roles import standalone as roles
         from magnetar.roles.errors import StandaloneError
 
-    beside = ConsoleBeside()
+    embedded = EmbeddedConsole()
 
     def ready(where: roles.ReadyStandalone) -> None:
         with announcing():
             print_ready(where, output)
         if where.context and console:
-            note(f"magnetar standalone: no console, it has no login: magnetar console --context {where.context}")
+            note(
+                "magnetar standalone: the built-in console has no login, so it is off; run `magnetar console "
+                f"--context {where.context}`"
+            )
         elif not where.context and (output is Output.table if console is None else console):
-            beside.start(where.server, Path(where.data_dir))
+            embedded.start(where.server, Path(where.data_dir))
         if host not in ("127.0.0.1", "localhost", "[::1]") and not where.context:
             warn_of_exposure([host])
 
@@ -105,6 +113,6 @@ def standalone(
         data_dir, host, port, http_port, bookies, repair_bookie, advertise or "", kafka_port, secure
     )
     try:
-        roles.run_standalone(settings, ready, beside.stop)
-    except StandaloneError as refused:
-        fail(str(refused), EXIT_ERROR)
+        roles.run_standalone(settings, ready, embedded.stop)
+    except StandaloneError as error:
+        fail(str(error), EXIT_ERROR)
