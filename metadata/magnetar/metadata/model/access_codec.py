@@ -9,10 +9,6 @@ from magnetar.v1 import access_pb2 as pb
 _ACTIONS: dict[Action, pb.Action] = {action: getattr(pb, f"ACTION_{action.name}") for action in Action}
 _ACTION_OF: dict[int, Action] = {number: action for action, number in _ACTIONS.items()}
 _MODES: dict[AccessMode, pb.AccessMode] = {mode: getattr(pb, f"ACCESS_MODE_{mode.name}") for mode in AccessMode}
-_MODE_OFF,
-    AccessMode.OBSERVE: pb.ACCESS_MODE_OBSERVE,
-    AccessMode.ENFORCE: pb.ACCESS_MODE_ENFORCE,
-}
 _MODE_OF: dict[int, AccessMode] = {number: mode for mode, number in _MODES.items()}
 
 
