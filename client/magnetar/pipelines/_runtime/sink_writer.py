@@ -172,8 +172,13 @@ class SinkWriter:
 
     def _write_once(self, types: dict[str, str], has: int, results: list[tuple[int, StateRow]]) -> None:
         try:
-            rows = self._table(types, [row.value for number, row in results if number > has])
-            self.sink.write(self._writer, has, results[-1][0], rows)
+            pending = [row for number, row in results if number > has]
+            rows = self._table(types, [row.value or row.message_key or b"" for row in pending])
+            deleted = [not row.value for row in pending]
+            if any(deleted):
+                self.sink.write(self._writer, has, results[-1][0], rows, deleted=deleted)
+            else:
+                self.sink.write(self._writer, has, results[-1][0], rows)
         except SinkRejected as error:  # Every restart would fail with the same error.
             raise SinkRejected(
                 f"{error}; change the table, or delete the results that wait: --drop '{self.sink.name}'"

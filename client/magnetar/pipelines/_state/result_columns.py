@@ -18,7 +18,7 @@ import pyarrow as pa
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.store import RESULT_COLUMNS, PipelineState
-from magnetar.pipelines.sinks import JSON_TYPE, Sink
+from magnetar.pipelines.sinks import JSON_TYPE, Sink, key_columns
 
 _BIGINT, _DOUBLE, _VARCHAR, _BOOLEAN, _TIMESTAMP = "BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "TIMESTAMP"
 _INTEGERS = range(-(1 << 63), 1 << 63)
@@ -53,8 +53,9 @@ class ResultColumns:
         sink = self._sinks.get(target)
         if sink is None:
             return
-        if sink.key is not None and sink.key not in columns:
-            raise InvalidArgument(f"the results have no column {sink.key}, which is the key of {target}")
+        for key in key_columns(sink.key):
+            if key not in columns:
+                raise InvalidArgument(f"the results have no column {key}, which is the key of {target}")
         known = self.types(target)
         types = {name: type for name, type in columns.items() if type is not None}
         for name, type in types.items():
@@ -71,10 +72,11 @@ class ResultColumns:
         if sink is None:
             return
         known = self.types(target)
-        types = dict(known)
+        types, keys = dict(known), key_columns(sink.key)
         for result in results:
-            if sink.key is not None and result.get(sink.key) is None:
-                raise ValueError(f"a result has no value in column {sink.key}, which is the key of {target}")
+            for key in keys:
+                if result.get(key) is None:
+                    raise ValueError(f"a result has no value in column {key}, which is the key of {target}")
             for name, value in result.items():
                 type = types.get(name)
                 if value is not None and not _is_plain(type, value):

@@ -3,13 +3,22 @@
 Each result has a sequence number. A sink stores the number of its last result in the same transaction as the rows, and
 writes only if the stored number is the one that the pipeline expects. A repeated write therefore changes nothing, and
 if two instances write at the same time, one of them gets a Conflict.
+
+A result is a row or a deletion. In the outbox, a deletion is a result with an empty payload whose message key holds the
+values of the sink's key columns, encoded like the payload of a row: `StepResult(b"", key=b'{"id":7}', ...)`. A step may
+add a deletion only if `can_delete` is true for its sink.
+
+The sink converts each value to the type of its column in the table. If that would change a value, the sink raises
+RowsRejected, and the sink writer stops the run or turns the result into a dead letter.
 """
 
 from __future__ import annotations
 
+import inspect
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from magnetar.client.errors import MagnetarError
+from magnetar.client.errors import InvalidArgument, MagnetarError
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -30,7 +39,20 @@ class SinkUnavailable(MagnetarError):
 
 
 class SinkRejected(MagnetarError):
-    """The target rejected the rows, and retrying will not help. Nothing was written."""
+    """The target rejected the write, and retrying will not help. Nothing was written."""
+
+
+class RowsRejected(SinkRejected):
+    """The target rejected the values of some rows, and may accept the other rows. Nothing was written.
+
+    Attributes:
+        reasons: The reason for each rejected row, by its index. Empty if the target does not say which rows it
+            rejected, as with a violated constraint.
+    """
+
+    def __init__(self, message: str, reasons: Mapping[int, str] | None = None) -> None:
+        super().__init__(message)
+        self.reasons = reasons or {}
 
 
 class Sink(Protocol):
@@ -39,15 +61,16 @@ class Sink(Protocol):
     Attributes:
         name: Identifies the target in the pipeline's state and in errors. It contains no secrets, and no host name so
             that a database can move.
-        key: The column by which a row replaces an earlier row, or None if rows are appended.
+        key: The column or columns by which a row replaces an earlier row, or None if rows are appended. `key_columns`
+            returns them as a tuple.
         pause_s: The minimum time between two writes, in seconds.
-        widens: Whether an integer column can be widened to a floating-point column.
+        widens: Whether a numeric column can be widened after the table was created.
     """
 
     @property
     def name(self) -> str: ...
     @property
-    def key(self) -> str | None: ...
+    def key(self) -> str | tuple[str, ...] | None: ...
     @property
     def pause_s(self) -> float: ...
     @property
@@ -67,8 +90,8 @@ class Sink(Protocol):
             SinkRejected: The target cannot be read, and retrying will not help.
         """
 
-    def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
-        """Atomically stores rows and advances the writer's result number from `after` to `last`.
+    def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
+        """Atomically applies rows and deletions, and advances the writer's result number from `after` to `last`.
 
         Creates the table and adds columns as the rows require.
 
@@ -76,10 +99,33 @@ class Sink(Protocol):
             writer: The name under which the results are numbered.
             after: The result number that the target must currently have.
             last: The number of the last result in this write.
-            rows: The rows to store.
+            rows: The results, in order. There may be none.
+            deleted: For each row, whether it deletes the row with its key. Only the key columns of a deletion have a
+                meaning. The argument is passed only if there are deletions, so a sink that cannot delete may omit it.
 
         Raises:
             Conflict: The target's result number is not `after`.
             SinkUnavailable: The target is temporarily unavailable. The write may have succeeded.
-            SinkRejected: The target does not accept the rows.
+            RowsRejected: The target does not accept some of the rows.
+            SinkRejected: The target does not accept the write.
         """
+
+
+def key_columns(key: str | Sequence[str] | None) -> tuple[str, ...]:
+    """Returns the names of the columns of a sink's key. The tuple is empty if the sink appends rows."""
+    return () if key is None else (key,) if isinstance(key, str) else tuple(key)
+
+
+def checked_key(key: str | Sequence[str] | None) -> str | tuple[str, ...] | None:
+    """Validates the `key` argument of a sink, and returns a single column as a string. Raises InvalidArgument."""
+    if key is None:
+        return None
+    names = key_columns(key) if isinstance(key, (str, list, tuple)) else ()
+    if not names or not all(isinstance(name, str) and name for name in names) or len(set(names)) < len(names):
+        raise InvalidArgument(f"key must be a column name or a list of different column names (key=`{key!r}`)")
+    return names[0] if len(names) == 1 else names
+
+
+def can_delete(sink: Sink) -> bool:
+    """Returns whether a sink has a key and its `write` method takes deletions."""
+    return sink.key is not None and "deleted" in inspect.signature(sink.write).parameters
