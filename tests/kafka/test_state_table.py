@@ -117,7 +117,7 @@ async def test_the_shard_becomes_idle_between_changes(broker):
 
 async def test_a_change_that_fits_into_no_entry_is_refused_and_holds_up_no_other(broker):
     state = await opened(broker)
-    with pytest.raises(RpcError, match="so much at once"):
+    with pytest.raises(RpcError, match="change to the state table is too large"):
         state.put({b"a": bytes(state_table.CHANGE_BYTES_MAX)})
     almost = bytes(state_table.CHANGE_BYTES_MAX - 100)
     async with asyncio.timeout(PATIENCE_S):

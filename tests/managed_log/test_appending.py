@@ -195,7 +195,7 @@ async def test_beyond_the_hard_limit_appends_wait_for_the_store(cluster: Cluster
         await asyncio.sleep(0)
     assert 2 < owner.log.end_offset < 6
     assert owner.log.queued_bytes > 5_000
-    assert owner.log.stalled_because() == "the metadata store does not answer"
+    assert owner.log.stalled_because() == "the metadata store is not responding"
     cluster.store.silent = False
     await owner.stored(batches[-1])
 

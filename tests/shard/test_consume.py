@@ -257,7 +257,7 @@ async def test_others_do_not_get_what_a_consumer_has_that_only_opens_its_shard_a
     consume: Consume, publish: Publish, shard: int, monkeypatch: pytest.MonkeyPatch, key_ordered: bool
 ) -> None:
     """Its client may have heard of a new owner that is none."""
-    monkeypatch.setattr(subscription, "RECONNECT_GRACE_S", 3600.0)
+    monkeypatch.setattr(subscription, "DISCONNECTED_HOLD_S", 3600.0)
     await publish(10, keys=[b"a"] * 10)
     async with consume() as first, consume() as second:
         await first.open(shard, consumer="first", key_ordered=key_ordered)
@@ -694,11 +694,11 @@ async def test_an_operator_sees_the_consumers_and_why_nothing_is_delivered(
         ]
         assert facts.consumers[0].client.startswith("test ")
         assert list(facts.waiting_for) == [
-            f"shard {shard}: consumer `worker` got 4 messages and did not ask for more yet"
+            f"shard {shard}: consumer `worker` received 4 messages and did not request more yet"
         ]
         await client.credit(6)
         await client.offsets(6)
-        assert "without an acknowledgement of consumer `worker`: 10 messages" in (await described()).waiting_for[0]
+        assert "waiting for consumer `worker` to acknowledge 10 messages" in (await described()).waiting_for[0]
         await client.close()
         assert "no consumer is connected" in (await described()).waiting_for[0]
 

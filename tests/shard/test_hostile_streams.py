@@ -84,7 +84,9 @@ async def test_openings_in_progress_on_one_stream_are_bounded(
         error = await ended(client)
     store_responses.set()
     assert error.reason == VIOLATION
-    assert error.message == f"too many consumers are opening on this stream: wait for responses max=`{handles_max}`"
+    assert (
+        error.message == f"too many consumers are being opened on this stream: wait for responses (max=`{handles_max}`)"
+    )
 
 
 async def test_producers_that_are_opening_on_one_stream_are_bounded(
@@ -102,7 +104,7 @@ async def test_producers_that_are_opening_on_one_stream_are_bounded(
         error = await ended(client)
     store_responses.set()
     assert error.reason == VIOLATION
-    assert error.message == "too many producers are opening on this stream: wait for responses max=`3`"
+    assert error.message == "too many producers are being opened on this stream: wait for responses (max=`3`)"
 
 
 async def test_a_frame_of_too_many_items_is_refused(calls: Calls) -> None:

@@ -182,7 +182,7 @@ async def test_damaged_batches_and_batches_of_another_producer_are_malformed(pro
         "extension": unknown,
         "Kafka records": of_kafka,
         "another producer": batch(0, producer_id=OTHER),
-        "another producer or epoch": batch(0, epoch=3),
+        "producer id or epoch does not match": batch(0, epoch=3),
     }
     async with produce() as client:
         for number, (words, data) in enumerate(bad.items(), 1):

@@ -104,16 +104,18 @@ def cursor_deltas_answered_before_the_linking_txn() -> None:
     async def planted(self: CursorLedger) -> None:
         await self._link_next()
         new = self._open_writer(self._shard.record.next_cursor)
-        self._take()
+        self._take_waiting()
+        producers = await self._producers()
+        self.table.take()
         floors = self.table.floors()
-        payloads, covered_offset = self._encode_snapshot()
+        payloads, covered_offset = self._encode_snapshot(*producers)
         if not await self._add_all(new, payloads):
             new.abandon()
             await self._shard.change(self._drop_next)
             return
         self.covered_offset = covered_offset
         self.table.stored_are(floors)
-        self._response()
+        self._complete_stored()
         await self._shard.change(self._make_current)
         if self._writer is not None:
             self._writer.abandon()

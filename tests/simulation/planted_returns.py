@@ -71,12 +71,12 @@ def ttl_takes_what_consumers_have() -> None:
 
 
 def shard_moves_before_its_consumer_has_closed_it() -> None:
-    look, move = AssignmentTask._look, AssignmentTask._move
+    check, move = AssignmentTask._check_assignment, AssignmentTask._move
 
     def planted(self: AssignmentTask, layout: Any) -> None:
         move(self, layout)
         if self.core.is_released:
-            look(self)
+            check(self)
 
     AssignmentTask._move = planted  # type: ignore[method-assign]
 

@@ -196,7 +196,7 @@ class Storing:
 def observe(oracle: Oracle) -> None:
     """Number 4, for all queues from now on."""
     redeliver, deliver = ManagedLog.redeliver, QueueDispatch._deliver_pending
-    take, response = CursorTable.take, CursorLedger._response
+    take, complete = CursorTable.take, CursorLedger._complete_stored
     storing: list[Storing] = []
 
     def given_back(shard_log: ManagedLog, name: str, change: CursorRedelivery) -> asyncio.Future[None]:
@@ -212,7 +212,7 @@ def observe(oracle: Oracle) -> None:
 
     def durable(ledger: CursorLedger) -> None:
         storing[:] = [one for one in storing if not (one.is_taken and one.table is ledger.table)]
-        response(ledger)
+        complete(ledger)
 
     def delivered(core: QueueDispatch, consumer: Any, batch: Any, bits: int) -> Any:
         storing[:] = [one for one in storing if not one.answered.done()]
@@ -225,4 +225,4 @@ def observe(oracle: Oracle) -> None:
     ManagedLog.redeliver = given_back  # type: ignore[method-assign]
     QueueDispatch._deliver_pending = delivered  # type: ignore[method-assign]
     CursorTable.take = taken  # type: ignore[method-assign]
-    CursorLedger._response = durable  # type: ignore[method-assign]
+    CursorLedger._complete_stored = durable  # type: ignore[method-assign]

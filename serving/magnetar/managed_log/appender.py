@@ -197,7 +197,7 @@ class Appender:
         self._shard.check_served()
         if self._stopping:
             raise LogReleased(self._shard.shard_id, Released(None, "the log accepts no more messages"))
-        assert batch.count > 0, "a batch without messages"
+        assert batch.count > 0, "a batch must contain messages"
         self._queue.append(batch)
         self.queued_bytes += batch.size
         self._schedule_pump()
@@ -230,7 +230,7 @@ class Appender:
         """
         self._last_time_us = max(self._last_time_us, last_time_us)
         self._last_time_known = True
-        self._go_on()
+        self._continue()
 
     async def finish(self, slow_members_s: float) -> ClosedSegment | None:
         """Stops accepting batches, waits until all appends are confirmed, and permanently stops writing to the ledger.
@@ -299,7 +299,7 @@ class Appender:
             return
         while self.state is _OPEN and self._queue and self._has_capacity():
             self._add_entry()
-        if not self._plainly_stays():
+        if not self._needs_no_roll():
             self._wake_if_due()
 
     def _has_capacity(self) -> bool:
@@ -343,7 +343,7 @@ class Appender:
             self._shard.fail(error)
         if self._queue:
             self._schedule_pump()
-        elif not self._plainly_stays():
+        elif not self._needs_no_roll():
             self._wake_if_due()
 
     def _complete(self, ledger_id: int, entries: list[AppendedEntry]) -> None:
@@ -393,7 +393,7 @@ class Appender:
         )
         return roll_step(self._roll_rules, segment, self._shard.now_us())
 
-    def _plainly_stays(self) -> bool:
+    def _needs_no_roll(self) -> bool:
         """Returns whether `roll_step` can only return STAY and no `finish` call is waiting.
 
         This is a cheap check that runs after each append.
@@ -530,9 +530,9 @@ class Appender:
         if not await self._drain(left):
             return
         await self._commit_end(self._segment_end(left.length), await self._closed(left))
-        self._go_on()
+        self._continue()
 
-    def _go_on(self) -> None:
+    def _continue(self) -> None:
         """Continues after a ledger's end is recorded: OPEN in the next ledger if one was linked, otherwise CLOSED."""
         self.state, self._writer = WriteState.CLOSED, None
         segments = self._shard.record.segments
@@ -584,19 +584,19 @@ class Appender:
         Raises LogDamaged or LogReleased.
         """
         lost.abandon()
-        ledger = await self._shard.begin_recovery(lost.ledger_id, self._release_in_silence)
+        ledger = await self._shard.begin_recovery(lost.ledger_id, self._release_while_store_unavailable)
         if ledger is None:
-            raise LogDamaged(f"the record of the open ledger is missing: ledger=`{lost.ledger_id}`")
+            raise LogDamaged(f"the record of the open ledger is missing (ledger=`{lost.ledger_id}`)")
         closed = (await self._shard.recover(ledger)).record
         if closed.last_entry < lost.lac:
             raise LogDamaged(
-                f"recovery ended a ledger before its last confirmed entry: ledger=`{closed.ledger_id}` "
-                f"last_entry=`{closed.last_entry}` confirmed=`{lost.lac}`"
+                f"recovery ended a ledger before its last confirmed entry (ledger=`{closed.ledger_id}` "
+                f"last_entry=`{closed.last_entry}` confirmed=`{lost.lac}`)"
             )
         return closed
 
-    def _release_in_silence(self) -> None:
-        self._shard.release(Released(None, "the ledger was fenced and the metadata store does not answer"))
+    def _release_while_store_unavailable(self) -> None:
+        self._shard.release(Released(None, "the ledger was fenced and the metadata store is not responding"))
 
     def _resume(self, ledger_id: int, done: list[AppendedEntry], end_offset: int) -> None:
         """Confirms the stored entries and requeues the remaining batches in order, once the recovery is recorded."""
@@ -606,4 +606,4 @@ class Appender:
         self.queued_bytes += sum(batch.size for batch in rest)
         self._complete(ledger_id, done)
         self._next_offset = self.end_offset = end_offset
-        self._go_on()
+        self._continue()

@@ -158,7 +158,7 @@ class CursorLedger:
             return
         self.covered_offset = covered_offset
         self.table.stored(group)
-        self._response()
+        self._complete_stored()
 
     def _take_waiting(self) -> bool:
         """Marks the queued group as being stored, and returns whether a snapshot was requested with it.
@@ -172,7 +172,7 @@ class CursorLedger:
         with_snapshot, self._snapshot_requested = self._snapshot_requested, False
         return with_snapshot
 
-    def _response(self) -> None:
+    def _complete_stored(self) -> None:
         answered, self._storing = self._storing, []
         for future in answered:
             if not future.done():
@@ -280,7 +280,7 @@ class CursorLedger:
         self._writer, self._broken, self._roll_requested = new, False, False
         self.covered_offset = covered_offset
         self.table.stored_are(floors)
-        self._response()
+        self._complete_stored()
 
     def _drop_next(self, record: ShardRecord) -> ShardChange:
         gone = self._shard.ledgers[record.next_cursor]

@@ -31,7 +31,7 @@ class LogReleased(LogError):
 
     def __init__(self, shard_id: int, released: Released) -> None:
         owner = released.owner.broker_id if released.owner else ""
-        super().__init__(f"shard was released: shard=`{shard_id}` reason=`{released.reason}` owner=`{owner}`")
+        super().__init__(f"shard was released (shard=`{shard_id}` reason=`{released.reason}` owner=`{owner}`)")
         self.released = released
 
 
@@ -39,7 +39,7 @@ class OffsetTrimmed(LogError):
     """The offset is below the start of the log."""
 
     def __init__(self, offset: int, start_offset: int) -> None:
-        super().__init__(f"messages were trimmed: offset=`{offset}` start_offset=`{start_offset}`")
+        super().__init__(f"messages were trimmed (offset=`{offset}` start_offset=`{start_offset}`)")
         self.start_offset = start_offset
 
 

@@ -318,7 +318,7 @@ class ManagedLog:
         """
         self._shard.check_served()
         if offset >= self.end_offset:
-            raise IndexError(f"offset is beyond the end: offset=`{offset}` end_offset=`{self.end_offset}`")
+            raise IndexError(f"offset is beyond the end (offset=`{offset}` end_offset=`{self.end_offset}`)")
         if offset < self.start_offset:
             raise OffsetTrimmed(offset, self.start_offset)
         return (self._cache.get(self.shard_id, offset, 1) or await self._reads.read(offset, max_bytes=1))[0]
@@ -451,13 +451,13 @@ class ManagedLog:
 
     def _check_ack(self, floor: int, ranges: Sequence[Range]) -> None:
         if floor < 0:
-            raise InvalidAck(f"floor is not in the log: floor=`{floor}`")
+            raise InvalidAck(f"floor is not in the log (floor=`{floor}`)")
         for start, stop in ranges:
             if not 0 <= start < stop or stop - start > RANGE_MESSAGES_MAX:
-                raise InvalidAck(f"range is not in the log: start=`{start}` end=`{stop}`")
+                raise InvalidAck(f"range is not in the log (start=`{start}` end=`{stop}`)")
         acked, end = max([floor, *(stop for _, stop in ranges)]), self.end_offset
         if acked > end:
-            raise AckBeyondEnd(f"acknowledged beyond the end: acked=`{acked}` end_offset=`{end}`")
+            raise AckBeyondEnd(f"acknowledged beyond the end (acked=`{acked}` end_offset=`{end}`)")
 
     async def _stored(self, future: asyncio.Future[None]) -> None:
         """Awaits a shared future, so that cancelling one waiter does not cancel the others."""
@@ -668,7 +668,7 @@ class ManagedLog:
         except OwnershipLost as lost:
             raise LogReleased(self.shard_id, Released(lost.owner, "another broker claimed the shard")) from lost
         except (MetadataUnavailable, OutcomeUnknown) as error:
-            raise LogUndecided(f"shard was not wholly deleted: shard=`{self.shard_id}` {error}") from error
+            raise LogUndecided(f"the shard was only partly deleted: {error} (shard=`{self.shard_id}`)") from error
 
     async def renew_session(self, session: Owner) -> None:
         """Transfers the shard to this broker's new session, in the same epoch. Raises LogReleased."""

@@ -115,7 +115,7 @@ class OwnedShard:
     @property
     def obstacle(self) -> str:
         """The reason why no ledger can be created, or "" if nothing prevents it."""
-        return "the metadata store does not answer" if self._silent else self._missing_bookies
+        return "the metadata store is not responding" if self._silent else self._missing_bookies
 
     @property
     def linked_ledgers(self) -> Mapping[int, LedgerRecord]:
@@ -185,7 +185,7 @@ class OwnedShard:
     def _has_changed(self) -> None:
         for ledger_id in [ledger_id for ledger_id in self._recovered if ledger_id not in self.ledgers]:
             del self._recovered[ledger_id]
-        self._store_answered()
+        self._store_responded()
         for listener in self.on_changed:
             listener(self.record)
 
@@ -228,7 +228,7 @@ class OwnedShard:
         for watcher in list(self._silence_watchers):
             watcher()
 
-    def _store_answered(self) -> None:
+    def _store_responded(self) -> None:
         if self._silent:
             self._silent = False
             for writer in list(self._writers.values()):
@@ -268,7 +268,9 @@ class OwnedShard:
                 planned = self.client.plan(ledger_id, self.shard_id, purpose, self.record.epoch)
             except NotEnoughBookies as error:
                 self._missing_bookies = str(error)
-                log.warning("log waits for bookies", shard=self.shard_id, purpose=purpose.name, problem=str(error))
+                log.warning(
+                    "the log is waiting for bookies", shard=self.shard_id, purpose=purpose.name, problem=str(error)
+                )
                 await retry.wait()
                 # A bookie that came back empty meanwhile accepts only ledgers with newer ids.
                 ledger_id = await self._new_ledger_id()
@@ -352,7 +354,12 @@ class OwnedShard:
                 made += 1
                 if made == attempts:
                     raise
-                log.warning("recovery is undecided", shard=self.shard_id, ledger=ledger.ledger_id, problem=str(error))
+                log.warning(
+                    "recovery could not determine the end of the ledger",
+                    shard=self.shard_id,
+                    ledger=ledger.ledger_id,
+                    problem=str(error),
+                )
             await retry.wait()
             self.check_served()
 

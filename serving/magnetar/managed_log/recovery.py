@@ -117,7 +117,7 @@ async def end_ledgers(shard: OwnedShard, *, accept_loss: bool = False) -> Ended:
             _recover(shard, record.cursor_ledger),
         )
     if current is not None and following is not None and shard.ledgers[current_id].possible_bookies:
-        current = await _cut_off(shard, current, following.first.first_offset)
+        current = await _truncate(shard, current, following.first.first_offset)
     plan = _Plan(shard)
     plan.end_current(current_id, current)
     plan.check_next(following)
@@ -151,7 +151,9 @@ async def inherit(shard: OwnedShard, inherited: Inheritance | None) -> TakenOver
         for entry in inherited.cursors:
             replay_entry(entry, replay)
     except DamagedCursorEntry as error:
-        raise LogDamaged(f"cursors of a hand-off do not parse: shard=`{record.shard_id}` {error}") from error
+        raise LogDamaged(
+            f"cannot parse the cursors received in a hand-off: {error} (shard=`{record.shard_id}`)"
+        ) from error
     return TakenOver(end_offset, inherited.last_time_us, replay)
 
 
@@ -181,8 +183,8 @@ class _Plan:
             return
         if found.first.first_offset != open_segment.first_offset:
             raise LogDamaged(
-                f"segment does not begin where its record says: ledger=`{ledger_id}` "
-                f"first_offset=`{open_segment.first_offset}` found=`{found.first.first_offset}`"
+                f"segment does not begin where its record says (ledger=`{ledger_id}` "
+                f"first_offset=`{open_segment.first_offset}` found=`{found.first.first_offset}`)"
             )
         self._append(before, found)
 
@@ -285,7 +287,9 @@ async def _recover(shard: OwnedShard, ledger_id: int, lossy: Segment | None = No
     try:
         return await shard.recover(ledger, shard.settings.recovery_attempts, substitute)
     except RecoveryUndecided as error:
-        raise LogUndecided(f"the log's end is unknown, try again: shard=`{shard.shard_id}` {error}") from error
+        raise LogUndecided(
+            f"cannot determine the end of the log: {error}; try again (shard=`{shard.shard_id}`)"
+        ) from error
 
 
 async def _recover_data(shard: OwnedShard, ledger_id: int, lossy: Segment | None = None) -> _Data | None:
@@ -297,11 +301,11 @@ async def _recover_data(shard: OwnedShard, ledger_id: int, lossy: Segment | None
         last = peek_entry(found.last_payload)
         first = last if found.record.last_entry == 0 else peek_entry(await _first_payload(shard, found.record))
     except MalformedEntry as error:
-        raise LogDamaged(f"entry of a recovered ledger does not parse: ledger=`{ledger_id}` {error}") from error
+        raise LogDamaged(f"cannot parse an entry of a recovered ledger: {error} (ledger=`{ledger_id}`)") from error
     return _Data(found.record, first, last)
 
 
-async def _cut_off(shard: OwnedShard, found: _Data, end_offset: int) -> _Data | None:
+async def _truncate(shard: OwnedShard, found: _Data, end_offset: int) -> _Data | None:
     """Returns the ledger truncated at this offset, or None if that leaves it empty.
 
     Returns the ledger unchanged if no entry ends at the offset. Raises ReadFailed or LogDamaged.
@@ -317,7 +321,7 @@ async def _cut_off(shard: OwnedShard, found: _Data, end_offset: int) -> _Data | 
             last = peek_entry(before)
         except MalformedEntry as error:
             raise LogDamaged(
-                f"entry of a recovered ledger does not parse: ledger=`{record.ledger_id}` {error}"
+                f"cannot parse an entry of a recovered ledger: {error} (ledger=`{record.ledger_id}`)"
             ) from error
         shorter = replace(shorter, record=closed(record, ends[0], record.length - len(dropped)), last=last)
     return shorter if shorter.last.end_offset == end_offset else found
@@ -344,7 +348,7 @@ async def _replay(shard: OwnedShard, recovered: LedgerRecord | None) -> CursorRe
         elif record.inline_cursors:
             replay_entry(record.inline_cursors, replay)
     except DamagedCursorEntry as error:
-        raise LogDamaged(f"cursors cannot be rebuilt: shard=`{record.shard_id}` {error}") from error
+        raise LogDamaged(f"cursors cannot be rebuilt: {error} (shard=`{record.shard_id}`)") from error
     return replay
 
 
@@ -358,7 +362,7 @@ async def _closed_cursor_ledger(shard: OwnedShard) -> LedgerRecord:
             await retry.wait()
             continue
         if found is None:
-            raise LogDamaged(f"the record of the cursor ledger is missing: ledger=`{ledger_id}`")
+            raise LogDamaged(f"the record of the cursor ledger is missing (ledger=`{ledger_id}`)")
         return found
 
 

@@ -163,7 +163,9 @@ class SegmentReads:
                     entries.append(stored)
                     following = entry_id
         if not entries or entries[0].first_offset > offset:
-            raise ReadFailed(f"segment does not hold the offset: ledger=`{source.segment.ledger_id}` offset=`{offset}`")
+            raise ReadFailed(
+                f"segment does not hold the offset (ledger=`{source.segment.ledger_id}` offset=`{offset}`)"
+            )
         source.index.expect_read(following, entries[-1].end_offset)
         for stored in entries:
             self._cache.put_read(self._shard.shard_id, stored)
@@ -191,7 +193,7 @@ class SegmentReads:
         try:
             info, batches = split_entry(entry.payload)
         except MalformedEntry as error:
-            raise ReadFailed(f"entry does not parse: entry=`{entry.entry_id}` {error}") from error
+            raise ReadFailed(f"cannot parse a log entry: {error} (entry=`{entry.entry_id}`)") from error
         return StoredEntry(info.first_offset, info.end_offset, info.publish_time_us, batches)
 
     async def _entries(self, source: _Source, first: int, last: int, max_bytes: int) -> list[Entry]:
@@ -248,7 +250,7 @@ class SegmentReads:
             if not isinstance(found, PageNeeded):
                 return found
             await self.load_page(found.page)
-        raise ReadFailed(f"segments are trimmed faster than they are searched: shard=`{self._shard.shard_id}`")
+        raise ReadFailed(f"segments are trimmed faster than they are searched (shard=`{self._shard.shard_id}`)")
 
     async def load_page(self, page: int) -> None:
         """Loads a page of segments into the chain. Raises ReadFailed while the metadata store is unresponsive."""
@@ -259,7 +261,7 @@ class SegmentReads:
         except PageNotFound:
             record = self._shard.record
             if record.first_page <= page < record.first_page + record.pages:
-                raise ReadFailed(f"page of segments is missing: page=`{page}`") from None
+                raise ReadFailed(f"page of segments is missing (page=`{page}`)") from None
 
     async def _source_at(self, offset: int) -> _Source:
         segment = await self.segment_at(offset)
@@ -274,7 +276,7 @@ class SegmentReads:
             if record is None:
                 if segment.first_offset < self._chain.start_offset:
                     raise OffsetTrimmed(segment.first_offset, self._chain.start_offset)
-                raise ReadFailed(f"the record of a closed ledger is missing: ledger=`{segment.ledger_id}`")
+                raise ReadFailed(f"the record of a closed ledger is missing (ledger=`{segment.ledger_id}`)")
             last_entry = record.last_entry
             source = _Source(segment, self._shard.client.reader(record, lac=None), lambda: last_entry)
             self._sources[segment.ledger_id] = source
@@ -293,7 +295,7 @@ class SegmentReads:
         try:
             return await self._shard.metadata.closed_ledger(ledger_id)
         except MetadataUnavailable as error:
-            raise ReadFailed(f"a closed ledger's record could not be read: ledger=`{ledger_id}` {error}") from error
+            raise ReadFailed(f"a closed ledger's record could not be read: {error} (ledger=`{ledger_id}`)") from error
 
     async def _find_offset(self, source: _Source, offset: int) -> int:
         """Returns the id of the last entry that begins at or before the offset."""
@@ -320,7 +322,7 @@ class SegmentReads:
         try:
             info = peek_entry(entries[0].payload)
         except MalformedEntry as error:
-            raise ReadFailed(f"entry does not parse: entry=`{entry_id}` {error}") from error
+            raise ReadFailed(f"cannot parse a log entry: {error} (entry=`{entry_id}`)") from error
         source.index.add(entry_id, info.first_offset, info.publish_time_us)
         return info
 

@@ -64,6 +64,6 @@ class LogSettings:
     def __post_init__(self) -> None:
         for name in ("segment_bytes", "max_in_flight_bytes", "entry_bytes", "entries_before_grouping", "read_bytes"):
             if getattr(self, name) < 1:
-                raise ValueError(f"a limit of the log is not positive: {name}=`{getattr(self, name)}`")
+                raise ValueError(f"a log limit must be positive ({name}=`{getattr(self, name)}`)")
         if not 0 < self.link_ahead <= 1:
-            raise ValueError(f"link_ahead is not above 0 and at most 1: link_ahead=`{self.link_ahead}`")
+            raise ValueError(f"link_ahead must be greater than 0 and at most 1 (link_ahead=`{self.link_ahead}`)")

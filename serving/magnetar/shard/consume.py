@@ -265,7 +265,7 @@ class OpenConsumer:
     def of_subscription(self) -> Subscription:
         """Returns the consumer's subscription. Raises RpcError(INVALID_ARGUMENT) if this handle is a reader."""
         if self.subscription is None:
-            raise invalid_argument(f"a reader cannot acknowledge or seek: open a subscription handle=`{self.handle}`")
+            raise invalid_argument(f"a reader cannot acknowledge or seek: open a subscription (handle=`{self.handle}`)")
         return self.subscription
 
 
@@ -290,11 +290,11 @@ class ConsumeSession:
         """Handles that have resumed since the outbox was last full, in order."""
         self._had_turn: dict[int, None] = {}
         """Handles that have delivered messages since the outbox was last full."""
-        self._letting_in: asyncio.Handle | None = None
+        self._resuming: asyncio.Handle | None = None
         # Kept in start order. When tasks are cancelled in this order, a lock finds each one at the front of its
         # waiters.
         self._tasks: dict[asyncio.Task[None], None] = {}
-        self._unanswered_acks = 0
+        self._acks_in_flight = 0
         self._waiting_requests = 0
         self._wake = asyncio.Event()
         self._progress = asyncio.Event()
@@ -305,7 +305,7 @@ class ConsumeSession:
         if frame is None:
             return
         if not frame.HasField("hello") or len(frame.ListFields()) != 1:
-            raise _violation("the first frame of a stream must be hello and nothing else")
+            raise _violation("the first frame of a stream must contain only a hello")
         self.can_release = DELIVERY in frame.hello.features
         self.reads_kafka_records = KAFKA in frame.hello.features
         self._client = f"{frame.hello.name[:NAME_CHARACTERS_MAX]} {self._stream.peer}".strip()
@@ -340,7 +340,7 @@ class ConsumeSession:
 
     async def _wait_for_responses(self) -> None:
         while (
-            self._unanswered_acks + self.outbox.responses > RESPONSES_MAX or self._waiting_requests > STREAM_WAITING_MAX
+            self._acks_in_flight + self.outbox.responses > RESPONSES_MAX or self._waiting_requests > STREAM_WAITING_MAX
         ):
             self._progress.clear()
             await self._progress.wait()
@@ -353,12 +353,12 @@ class ConsumeSession:
     def _act_on(self, frame: broker_pb2.ConsumeRequest) -> None:
         items = len(frame.credits) + len(frame.acks) + len(frame.nacks) + len(frame.seeks) + len(frame.close)
         if items > ITEMS_MAX:
-            raise _violation(f"too many items in one frame: split it items=`{items}` max=`{ITEMS_MAX}`")
+            raise _violation(f"too many items in one frame: split it (items=`{items}` max=`{ITEMS_MAX}`)")
         ranges = sum(len(ack.ranges) for ack in frame.acks) + sum(len(nack.ranges) for nack in frame.nacks)
         ranges += sum(len(one.held) + sum(len(given.ranges) for given in one.nacked) for one in frame.open)
         ranges += sum(len(close.taken) for close in frame.close)
         if ranges > RANGES_MAX:
-            raise _violation(f"too many ranges in one frame: split it ranges=`{ranges}` max=`{RANGES_MAX}`")
+            raise _violation(f"too many ranges in one frame: split it (ranges=`{ranges}` max=`{RANGES_MAX}`)")
         for subscription in frame.open:
             self._open(subscription.handle, subscription.consumer, self._open_subscription, subscription)
         for reader in frame.open_readers:
@@ -384,12 +384,12 @@ class ConsumeSession:
         consumer = self._consumers.get(handle)
         if consumer is None:
             if handle not in self._consumers:
-                raise _violation(f"the handle is not open: open it first handle=`{handle}`")
+                raise _violation(f"the handle is not open: open it first (handle=`{handle}`)")
             if request_id:
-                self._response(request_id, unavailable(f"the consumer is closed: open it again handle=`{handle}`"))
+                self._respond(request_id, unavailable(f"the consumer is closed: open it again (handle=`{handle}`)"))
         elif consumer.state is OpenConsumerState.OPENING:
             if len(consumer.waiting) >= WAITING_MAX:
-                raise _violation(f"too many requests for a consumer that is still opening handle=`{handle}`")
+                raise _violation(f"too many requests for a consumer that is still opening (handle=`{handle}`)")
             consumer.waiting.append(lambda: self._to_handle(handle, act, request, request_id))
             self._waiting_requests += 1
         else:
@@ -397,7 +397,7 @@ class ConsumeSession:
                 act(consumer, request)
             except RpcError as refused:
                 if request_id:
-                    self._response(request_id, refused)
+                    self._respond(request_id, refused)
                 else:
                     consumer.end(refused)
 
@@ -411,7 +411,7 @@ class ConsumeSession:
 
     def _nack(self, consumer: OpenConsumer, nack: broker_pb2.Nack) -> None:
         positions = nack.positions if nack.HasField("positions") else None
-        durable = consumer.of_subscription().nack(consumer, _given_back(nack), positions)
+        durable = consumer.of_subscription().nack(consumer, _nacked(nack), positions)
         if nack.request_id:
             # The response is ordered with deliveries, so any delivery that arrives before it was sent before the broker
             # knew of the nack.
@@ -436,12 +436,14 @@ class ConsumeSession:
         request: Any,
     ) -> None:
         if self._consumers.get(handle) is not None:
-            raise _violation(f"the handle is already open: close it first handle=`{handle}`")
+            raise _violation(f"the handle is already open: close it first (handle=`{handle}`)")
         if len(self._tasks) >= HANDLES_MAX:
-            raise _violation(f"too many consumers are opening on this stream: wait for responses max=`{HANDLES_MAX}`")
+            raise _violation(
+                f"too many consumers are being opened on this stream: wait for responses (max=`{HANDLES_MAX}`)"
+            )
         self._consumers.pop(handle, None)
         if len(self._consumers) >= HANDLES_MAX and not self._forget_closed_handle():
-            raise _violation(f"too many open handles on this stream: close some max=`{HANDLES_MAX}`")
+            raise _violation(f"too many open handles on this stream: close some (max=`{HANDLES_MAX}`)")
         consumer = OpenConsumer(self, handle, name, self._client, self._broker.next_opening())
         self._consumers[handle] = consumer
         if self.outbox.full:
@@ -457,7 +459,7 @@ class ConsumeSession:
         try:
             await open_here(consumer, request)
         except Exception as error:
-            consumer.end(_refusal(error, "opening a consumer failed"))
+            consumer.end(_rpc_error(error, "opening a consumer failed"))
 
     async def _open_subscription(self, consumer: OpenConsumer, request: broker_pb2.OpenSubscription) -> None:
         topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
@@ -468,7 +470,7 @@ class ConsumeSession:
         kind = _subscription_type(request.type)
         if request.key_ordered and kind is not SubscriptionType.QUEUE:
             raise invalid_argument(
-                f"only a queue can keep the order of keys: open it without key_ordered subscription=`{name}`"
+                f"key_ordered applies only to queue subscriptions: open the stream without it (subscription=`{name}`)"
             )
         shard = await self._broker.shard(topic, request.shard_id)
         if consumer.state is not OpenConsumerState.OPENING:
@@ -492,7 +494,7 @@ class ConsumeSession:
                 key_ordered=request.key_ordered,
                 held=_ranges(request.held),
                 followed=request.followed if request.HasField("followed") else None,
-                nacked=[_given_back(given) for given in request.nacked],
+                nacked=[_nacked(given) for given in request.nacked],
                 was_active=request.subscription_id != 0 and not request.stands_by,
             )
             consumer.subscription, consumer.shard = subscription, shard
@@ -538,7 +540,7 @@ class ConsumeSession:
             position = start_position_from_message(seek.position)
             attached = await consumer.shard.seek_by(consumer, subscription, position, seek.mark)
         except Exception as error:
-            refused = self._stream.for_caller(_refusal(error, "a seek failed"))
+            refused = self._stream.for_caller(_rpc_error(error, "a seek failed"))
             self.outbox.respond_in_order(
                 consumer.handle, broker_pb2.AckResult(request_id=seek.request_id, error=refused.to_error())
             )
@@ -565,7 +567,7 @@ class ConsumeSession:
         """
         handle = close.handle
         if handle not in self._consumers:
-            raise _violation(f"the handle is not open: open it first handle=`{handle}`")
+            raise _violation(f"the handle is not open: open it first (handle=`{handle}`)")
         consumer, self._consumers[handle] = self._consumers[handle], None
         if consumer is not None:
             waiting = consumer.take_requests()
@@ -580,7 +582,7 @@ class ConsumeSession:
         try:
             self._respond_when(consumer.subscription.flushed(), close.request_id)
         except RpcError as refused:
-            self._response(close.request_id, refused)
+            self._respond(close.request_id, refused)
 
     def _close_handles(self) -> None:
         for task in self._tasks:
@@ -595,7 +597,7 @@ class ConsumeSession:
         stream."""
         with suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_S):
-                while self._unanswered_acks:
+                while self._acks_in_flight:
                     self._progress.clear()
                     await self._progress.wait()
 
@@ -607,7 +609,7 @@ class ConsumeSession:
             self._consumers[consumer.handle] = None
         self.outbox.failed(consumer.handle, self._stream.for_caller(refused))
 
-    def _response(self, request_id: int, refused: RpcError) -> None:
+    def _respond(self, request_id: int, refused: RpcError) -> None:
         self.metrics.refused(refused.reason)
         error = self._stream.for_caller(refused).to_error()
         self.outbox.response(broker_pb2.AckResult(request_id=request_id, error=error))
@@ -618,16 +620,16 @@ class ConsumeSession:
         request_id: int,
         response: Callable[[broker_pb2.AckResult], None] | None = None,
     ) -> None:
-        self._unanswered_acks += 1
+        self._acks_in_flight += 1
 
         def done(future: asyncio.Future[None]) -> None:
-            self._unanswered_acks -= 1
+            self._acks_in_flight -= 1
             self._progress.set()
             error = asyncio.CancelledError() if future.cancelled() else future.exception()
             if error is None:
                 (response or self.outbox.response)(broker_pb2.AckResult(request_id=request_id))
             else:
-                self._response(request_id, _refusal(error, "storing an acknowledgement failed"))
+                self._respond(request_id, _rpc_error(error, "storing an acknowledgement failed"))
 
         durable.add_done_callback(done)
 
@@ -642,11 +644,11 @@ class ConsumeSession:
         return handle in self._held_back
 
     def _capacity_changed(self, capacity: bool) -> None:
-        if self._letting_in is not None:
-            self._letting_in.cancel()
-            self._letting_in = None
+        if self._resuming is not None:
+            self._resuming.cancel()
+            self._resuming = None
         if capacity:
-            self._let_in()
+            self._resume_deliveries()
             return
         too_late: list[int] = []
         for handle in dict.fromkeys([*self._free, *self._consumers]):
@@ -658,16 +660,16 @@ class ConsumeSession:
         self._held_back = dict.fromkeys([*too_late, *self._held_back, *self._had_turn])
         self._free, self._had_turn = {}, {}
 
-    def _let_in(self) -> None:
+    def _resume_deliveries(self) -> None:
         """Resumes held-back handles in groups, since a few may refill the outbox and each has to check its shard."""
-        self._letting_in = None
+        self._resuming = None
         for handle in list(islice(self._held_back, LET_IN_AT_ONCE)):
             del self._held_back[handle]
             self._free[handle] = None
             if (consumer := self._consumers.get(handle)) is not None:
                 consumer.has_capacity(True)
         if self._held_back:
-            self._letting_in = asyncio.get_running_loop().call_soon(self._let_in)
+            self._resuming = asyncio.get_running_loop().call_soon(self._resume_deliveries)
 
     # --- writing ---
 
@@ -693,7 +695,7 @@ class ConsumeSession:
             async with asyncio.timeout(DRAIN_S):
                 await writer
         except TimeoutError:
-            log.warning("a client does not read its responses", peer=self._stream.peer)
+            log.warning("a client is not reading its responses", peer=self._stream.peer)
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         task = asyncio.create_task(work, name=name)
@@ -705,7 +707,7 @@ def _violation(message: str) -> RpcError:
     return RpcError(common_pb2.ERROR_REASON_PROTOCOL_VIOLATION, message)
 
 
-def _refusal(error: BaseException, what: str) -> RpcError:
+def _rpc_error(error: BaseException, what: str) -> RpcError:
     if isinstance(error, LogReleased):
         return not_owner(0, why=str(error))
     refused = rpc_error_of(error) if isinstance(error, Exception) else None
@@ -719,12 +721,12 @@ def _ranges(ranges: Sequence[common_pb2.Range]) -> list[Range]:
     return [(item.start, item.end) for item in ranges]
 
 
-def _given_back(given: broker_pb2.Nack | broker_pb2.ReturnedMessages) -> GivenBack:
+def _nacked(given: broker_pb2.Nack | broker_pb2.ReturnedMessages) -> GivenBack:
     return GivenBack(_ranges(given.ranges), 1000 * given.delay_ms, not given.uncounted)
 
 
 def _subscription_type(value: int) -> SubscriptionType:
     """Converts a wire value to a subscription type. Raises RpcError(INVALID_ARGUMENT) for an unknown value."""
     if value not in (SubscriptionType.STREAM.value, SubscriptionType.QUEUE.value):
-        raise invalid_argument(f"unknown subscription type: use stream or queue type=`{value}`")
+        raise invalid_argument(f"unknown subscription type: use stream or queue (type=`{value}`)")
     return SubscriptionType(value)

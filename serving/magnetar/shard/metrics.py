@@ -21,11 +21,16 @@ class LagMetrics:
         def gauge(name: str, text: str) -> Gauge:
             return Gauge(f"magnetar_subscription_{name}", text, ("topic", "subscription"), registry=registry)
 
-        scope = "in this broker's shards, of the subscriptions that are behind most"
+        scope = "in this broker's shards, for the subscriptions with the largest backlogs"
         self._gauges = (
-            gauge("backlog_messages", f"Messages not acknowledged {scope}: sum over brokers"),
-            gauge("backlog_bytes", f"Bytes from the first message not acknowledged {scope}: sum over brokers"),
-            gauge("oldest_seconds", f"Age of the oldest message not acknowledged {scope}: max over brokers"),
+            gauge("backlog_messages", f"Unacknowledged messages {scope}; aggregate across brokers with sum"),
+            gauge(
+                "backlog_bytes",
+                f"Bytes from the first unacknowledged message onward {scope}; aggregate across brokers with sum",
+            ),
+            gauge(
+                "oldest_seconds", f"Age of the oldest unacknowledged message {scope}; aggregate across brokers with max"
+            ),
         )
         self._shown: set[tuple[str, str]] = set()
 
@@ -62,18 +67,18 @@ class ReshardMetrics:
 
         self._decisions = Counter(
             "magnetar_broker_scale_decisions",
-            "What the elected broker decided about busy and quiet shards, by decision",
+            "Autoscaling decisions about busy and quiet shards, by decision",
             ("decision",),
             registry=registry,
         )
         self._sealed_shards = Gauge(
             "magnetar_broker_sealed_shards",
-            "Open shards that were split or merged, and are not wholly consumed",
+            "Loaded shards that were split or merged and are not fully consumed yet",
             registry=registry,
         )
         self._blocked_subscriptions = Gauge(
             "magnetar_broker_barred_subscriptions",
-            "Subscriptions that wait in a new shard until those before the split or merge are consumed",
+            "Subscriptions that are blocked in a new shard until its parent shards are fully consumed",
             registry=registry,
         )
 
@@ -98,18 +103,19 @@ class RedeliveryMetrics:
     def __init__(self, registry: CollectorRegistry) -> None:
         self.stalled_seconds = Counter(
             "magnetar_broker_stalled_seconds",
-            "Time in which subscriptions delivered nothing without a reason: a defect of the broker",
+            "Time during which subscriptions delivered nothing for no known reason, which indicates a bug in the "
+            "broker",
             registry=registry,
         )
         self._returned = Counter(
             "magnetar_broker_returned_messages",
-            "Messages of queues that came back without an acknowledgement, by cause",
+            "Queue messages that were returned for redelivery, by cause",
             ("cause",),
             registry=registry,
         )
         self._delayed = Gauge(
             "magnetar_broker_delayed_messages",
-            "Messages of queues that are not delivered before a set time",
+            "Queue messages that are waiting for a redelivery delay to expire",
             registry=registry,
         )
 
@@ -133,12 +139,12 @@ class ScheduleMetrics:
     def __init__(self, registry: CollectorRegistry) -> None:
         self._messages = Gauge(
             "magnetar_broker_scheduled_messages",
-            "Messages with a due time that are not in their topic yet",
+            "Scheduled messages that have not been published to their topic yet",
             registry=registry,
         )
         self._late = Gauge(
             "magnetar_broker_schedule_late_seconds",
-            "For how long a message has been due that is not in its topic yet: the longest time",
+            "Longest time by which an unpublished scheduled message is overdue",
             registry=registry,
         )
 
@@ -156,13 +162,15 @@ class RetentionMetrics:
 
         self.trim_failures = counter("trim_failures", "Failed attempts to trim a shard")
         self.expired_messages = counter(
-            "expired_messages", "Messages that subscriptions lost by the TTL or quota of their topic"
+            "expired_messages", "Messages dropped from subscriptions by their topic's TTL or backlog quota"
         )
-        self.quota_refusals = counter("quota_refusals", "Batches and producers refused because a quota is reached")
+        self.quota_refusals = counter(
+            "quota_refusals", "Batches and producers rejected because a backlog quota was reached"
+        )
 
 
 def schema_requests(registry: CollectorRegistry) -> Counter:
-    text = "Requests to the schema registry by HTTP, by method and status"
+    text = "HTTP requests to the schema registry, by method and status"
     return Counter("magnetar_broker_schema_requests", text, ("method", "status"), registry=registry)
 
 
@@ -182,11 +190,13 @@ class BrokerMetrics:
         self.published_messages = plain("published_messages", "Messages stored")
         self.published_bytes = plain("published_bytes", "Bytes of stored batches")
         self.published_batches = plain("published_batches", "Batches stored")
-        self.duplicate_batches = counter("duplicate_batches", "Duplicate batches answered without storing them again")
+        self.duplicate_batches = counter(
+            "duplicate_batches", "Duplicate batches that were acknowledged without being stored again"
+        )
         self.delivered_messages = counter("delivered_messages", "Messages sent to consumers and readers")
         self.delivered_bytes = counter("delivered_bytes", "Bytes of batches sent to consumers and readers")
-        self.read_cache_hits = plain("read_cache_hits", "Reads of a log that its broker's read cache answered")
-        self.read_cache_misses = plain("read_cache_misses", "Reads of a log that had to ask bookies")
+        self.read_cache_hits = plain("read_cache_hits", "Log reads served from the broker's read cache")
+        self.read_cache_misses = plain("read_cache_misses", "Log reads served by bookies")
         self.shard_loads = counter("shard_loads", "Shards claimed and opened")
         self.shard_load_failures = counter("shard_load_failures", "Shards that could not be claimed or opened")
         self.shards_released = counter("shards_released", "Shards that another broker took over")
@@ -198,7 +208,9 @@ class BrokerMetrics:
         self.forgotten_producers = counter(
             "forgotten_producers", "Idle producers removed from the deduplication tables of shards"
         )
-        self.assignment_moves = counter("assignment_moves", "Shards of streams that moved to another consumer")
+        self.assignment_moves = counter(
+            "assignment_moves", "Shards of stream subscriptions that moved to another consumer"
+        )
         self.keeping = RetentionMetrics(registry)
         self.schema_requests = schema_requests(registry)
         self.hand_offs = _by_outcome(registry, "hand_offs", "Shard hand-offs by outcome")
@@ -214,13 +226,13 @@ class BrokerMetrics:
         self.joining_moves = _by_outcome(
             registry,
             "joining_moves",
-            "Shard moves requested by this broker for brokers that had joined, by outcome",
+            "Shard moves requested by this broker for newly joined brokers, by outcome",
         )
         self.rebalance_remaining = gauge(
-            "rebalance_remaining_shards", "Shards that the rebalancing run by this broker has yet to move"
+            "rebalance_remaining_shards", "Shards that this broker's rebalancing has yet to move"
         )
         self.rebalance_problems = gauge(
-            "rebalance_problems", "Reasons why the rebalancing run by this broker makes no progress"
+            "rebalance_problems", "Reasons why this broker's rebalancing is not making progress"
         )
         self.pending_bytes = gauge("pending_bytes", "Bytes of batches accepted and not yet stored")
         self.served_shards = gauge("served_shards", "Shards open at this broker")
@@ -232,7 +244,7 @@ class BrokerMetrics:
         self.streams = gauge("streams", "Open client streams by kind", ("kind",))
         self.refusals = Counter(
             "magnetar_broker_refusals",
-            "Refused requests, handles and streams by reason",
+            "Rejected requests, handles and streams, by reason",
             ("reason",),
             registry=registry,
         )

@@ -206,7 +206,7 @@ class ProduceSession:
         self._producers: dict[int, OpenProducer | None] = {}
         self._opening = TaskSet()
         self._wake = Wakeup()
-        self._answered = Wakeup()
+        self._responded = Wakeup()
         self._written = Wakeup()
         self._ending = False
         self._opened: list[broker_pb2.ProducerOpened] = []
@@ -219,7 +219,7 @@ class ProduceSession:
         if hello is None:
             return
         if hello.WhichOneof("frame") != "hello":
-            raise violation("the first frame of a stream must be hello and nothing else")
+            raise violation("the first frame of a stream must contain only a hello")
         self.older_client = "" if ELASTIC in hello.hello.features else self._stream.peer
         reply = broker_pb2.ProduceResponse(hello=self._broker.handshake(hello.hello))
         reply.hello.address = self._stream.address_for(reply.hello.address)
@@ -279,13 +279,15 @@ class ProduceSession:
                     producer is not None and (producer.in_flight or producer.resent)
                     for producer in self._producers.values()
                 ):
-                    await self._answered.wait()
+                    await self._responded.wait()
 
     def _accept_batches(self, frame: broker_pb2.ProduceBatches) -> None:
         # Slicing is faster than iterating: in protobuf, ending an iteration costs as much as reading ten values.
         handles, batches = frame.handles[:], frame.batches[:]
         if len(handles) != len(batches):
-            raise malformed(f"a frame must have one handle per batch handles=`{len(handles)}` batches=`{len(batches)}`")
+            raise malformed(
+                f"a frame must have one handle per batch (handles=`{len(handles)}` batches=`{len(batches)}`)"
+            )
         for handle, data in zip(handles, batches, strict=True):
             self._accept_batch(handle, data)
 
@@ -294,19 +296,19 @@ class ProduceSession:
         if producer is None:
             if handle in self._producers:
                 return
-            raise violation(f"the handle is not open: open it before sending batches handle=`{handle}`")
+            raise violation(f"the handle is not open: open it before sending batches (handle=`{handle}`)")
         if producer.state is not _OPEN:
             if producer.state is OpenProducerState.OPENING:
                 raise violation(
-                    f"the producer is still opening: wait for the response before sending batches handle=`{handle}`"
+                    f"the producer is still opening: wait for the response before sending batches (handle=`{handle}`)"
                 )
             return
         size_bytes = len(data)
         unanswered = producer.unanswered_bytes
         if unanswered and unanswered + size_bytes > producer.window_bytes * WINDOW_EXCESS:
             raise violation(
-                f"more unanswered bytes than the window allows: wait for responses handle=`{handle}` "
-                f"bytes=`{unanswered + size_bytes}` window=`{producer.window_bytes}`"
+                f"the producer has more bytes in flight than its window allows: wait for responses (handle=`{handle}` "
+                f"bytes=`{unanswered + size_bytes}` window=`{producer.window_bytes}`)"
             )
         try:
             header = parse_header(data)
@@ -314,7 +316,9 @@ class ProduceSession:
             self._refuse(producer, malformed(str(error)))
             return
         if kafka_records_of(data) is not None:
-            self._refuse(producer, malformed("only brokers make batches of Kafka records"), header)
+            self._refuse(
+                producer, malformed("batches of Kafka records cannot be published over the native protocol"), header
+            )
             return
         self._handle_batch(producer, header, data)
 
@@ -322,11 +326,11 @@ class ProduceSession:
         shard = producer.shard
         assert shard is not None
         if header.producer_id != producer.producer_id or header.epoch != producer.epoch:
-            self._refuse(producer, malformed("the batch has another producer or epoch than its handle"), header)
+            self._refuse(producer, malformed("the batch's producer id or epoch does not match its handle"), header)
             return
         verdict = shard.producers.decide(header, producer.epoch, producer.opening)
         if verdict is _APPEND:
-            refused = self._why_unfit(shard, header)
+            refused = self._check_batch(shard, header)
             if refused is not None:
                 self._refuse(producer, refused, header)
                 return
@@ -346,19 +350,19 @@ class ProduceSession:
             producer.unanswered_bytes += len(data)
             producer.resent.append((header.first_sequence, header.last, len(data)))
         else:
-            self._refuse(producer, _refusal(verdict, header), header)
+            self._refuse(producer, _sequence_error(verdict, header), header)
 
-    def _why_unfit(self, shard: ServedShard, header: BatchHeader) -> RpcError | None:
+    def _check_batch(self, shard: ServedShard, header: BatchHeader) -> RpcError | None:
         """Returns the error that prevents a correctly sequenced batch from being stored in this shard, or None."""
         if header.first_sequence <= header.previous:
             return malformed(
-                f"the batch overlaps the previous one previous=`{header.previous}` first=`{header.first_sequence}`"
+                f"the batch overlaps the previous one (previous=`{header.previous}` first=`{header.first_sequence}`)"
             )
         if header.min_slot < shard.first_slot or header.max_slot > shard.last_slot:
             return RpcError(
                 common_pb2.ERROR_REASON_WRONG_SHARD,
-                f"the batch has slots outside its shard: resolve the topic again and regroup the messages "
-                f"shard=`{shard.shard_id}` slots=`{header.min_slot}-{header.max_slot}`",
+                "the batch has slots outside its shard: resolve the topic again and regroup the messages "
+                f"(shard=`{shard.shard_id}` slots=`{header.min_slot}-{header.max_slot}`)",
             )
         if shard.quota.is_reached:
             self._broker.metrics.keeping.quota_refusals.inc()
@@ -370,8 +374,8 @@ class ProduceSession:
         if too_large or header.length > BATCH_BYTES_MAX or header.body_size > BODY_BYTES_MAX:
             return RpcError(
                 common_pb2.ERROR_REASON_MESSAGE_TOO_LARGE,
-                f"the batch is too large: send smaller messages bytes=`{header.length}` "
-                f"uncompressed=`{header.body_size}` messages=`{header.count}` max=`{limit}`",
+                f"the batch is too large: send smaller messages (bytes=`{header.length}` "
+                f"uncompressed=`{header.body_size}` messages=`{header.count}` max=`{limit}`)",
             )
         return None
 
@@ -383,13 +387,15 @@ class ProduceSession:
     def _open(self, request: broker_pb2.OpenProducer) -> None:
         handle = request.handle
         if self._producers.get(handle) is not None:
-            raise violation(f"the handle is already open: close it first handle=`{handle}`")
+            raise violation(f"the handle is already open: close it first (handle=`{handle}`)")
         if len(self._opening) >= HANDLES_MAX:
-            raise violation(f"too many producers are opening on this stream: wait for responses max=`{HANDLES_MAX}`")
+            raise violation(
+                f"too many producers are being opened on this stream: wait for responses (max=`{HANDLES_MAX}`)"
+            )
         self._producers.pop(handle, None)
         self._errors = [error for error in self._errors if error.handle != handle]
         if len(self._producers) >= HANDLES_MAX and not self._drop_closed_handle():
-            raise violation(f"too many open handles on this stream: close some max=`{HANDLES_MAX}`")
+            raise violation(f"too many open handles on this stream: close some (max=`{HANDLES_MAX}`)")
         opening = self._broker.next_opening()
         producer = OpenProducer(self, handle, request.producer_id, request.epoch, opening)
         self._producers[handle] = producer
@@ -454,16 +460,16 @@ class ProduceSession:
         newest = await self._broker.producer_epoch(topic, request.name)
         if newest < request.epoch:
             raise invalid_argument(
-                "the producer's name is not registered, as after its topic was deleted and created again: open the "
-                f"producer again producer=`{request.name}`"
+                "the producer's name is not registered, possibly because its topic was deleted and recreated: open "
+                f"the producer again (producer=`{request.name}`)"
             )
         if newest > request.epoch:
-            raise fenced(f"a newer connection uses this producer producer=`{request.name}` epoch=`{newest}`")
+            raise fenced(f"a newer connection uses this producer (producer=`{request.name}` epoch=`{newest}`)")
         await shard.check_owned()
 
     def _close(self, handle: int) -> None:
         if handle not in self._producers:
-            raise violation(f"the handle to close is not open handle=`{handle}`")
+            raise violation(f"the handle to close is not open (handle=`{handle}`)")
         producer = self._producers.pop(handle)
         if producer is not None:
             producer.close()
@@ -509,7 +515,7 @@ class ProduceSession:
     def report_stored(self, handle: int, first_sequence: int, last_sequence: int, first_offset: int) -> None:
         self._stored.append((handle, first_sequence, last_sequence, first_offset))
         self._wake.notify()
-        self._answered.notify()
+        self._responded.notify()
 
     def report_failed(self, producer: OpenProducer, refused: RpcError) -> None:
         self._broker.metrics.refused(refused.reason)
@@ -520,7 +526,7 @@ class ProduceSession:
             broker_pb2.ProducerError(handle=producer.handle, error=error, sequence=producer.failure_sequence)
         )
         self._wake.notify()
-        self._answered.notify()
+        self._responded.notify()
 
     # --- writing ---
 
@@ -567,7 +573,7 @@ class ProduceSession:
             async with asyncio.timeout(DRAIN_S):
                 await writer
         except TimeoutError:
-            log.warning("a client does not read its responses", peer=self._stream.peer)
+            log.warning("a client is not reading its responses", peer=self._stream.peer)
 
 
 def violation(message: str) -> RpcError:
@@ -576,19 +582,21 @@ def violation(message: str) -> RpcError:
 
 def _check_producer(topic: str, request: broker_pb2.OpenProducer) -> None:
     if len(request.producer_id) != PRODUCER_ID_BYTES:
-        raise invalid_argument(f"a producer id must have {PRODUCER_ID_BYTES} bytes bytes=`{len(request.producer_id)}`")
+        raise invalid_argument(
+            f"a producer id must have {PRODUCER_ID_BYTES} bytes (bytes=`{len(request.producer_id)}`)"
+        )
     if not request.name:
         if request.epoch != 0:
-            raise invalid_argument(f"a producer without a name must have epoch 0 epoch=`{request.epoch}`")
+            raise invalid_argument(f"a producer without a name must have epoch 0 (epoch=`{request.epoch}`)")
         return
     checked_name("producer", request.name)
     if request.epoch == 0 or request.producer_id != named_producer_id(topic, request.name):
         raise invalid_argument(
-            f"a named producer must use the id and epoch of its registration producer=`{request.name}`"
+            f"a named producer must use the id and epoch of its registration (producer=`{request.name}`)"
         )
 
 
-def _refusal(verdict: Verdict, header: BatchHeader) -> RpcError:
+def _sequence_error(verdict: Verdict, header: BatchHeader) -> RpcError:
     if verdict is Verdict.FENCED:
         return fenced()
     if verdict is Verdict.SUPERSEDED:
@@ -600,5 +608,5 @@ def _refusal(verdict: Verdict, header: BatchHeader) -> RpcError:
     )
     return RpcError(
         common_pb2.ERROR_REASON_OUT_OF_ORDER,
-        f"{why}: open the producer again previous=`{header.previous}` last=`{header.last}`",
+        f"{why}: open the producer again (previous=`{header.previous}` last=`{header.last}`)",
     )

@@ -77,7 +77,7 @@ class ShardReader:
             raise _offset_trimmed(OffsetTrimmed(offset, log.start_offset))
         if offset > log.end_offset:
             raise invalid_argument(
-                f"the offset is beyond the end of the log: offset=`{offset}` end_offset=`{log.end_offset}`"
+                f"the offset is beyond the end of the log (offset=`{offset}` end_offset=`{log.end_offset}`)"
             )
         return cls(shard, port, offset)
 

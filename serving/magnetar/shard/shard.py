@@ -132,8 +132,8 @@ class ServedShard(SubscribedShard):
         self.owner = ""
         self.is_resharding = False
         self.schedule: SchedulerTask | None = None
-        self._older_that_left = ""
-        self._older_left_at = -math.inf
+        self._last_old_client = ""
+        self._old_client_left_at = -math.inf
         self._takes_openings = asyncio.Event()
         self._takes_openings.set()
         self._budget = budget
@@ -169,8 +169,8 @@ class ServedShard(SubscribedShard):
             # The older client would resend batches that the parent shards have already stored.
             raise RpcError(
                 common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
-                f"the topic's shards were split or merged, which this client does not know: upgrade it "
-                f"topic=`{self.topic}`",
+                "this client does not support topics whose shards were split or merged: upgrade it "
+                f"(topic=`{self.topic}`)",
             )
         try:
             opened = self.producers.open(producer.producer_id, producer.epoch, producer.opening, self._now_us())
@@ -192,9 +192,9 @@ class ServedShard(SubscribedShard):
         A client that stopped producing within the last `within_s` seconds also counts.
         """
         client = next((one for producer in self._open_producers if (one := producer.older_client)), "")
-        if client or asyncio.get_running_loop().time() - self._older_left_at >= within_s:
+        if client or asyncio.get_running_loop().time() - self._old_client_left_at >= within_s:
             return client
-        return self._older_that_left
+        return self._last_old_client
 
     async def may_open_producers(self) -> None:
         """Waits until any pending split or merge of the shard has been decided."""
@@ -212,7 +212,7 @@ class ServedShard(SubscribedShard):
             return
         del self._open_producers[producer]
         if producer.older_client:
-            self._older_that_left, self._older_left_at = producer.older_client, asyncio.get_running_loop().time()
+            self._last_old_client, self._old_client_left_at = producer.older_client, asyncio.get_running_loop().time()
         self._budget.leave()
         self._waiting_openings.pop(producer.opening, None)
         self.producers.close(producer.producer_id, producer.opening)

@@ -95,7 +95,9 @@ class StateLog:
         while entries := await shard_log.read(offset):
             for entry in entries:
                 if not entry.batches:
-                    log.warning("changes of a table are lost", shard=self.shard.shard_id, offset=entry.first_offset)
+                    log.warning(
+                        "state table changes could not be stored", shard=self.shard.shard_id, offset=entry.first_offset
+                    )
                 for batch in entry.batches:
                     self._replay(bytes(batch.batch))
             offset = entries[-1].end_offset
@@ -125,21 +127,24 @@ class StateLog:
         if self._is_full_for(changes):
             if not self._has_warned:
                 self._has_warned = True
-                log.warning("a table is full and takes nothing new", shard=self.shard.shard_id, keys=len(self.table))
+                log.warning(
+                    "state table is full and rejects new entries", shard=self.shard.shard_id, keys=len(self.table)
+                )
             raise unavailable(
-                f"the shard's table is full: delete what is not needed shard=`{self.shard.shard_id}`",
+                f"the shard's state table is full: delete unused entries (shard=`{self.shard.shard_id}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
         if len(self._waiting) >= WAITING_MAX or self.shard.pending.used_bytes >= WAITING_BYTES_MAX:
             raise unavailable(
-                f"earlier changes of the table are not stored yet: try again shard=`{self.shard.shard_id}`",
+                f"earlier changes to the state table are not stored yet: try again (shard=`{self.shard.shard_id}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
         size_bytes = sum(len(key) + len(value or b"") + KEY_OVERHEAD_BYTES for key, value in changes.items())
         if size_bytes > CHANGE_BYTES_MAX:
             raise RpcError(
                 common_pb2.ERROR_REASON_MESSAGE_TOO_LARGE,
-                f"a table cannot change so much at once: change less bytes=`{size_bytes}` max=`{CHANGE_BYTES_MAX}`",
+                f"the change to the state table is too large: split it into smaller changes (bytes=`{size_bytes}` "
+                f"max=`{CHANGE_BYTES_MAX}`)",
             )
         return self._put(changes)
 

@@ -315,13 +315,13 @@ async def test_producers_wait_at_the_quota_and_the_error_names_the_subscription_
         await shard.log.ack("done", floor=1)
         await shard.expire()
         for name in (None, "one"):
-            with pytest.raises(QuotaExceeded, match="subscription s is behind"):
+            with pytest.raises(QuotaExceeded, match="subscription s has reached"):
                 await publish_hastily(broker, "full", name)
         [described] = (await client.admin.topics.describe("full")).shards
-        assert "subscription s is behind" in (described.stalled_because or "")
+        assert "subscription s has reached" in (described.stalled_because or "")
         cause = (await client.admin.subscriptions.explain("full"))[0]
         assert (cause.code, cause.subscription) == ("quota", None)
-        assert cause.text.endswith("quota of the topic: s")
+        assert cause.text.endswith("backlog quota: s")
         [notice] = [line for line in (await client.admin.cluster.health()).notices if "quota" in line]
         assert notice.startswith("subscription s of topic public/default/full holds 1")
         assert "producers wait" in notice
@@ -368,7 +368,7 @@ async def test_subscriptions_that_no_consumer_uses_are_deleted_after_the_time_of
 
         async def look(days: float) -> dict[str, int]:
             """As the hourly look does so many days later; returns when each subscription was used, in days."""
-            shard._unused._look_at = 0.0
+            shard._unused._check_at = 0.0
             began_us, began = shard.log._delay_time
             shard.log._delay_time = began_us + round(days * DAY_US), began
             shard.log._shard.now_us = lambda: 1 << 62
@@ -407,7 +407,7 @@ async def test_no_subscription_is_deleted_that_is_used_or_kept_again_while_the_r
                 await meanwhile()
                 return found
 
-            unused._look_at = 0.0
+            unused._check_at = 0.0
             with monkeypatch.context() as slow:
                 slow.setattr(records, "all", slowly)
                 await unused.look((), 2 * DAY_US, now_us + 9 * DAY_US)

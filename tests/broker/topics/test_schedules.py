@@ -427,7 +427,7 @@ async def test_a_schedule_refuses_more_than_it_can_remember(broker: Broker, monk
     monkeypatch.setattr(scheduler_task, "SCHEDULED_MAX", 1)
     async with connect(broker.address, timeout=1.5) as client, client.producer("orders") as producer:
         await producer.send(b"1", deliver_after=timedelta(hours=1))
-        with pytest.raises(QuotaExceeded, match="too many messages wait here until they are due"):
+        with pytest.raises(QuotaExceeded, match="too many scheduled messages are waiting here"):
             await producer.send(b"2", deliver_after=timedelta(hours=1))
 
 
@@ -444,7 +444,7 @@ async def test_a_broker_that_has_too_many_delayed_messages_takes_a_few_more_in_e
             for _ in range(3):
                 await orders.send(b"1", deliver_after=hour)
             await eventually(lambda: broker.delay_limit.is_reached)
-            with pytest.raises(QuotaExceeded, match="in this broker until they are due: try again later, or add"):
+            with pytest.raises(QuotaExceeded, match="in this broker: try again later, or add"):
                 await orders.send(b"2", deliver_after=hour)
             await bills.send(b"3", deliver_after=hour)
         await client.admin.topics.delete("orders.later")

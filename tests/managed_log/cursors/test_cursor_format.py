@@ -243,7 +243,7 @@ def _returned(**fields: Any) -> cursor_pb2.CursorEntry:
     ("data", "problem"),
     [
         (b"", "cursor entry has an unknown kind"),
-        (b"\xff", "cursor entry does not parse"),
+        (b"\xff", "cannot parse a cursor entry"),
         (cursor_pb2.CursorEntry(delta={"changes": [{"subscription": "s"}]}), "cursor change has an unknown kind"),
         (cursor_pb2.CursorEntry(delta={"changes": [{"deleted": True}]}), "cursor has no subscription name"),
         (
@@ -252,16 +252,16 @@ def _returned(**fields: Any) -> cursor_pb2.CursorEntry:
         ),
         (
             cursor_pb2.CursorEntry(delta={"changes": [{"subscription": "s", "acked": {"ranges": [1, 1 << 40]}}]}),
-            "acknowledged range is impossible",
+            "invalid acknowledged range",
         ),
-        (cursor_pb2.CursorEntry(snapshot={"part": 1, "parts": 1}), "snapshot part is beyond its parts"),
-        (_returned(count=3), "a return is impossible"),
-        (_returned(due_us=-1), "a return is impossible"),
-        (_returned(slots=b"123"), "delayed messages and their slots differ"),
-        (_returned(offsets=b"no bitmap"), "cursor entry is impossible"),
+        (cursor_pb2.CursorEntry(snapshot={"part": 1, "parts": 1}), "part number is out of range"),
+        (_returned(count=3), "invalid redelivery record"),
+        (_returned(due_us=-1), "invalid redelivery record"),
+        (_returned(slots=b"123"), "number of slots does not match"),
+        (_returned(offsets=b"no bitmap"), "invalid cursor entry"),
         (
             cursor_pb2.CursorEntry(snapshot={"parts": 1, "cursors": [{"subscription": "s", "acked": b"no bitmap"}]}),
-            "cursor entry is impossible",
+            "invalid cursor entry",
         ),
     ],
 )

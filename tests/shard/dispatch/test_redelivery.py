@@ -218,7 +218,7 @@ async def test_a_consumer_keeps_a_message_that_came_back_to_it_before_a_takeover
 async def test_a_consumer_that_collects_messages_gets_them_also_after_others_died_with_them(
     consume: Consume, shard: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscription, "RECONNECT_GRACE_S", 0.01)
+    monkeypatch.setattr(subscription, "DISCONNECTED_HOLD_S", 0.01)
     monkeypatch.setattr(redelivery, "TRUSTED_AFTER_S", 0.01)
     for name in ("first", "second"):
         async with consume() as client:

@@ -7,10 +7,10 @@ from dataclasses import replace
 from magnetar.catalog.layout import new_topic
 from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType
 from magnetar.shard.subscriptions.expiry import evaluated, first_open
-from magnetar.shard.subscriptions.expiry_task import LOOK_S
+from magnetar.shard.subscriptions.expiry_task import CHECK_INTERVAL_S
 
 DAY = 24 * 3600 * 1_000_000
-LOOK = int(LOOK_S * 1e6)
+LOOK = int(CHECK_INTERVAL_S * 1e6)
 NOW = 1000 * DAY
 RECORD = SubscriptionRecord("t/n/x", "s", 1, SubscriptionType.QUEUE)
 

@@ -43,11 +43,11 @@ def test_one_cause_stands_for_all_shards_and_consumers() -> None:
     no_credit = WaitReason.NO_CREDIT.value
     [cause] = explained(Blocker(no_credit, 1, "a", 1000), Blocker(no_credit, 2, "b", 234))
     assert (cause.messages, cause.shard_id, cause.consumer) == (1234, 0, "")
-    assert cause.text == "consumers `a`, `b` got 1,234 messages and did not ask for more yet"
+    assert cause.text == "consumers `a`, `b` received 1,234 messages and did not request more yet"
     assert "`magnetar subscriptions peek orders mailer --state pending`" in cause.remedy
     [cause] = explained(Blocker(no_credit, 2, "b", 1))
     assert (cause.messages, cause.shard_id, cause.consumer) == (1, 2, "b")
-    assert cause.text == "consumer `b` got 1 message and did not ask for more yet"
+    assert cause.text == "consumer `b` received 1 message and did not request more yet"
 
 
 def test_what_nobody_can_deliver_is_named_first() -> None:
@@ -96,4 +96,4 @@ def test_thousands_of_consumers_make_a_short_answer() -> None:
 
 
 def test_a_consumer_without_a_name_is_described() -> None:
-    assert sentence(Blocker("slow-connection", 1)) == "a consumer without a name did not read what the broker sent"
+    assert sentence(Blocker("slow-connection", 1)) == "an unnamed consumer did not read what the broker sent"

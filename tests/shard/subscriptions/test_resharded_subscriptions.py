@@ -269,7 +269,7 @@ async def test_a_child_does_not_guess_where_a_subscription_begins_from_an_old_la
 
     with monkeypatch.context() as store:
         store.setattr(topic.broker.topics, "layout_with", response_with_old_state)
-        with pytest.raises(RpcError, match="old state"):
+        with pytest.raises(RpcError, match="stale data"):
             await served.subscription_changed("audit")
     await served.subscription_changed("audit")
     assert served.log.cursors["audit"].floor == 10

@@ -575,7 +575,7 @@ async def test_a_message_that_kills_every_consumer_does_not_stop_the_others(open
             subscription.ack(consumer, 0, [(last, last + 1)])
             handled.append(last)
         subscription.detach(consumer)
-        subscription._give_up_all()  # As after RECONNECT_GRACE_S.
+        subscription._give_up_all()  # As after DISCONNECTED_HOLD_S.
     answering.cancel()
     assert sorted(handled) == [offset for offset in range(BATCH) if offset != deadly]
     assert log.cursors["s"].returned.count(deadly) == 3

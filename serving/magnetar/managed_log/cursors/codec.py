@@ -82,13 +82,13 @@ def replay_entry(payload: bytes | memoryview, replay: CursorReplay) -> None:
             case "snapshot":
                 replay.snapshot_part(_load_part(entry.snapshot))
             case kind:
-                raise DamagedCursorEntry(f"cursor entry has an unknown kind: kind=`{kind}` bytes=`{len(payload)}`")
+                raise DamagedCursorEntry(f"cursor entry has an unknown kind (kind=`{kind}` bytes=`{len(payload)}`)")
     except DecodeError as error:
-        raise DamagedCursorEntry(f"cursor entry does not parse: bytes=`{len(payload)}`") from error
+        raise DamagedCursorEntry(f"cannot parse a cursor entry (bytes=`{len(payload)}`)") from error
     except DamagedCursorEntry:
         raise
     except ValueError as error:
-        raise DamagedCursorEntry(f"cursor entry is impossible: {error}") from error
+        raise DamagedCursorEntry(f"invalid cursor entry: {error}") from error
 
 
 def find_snapshot(payloads: Sequence[bytes | memoryview]) -> int | None:
@@ -101,7 +101,7 @@ def find_snapshot(payloads: Sequence[bytes | memoryview]) -> int | None:
         try:
             entry = cursor_pb2.CursorEntry.FromString(bytes(payloads[index]))
         except DecodeError as error:
-            raise DamagedCursorEntry(f"cursor entry does not parse: bytes=`{len(payloads[index])}`") from error
+            raise DamagedCursorEntry(f"cannot parse a cursor entry (bytes=`{len(payloads[index])}`)") from error
         if entry.WhichOneof("kind") == "snapshot" and entry.snapshot.part == entry.snapshot.parts - 1:
             return index - entry.snapshot.part
     return None
@@ -149,7 +149,7 @@ def _load_change(stored: cursor_pb2.CursorChange) -> CursorChange:
         case "seeked_to":
             return CursorSeeked(name, stored.seeked_to, stored.seeks, stored.positions)
         case unknown:
-            raise DamagedCursorEntry(f"cursor change has an unknown kind: kind=`{unknown}` subscription=`{name}`")
+            raise DamagedCursorEntry(f"cursor change has an unknown kind (kind=`{unknown}` subscription=`{name}`)")
 
 
 def _delta_coded(ranges: Sequence[Range]) -> Iterator[int]:
@@ -169,7 +169,7 @@ def _ranges(deltas: Sequence[int]) -> Iterator[Range]:
         start = before + gap
         before = start + length
         if not 0 < length <= RANGE_MESSAGES_MAX or before >> 63:
-            raise DamagedCursorEntry(f"acknowledged range is impossible: start=`{start}` messages=`{length}`")
+            raise DamagedCursorEntry(f"invalid acknowledged range (start=`{start}` messages=`{length}`)")
         yield start, before
 
 
@@ -201,9 +201,11 @@ def _load_returned(stored: cursor_pb2.CursorAcked | cursor_pb2.CursorState) -> t
 def _load_one_returned(stored: cursor_pb2.CursorReturned) -> CursorRedelivery:
     offsets = BitMap64.deserialize(stored.offsets)
     if stored.count & (stored.count - 1) or stored.count > DELIVERIES_MAX or stored.due_us < 0:
-        raise DamagedCursorEntry(f"a return is impossible: count=`{stored.count}` due_us=`{stored.due_us}`")
+        raise DamagedCursorEntry(f"invalid redelivery record (count=`{stored.count}` due_us=`{stored.due_us}`)")
     if stored.slots and len(stored.slots) != 2 * len(offsets):
-        raise DamagedCursorEntry(f"delayed messages and their slots differ: messages=`{len(offsets)}`")
+        raise DamagedCursorEntry(
+            f"the number of slots does not match the number of delayed messages (messages=`{len(offsets)}`)"
+        )
     return CursorRedelivery(offsets, stored.count, stored.due_us, stored.lost, stored.slots, stored.time_us)
 
 
@@ -221,7 +223,10 @@ def _load_outgoing(within: cursor_pb2.CursorAcked | cursor_pb2.CursorState) -> O
         return None
     stored = within.outgoing
     if len(stored.offsets) > LIST_MESSAGES_MAX or stored.first_number >> 62:
-        raise DamagedCursorEntry(f"a list is impossible: messages=`{len(stored.offsets)}` `{stored.first_number}`")
+        raise DamagedCursorEntry(
+            f"invalid list of outgoing scheduled messages (messages=`{len(stored.offsets)}` "
+            f"first_number=`{stored.first_number}`)"
+        )
     return OutgoingList(stored.first_number, tuple(stored.offsets), stored.to_itself)
 
 
@@ -244,7 +249,9 @@ def _store_piece(piece: CursorPiece) -> cursor_pb2.CursorState:
 
 def _load_part(stored: cursor_pb2.CursorSnapshotPart) -> SnapshotPart:
     if stored.part >= stored.parts:
-        raise DamagedCursorEntry(f"snapshot part is beyond its parts: part=`{stored.part}` parts=`{stored.parts}`")
+        raise DamagedCursorEntry(
+            f"the snapshot's part number is out of range (part=`{stored.part}` parts=`{stored.parts}`)"
+        )
     pieces = tuple(_load_piece(piece) for piece in stored.cursors)
     covered = stored.producers_covered_offset
     return SnapshotPart(stored.snapshot_id, stored.part, stored.parts, pieces, tuple(stored.producers), covered)
@@ -258,7 +265,7 @@ def _load_piece(stored: cursor_pb2.CursorState) -> CursorPiece:
 
 def _pairs(numbers: Sequence[int]) -> Iterator[tuple[int, int]]:
     if len(numbers) % 2:
-        raise DamagedCursorEntry(f"a list of pairs has an odd length: numbers=`{len(numbers)}`")
+        raise DamagedCursorEntry(f"a list of pairs has an odd length (numbers=`{len(numbers)}`)")
     return zip(numbers[::2], numbers[1::2], strict=True)
 
 
@@ -266,7 +273,7 @@ def _load_type(stored: int) -> SubscriptionType:
     try:
         return _TYPE_FROM_STORED[stored]
     except KeyError:
-        raise DamagedCursorEntry(f"subscription has an unknown type: type=`{stored}`") from None
+        raise DamagedCursorEntry(f"subscription has an unknown type (type=`{stored}`)") from None
 
 
 def _name(stored: str) -> str:

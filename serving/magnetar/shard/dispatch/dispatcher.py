@@ -1,20 +1,31 @@
 """Decides which consumer of a subscription receives which message of a shard, without reading or sending anything.
 
-A dispatcher accepts events: a consumer attaching or detaching, credit, acknowledgements, loaded batches and seeks.
-`dispatch()` returns effects: Deliver, Read and notices. If there are no effects, the dispatcher is idle until the next
-event, and `explain()` returns the reasons. The caller carries out the effects in order, and updates the cursor before
-it calls `acked`.
+A dispatcher is a state machine that `DispatchTask` drives in a loop:
 
-Every offset is in exactly one of these states:
+1. The caller reports events by calling methods: a consumer attaches or detaches, grants credit or acknowledges, a read
+   completes, or the cursor is moved. The dispatcher only reads the cursor (the stored record of what is acknowledged),
+   so the caller must update the cursor before it calls `acked`.
+2. The caller runs one *pass* by calling `dispatch()`, which returns effects: deliveries, at most one read of the log,
+   and notices for consumers. The dispatcher already counts these effects as done, so the caller must carry out all of
+   them, in order.
+3. A pass without effects means that nothing can happen until the next event. `explain()` then returns the reasons.
+
+The dispatcher scans the log once, and `position` is how far it has come. A message that cannot be delivered when the
+scan reaches it, or that a consumer returns later, is remembered by its offset and read again when needed. Every offset
+is therefore in exactly one of these states:
 
 - Acknowledged: the cursor has recorded its acknowledgement.
-- At or above `position`: not examined yet. It may also be pending at a consumer that held it before attaching.
-- Pending: delivered to exactly one consumer.
+- Not examined: at or above `position`. As the one exception, such a message can also be pending, if a consumer received
+  it from the shard's previous owner and reported that when it attached.
+- Pending: delivered to exactly one consumer, which has not acknowledged or nacked it yet.
 - Waiting: below `position`, and due to be delivered or redelivered, lowest offset first.
-- Delayed: nacked by a consumer. It is not redelivered before its due time, or before the cursor has stored the nack.
+- Delayed: nacked by a consumer. It waits for its due time, and also until the nack is stored, because a crash would
+  otherwise lose the delivery count.
+- Withheld: in a key-ordered queue, set aside behind an earlier message with the same key. See `key_ordered.py`.
 
-Batches are delivered whole, together with a selection of their messages. `LoadedBatches` caches the batches that have
-been read and are still needed, up to a limit in bytes.
+The broker does not unpack batches, which may be compressed. To deliver some messages of a batch, it sends the whole
+batch with a *selection*: a bitmap of the messages that are meant for this consumer. Several deliveries can thus need
+the same batch, so `LoadedBatches` caches batches, up to a limit in bytes.
 
 Pure: this module does no I/O.
 """
@@ -54,7 +65,13 @@ class CursorView(Protocol):
 
 
 class LoadedBatch:
-    """A batch that was read: messages first_offset .. end_offset - 1. `slots` is filled for key order only."""
+    """A batch that was read from the log, with the messages from `first_offset` to `end_offset - 1`.
+
+    Attributes:
+        slots: The slot of each message. Only a key-ordered dispatcher sets this and the next two attributes.
+        owners: For each message, the index of the consumer that its slot is assigned to.
+        owners_of: The version of the slot assignment from which `owners` was computed.
+    """
 
     __slots__ = ("count", "data", "end_offset", "first_offset", "owners", "owners_of", "publish_time_us", "slots")
 
@@ -238,9 +255,10 @@ class DispatchConsumer:
         caught_up: Whether it was notified that it has caught up, and has received nothing since.
         at_end: Like `caught_up`, but for the notice that a sealed shard has ended.
         is_lost: Whether its connection broke. It keeps its messages briefly, because it may reconnect.
-        suspects: For a queue, the pending messages whose previous consumers disconnected while holding them. May
-            include entries that no longer qualify.
-        suspects_max: The maximum number of suspects that it may hold.
+        suspects: For a queue, the pending messages whose previous consumers disconnected while holding them, and that
+            may therefore crash this consumer too. Acknowledged messages are removed lazily.
+        suspects_max: The maximum number of suspects that it may hold. A low limit isolates the message that is at
+            fault.
         last_turn: For a queue, the sequence number of the last delivery to this consumer.
     """
 
@@ -275,9 +293,11 @@ class Dispatch:
 
     Attributes:
         position: The lowest offset that has not been examined.
-        cursor_epoch: Incremented on each seek, and each time a stream consumer becomes active.
+        cursor_epoch: Incremented whenever delivery restarts: on each seek, and each time a stream consumer becomes
+            active. Reads and deliveries carry the epoch, so that those from before a restart can be discarded.
         reading: The read in progress. Its result is dropped if the cursor epoch changes before it completes.
-        barred: A bit set of the slots for which the shard's ancestors block ordered delivery.
+        barred: A bit set of the slots (key hashes) that must not be delivered yet. After a split or merge, older
+            messages with the same keys may still be unacknowledged in the shard's ancestors, and those come first.
         is_drained: Whether the shard is sealed and all its messages are durably acknowledged.
     """
 
@@ -314,7 +334,7 @@ class Dispatch:
 
     @property
     def has_capacity(self) -> bool:
-        """Whether the outgoing buffer of any consumer has room."""
+        """Whether the outgoing buffer of any consumer has capacity."""
         return any(not consumer.paused for consumer in self.consumers.values())
 
     def loaded(self, read: Read, batches: Sequence[LoadedBatch]) -> None:
@@ -350,7 +370,7 @@ class Dispatch:
     # Decisions
 
     def dispatch(self, end_offset: int, bytes_max: int = DISPATCH_BYTES_MAX) -> list[Effect]:
-        """The next effects, in order. `end_offset`: one past the last confirmed message."""
+        """Runs one pass and returns its effects in order. `end_offset` is one past the last durable message."""
         effects: list[Effect] = []
         self._next_read = None
         self._plan_deliveries(end_offset, bytes_max, effects)
@@ -374,7 +394,7 @@ class Dispatch:
         return [EndReached(consumer.id, end_offset) for consumer in new]
 
     def explain(self, end_offset: int) -> list[Waiting]:
-        """Why nothing more is delivered right now; empty if the next pass delivers."""
+        """Returns the reasons why nothing is being delivered, or an empty list if the next pass will deliver."""
         raise NotImplementedError
 
     def has_more(self, end_offset: int) -> bool:
@@ -423,7 +443,7 @@ class Dispatch:
                 effects.append(CaughtUp(consumer.id, end_offset))
 
     def _batch_at_position(self, end_offset: int) -> LoadedBatch | None:
-        """The batch at the position; None at the end, or if it must be read first."""
+        """Returns the batch at the position. Returns None at the end of the log, or after requesting a read of it."""
         batch = self.batches.find(self.position)
         if batch is None:
             self._skip_acked(end_offset)

@@ -127,7 +127,7 @@ class DispatchTask:
         try:
             entries = await self._log.read(read.offset, max_bytes=READ_BYTES_MAX, tail=read.tail)
             if not entries or not entries[0].first_offset <= read.offset < entries[-1].end_offset:
-                raise ReadFailed(f"the log returned no entry for the requested offset: offset=`{read.offset}`")
+                raise ReadFailed(f"the log returned no entry for the requested offset (offset=`{read.offset}`)")
         except OffsetTrimmed as trimmed:
             core.read_failed(read)
             self._trimmed(trimmed)
@@ -146,7 +146,7 @@ class DispatchTask:
             await asyncio.sleep(0)
             if not entries[0].batches:
                 core.read_failed(read)
-                log.warning("lost messages are passed", shard=self._log.shard_id, entry=repr(entries[0]))
+                log.warning("skipping messages that no bookie has", shard=self._log.shard_id, entry=repr(entries[0]))
                 self._passed(entries[0].first_offset, entries[0].end_offset)
             elif core.has_capacity:
                 batches = loaded_batches(entries)

@@ -48,13 +48,15 @@ class Credits:
     def grant(self, messages: int, size_bytes: int) -> None:
         """Adds message and byte credit. If it raises InvalidCredit, nothing is added."""
         if messages < 0 or size_bytes < 0 or not (messages or size_bytes):
-            raise InvalidCredit(f"a credit must add messages or bytes messages=`{messages}` bytes=`{size_bytes}`")
+            raise InvalidCredit(
+                f"a credit grant must add messages or bytes (messages=`{messages}` bytes=`{size_bytes}`)"
+            )
         if self.is_stopped:
             self.messages = self.size_bytes = 0
         if self.messages + messages > CREDIT_MESSAGES_MAX or self.size_bytes + size_bytes > CREDIT_BYTES_MAX:
             raise InvalidCredit(
-                f"the credit of a consumer would exceed its maximum messages=`{self.messages + messages}` "
-                f"bytes=`{self.size_bytes + size_bytes}`"
+                f"the credit of a consumer would exceed its maximum (messages=`{self.messages + messages}` "
+                f"bytes=`{self.size_bytes + size_bytes}`)"
             )
         self.is_stopped = False
         self.messages += messages

@@ -72,8 +72,8 @@ class QueueDispatch(Dispatch):
         self.waiting = OffsetSet()
         self.unacked = 0
         self.held_ahead = OffsetSet()
-        self._turns = RoundRobin()
-        self._turn = 0
+        self._rotation = RoundRobin()
+        self._deliveries = 0
         self._changed: set[int] = set()
         self._behind_end: dict[int, None] = {}
 
@@ -88,7 +88,7 @@ class QueueDispatch(Dispatch):
         """
         assert consumer not in self.consumers
         state = self.consumers[consumer] = DispatchConsumer(consumer)
-        self._had_turn(state)
+        self._move_to_back(state)
         for start, end in held:
             self._hold(state, start, end)
 
@@ -135,7 +135,7 @@ class QueueDispatch(Dispatch):
         state = self.consumers[consumer]
         self._requeue(state, state.pending.pieces())
         del self.consumers[consumer]
-        self._turns.remove(consumer)
+        self._rotation.remove(consumer)
         self._changed.discard(consumer)
         self._behind_end.pop(consumer, None)
 
@@ -263,8 +263,12 @@ class QueueDispatch(Dispatch):
         assert self.unacked == sum(len(consumer.pending) for consumer in self.consumers.values())
         for consumer in self.consumers.values():
             place = (len(consumer.pending), consumer.last_turn) if self._may_get(consumer) else None
-            assert consumer.id in self._changed or self._turns.place(consumer.id) == place, "it has another turn"
-            assert consumer.caught_up or consumer.id in self._behind_end, "it will not learn that it caught up"
+            assert consumer.id in self._changed or self._rotation.place(consumer.id) == place, (
+                "the consumer has the wrong place in the rotation"
+            )
+            assert consumer.caught_up or consumer.id in self._behind_end, (
+                "the consumer would not be told that it has caught up"
+            )
         held = set(self.waiting)
         assert all(offset < self.position for offset in held)
         held |= set(self.cursor.returned.delayed)
@@ -279,7 +283,9 @@ class QueueDispatch(Dispatch):
             assert not held & pending, "an offset is in two states"
             assert {offset for offset in pending if offset >= self.position} <= set(self.held_ahead)
             held |= pending
-        assert all(self.cursor.unacked_selection(offset, 1) is not None for offset in held), "acknowledged but here"
+        assert all(self.cursor.unacked_selection(offset, 1) is not None for offset in held), (
+            "an acknowledged offset is still tracked"
+        )
         for offset in range(self.cursor.floor, self.position):
             assert offset in held or self.cursor.unacked_selection(offset, 1) is None, f"lost: offset=`{offset}`"
 
@@ -352,19 +358,19 @@ class QueueDispatch(Dispatch):
             SUBSCRIPTION_UNACKED_MAX - self.unacked,
         )
 
-    def _had_turn(self, consumer: DispatchConsumer) -> None:
-        self._turn += 1
-        consumer.last_turn = self._turn
+    def _move_to_back(self, consumer: DispatchConsumer) -> None:
+        self._deliveries += 1
+        consumer.last_turn = self._deliveries
         self._changed.add(consumer.id)
         self._behind_end[consumer.id] = None
 
-    def _order_turns(self) -> None:
+    def _update_rotation(self) -> None:
         for number in self._changed:
             consumer = self.consumers[number]
             if self._may_get(consumer):
-                self._turns.put(number, len(consumer.pending), consumer.last_turn)
+                self._rotation.put(number, len(consumer.pending), consumer.last_turn)
             else:
-                self._turns.remove(number)
+                self._rotation.remove(number)
         self._changed.clear()
 
     def _receivers(self) -> Iterable[DispatchConsumer]:
@@ -378,20 +384,20 @@ class QueueDispatch(Dispatch):
         undelivered = len(self.waiting) + end_offset - self.position
         if undelivered <= 0:
             return
-        self._order_turns()
-        if not self._turns:
+        self._update_rotation()
+        if not self._rotation:
             return
-        turn = share(undelivered, len(self._turns))
+        time_slice = share(undelivered, len(self._rotation))
         again: deque[DispatchConsumer] = deque()
         while bytes_max > 0 and self.unacked < SUBSCRIPTION_UNACKED_MAX:
-            number = self._turns.take()
+            number = self._rotation.take()
             if number is None and not again:
                 return
             consumer = again.popleft() if number is None else self.consumers[number]
             self._changed.add(consumer.id)
-            left = turn
+            left = time_slice
             while left > 0 and bytes_max > 0 and (allowed := self._allowance(consumer)) > 0:
-                delivery = self._next_delivery(consumer, left, turn, allowed, end_offset)
+                delivery = self._next_delivery(consumer, left, time_slice, allowed, end_offset)
                 if delivery is None:
                     if not self.cursor.returned.lost or self._next_read is not None or self._at_end(end_offset):
                         return
@@ -403,13 +409,13 @@ class QueueDispatch(Dispatch):
                 again.append(consumer)
 
     def _next_delivery(
-        self, consumer: DispatchConsumer, left: int, turn: int, allowed: int, end_offset: int
+        self, consumer: DispatchConsumer, left: int, time_slice: int, allowed: int, end_offset: int
     ) -> Deliver | None:
         """Delivers the next messages from one batch, at most `allowed` of them.
 
         The consumer receives the `left` messages that remain in its time slice, or all of the batch's deliverable
-        messages if they fit into a full time slice of `turn` messages. Returns None if nothing is left or the batch
-        must be read first.
+        messages if they fit into a full time slice of `time_slice` messages. Returns None if nothing is left or the
+        batch must be read first.
         """
         while (offset := self.waiting.first()) >= 0:
             batch = self.batches.find(offset)
@@ -421,7 +427,7 @@ class QueueDispatch(Dispatch):
                 bits = self._within_suspects(consumer, batch, bits)
                 if not bits:
                     return None
-            bits = lowest(bits, min(allowed, left if bits.bit_count() > turn else turn))
+            bits = lowest(bits, min(allowed, left if bits.bit_count() > time_slice else time_slice))
             if bits:
                 self.waiting.remove(batch.first_offset, bits)
                 self._drop_finished(batch)
@@ -432,7 +438,7 @@ class QueueDispatch(Dispatch):
             free = self._within_suspects(consumer, batch, bits) if self.cursor.returned.lost else bits
             if bits and not free:
                 return None
-            chosen = lowest(free, min(allowed, left if free.bit_count() > turn else turn))
+            chosen = lowest(free, min(allowed, left if free.bit_count() > time_slice else time_slice))
             rest = bits ^ chosen
             self._advance(batch.first_offset + first_bit(rest) if rest else batch.end_offset)
             self._drop_finished(batch)
@@ -443,7 +449,7 @@ class QueueDispatch(Dispatch):
     def _deliver_pending(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int) -> Deliver:
         consumer.pending.add(batch.first_offset, bits)
         self.unacked += bits.bit_count()
-        self._had_turn(consumer)
+        self._move_to_back(consumer)
         returned = self.cursor.returned
         if returned.lost:
             consumer.suspects.update(

@@ -156,7 +156,7 @@ class StaleOpening(Exception):
     """The producer was opened with a higher epoch, or again with the same epoch."""
 
     def __init__(self, epoch: int, known_epoch: int) -> None:
-        super().__init__(f"a newer connection uses this producer epoch=`{known_epoch}` refused=`{epoch}`")
+        super().__init__(f"a newer connection uses this producer (epoch=`{known_epoch}` refused=`{epoch}`)")
         self.fenced = known_epoch > epoch
 
 

@@ -23,7 +23,7 @@ class TooManyProducers(Exception):
     """The producers do not fit into a child shard's table. `fitting` is roughly how many would fit."""
 
     def __init__(self, producers: int, fitting: int) -> None:
-        super().__init__(f"too many producers producers=`{producers}` fitting=`{fitting}`")
+        super().__init__(f"too many producers (producers=`{producers}` fitting=`{fitting}`)")
         self.producers = producers
         self.fitting = fitting
 
@@ -79,7 +79,7 @@ def decode_states(chunks: Iterable[bytes]) -> Iterator[ProducerState]:
             chunk = cursor_pb2.ProducerTableChunk.FromString(data)
         except DecodeError as error:
             raise DamagedProducerTable(
-                f"a stored chunk of the producer table cannot be parsed bytes=`{len(data)}`"
+                f"a stored chunk of the producer table cannot be parsed (bytes=`{len(data)}`)"
             ) from error
         for entry in chunk.producers:
             recent = tuple(StoredBatch(b.first_sequence, b.last_sequence, b.first_offset) for b in entry.batches)

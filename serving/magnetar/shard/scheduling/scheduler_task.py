@@ -183,8 +183,8 @@ class SchedulerTask:
             return ""
         where, remedy = ("in this broker", "add a broker") if broker_is_full else ("here", "split the shard")
         return (
-            f"too many messages wait {where} until they are due: try again later, or {remedy} "
-            f"topic=`{topic}` shard=`{self._log.shard_id}` messages=`{messages}`"
+            f"too many scheduled messages are waiting {where}: try again later, or {remedy} (topic=`{topic}` "
+            f"shard=`{self._log.shard_id}` messages=`{messages}`)"
         )
 
     # --- scheduling ---
@@ -231,7 +231,7 @@ class SchedulerTask:
             try:
                 scheduled = ScheduledBatch(batch, wanted)
             except MalformedBatch as error:
-                self._put_off(wanted, f"the batch cannot be read: {error}")
+                self._postpone(wanted, f"the batch cannot be read: {error}")
                 continue
             for time_us, offsets in core.delays(scheduled.due_times, now_us).items():
                 self._log.redeliver(SCHEDULE_SUBSCRIPTION, CursorRedelivery(offsets, due_us=time_us, time_us=now_us))
@@ -322,7 +322,7 @@ class SchedulerTask:
             left = {number: still_scheduled(message) for number, message in left.items()}
         while left and (refused := await self._send(topic, list(left.items()))) is not None:
             number, problem = refused
-            self._put_off(BitMap64([left[number].offset]), problem)
+            self._postpone(BitMap64([left[number].offset]), problem)
             # Publishing continues only after this is stored. Otherwise a new owner would resend the rejected message
             # with a number below the number of a later message, and it would count as already stored.
             outgoing = outgoing.behind(number)
@@ -353,9 +353,9 @@ class SchedulerTask:
             except MetadataUnavailable:
                 await asyncio.sleep(RETRY_S)
 
-    def _put_off(self, offsets: BitMap64, problem: str) -> None:
+    def _postpone(self, offsets: BitMap64, problem: str) -> None:
         """Delays messages that cannot be published. They are retried later, since an operator may fix the cause."""
-        log.warning("scheduled messages are refused", shard=self._log.shard_id, first=offsets.min(), problem=problem)
+        log.warning("scheduled messages were rejected", shard=self._log.shard_id, first=offsets.min(), problem=problem)
         now_us = self._now_us()
         self._log.redeliver(
             SCHEDULE_SUBSCRIPTION, CursorRedelivery(offsets, due_us=look_at(now_us, now_us + PUT_OFF_US))

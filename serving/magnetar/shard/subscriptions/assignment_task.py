@@ -110,9 +110,9 @@ class AssignmentTask:
     def _set_timer(self, at_s: float | None) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = None if at_s is None or self._topics is None else self._loop.call_at(at_s, self._look)
+        self._timer = None if at_s is None or self._topics is None else self._loop.call_at(at_s, self._check_assignment)
 
-    def _look(self) -> None:
+    def _check_assignment(self) -> None:
         """Runs when the consumers have settled or the time allowed for a release has expired."""
         if self.core.is_released:
             self.core.replace()
@@ -139,7 +139,7 @@ class AssignmentTask:
     def _move(self, layout: TopicRecord) -> None:
         """Asks the active consumer to release the shard if it is assigned to a different consumer."""
         active = self.core.active
-        if active is None or not self._is_spread or self.core.consumers[active].credits.is_stopped:
+        if active is None or not self._is_balanced_shard or self.core.consumers[active].credits.is_stopped:
             return
         port = self._ports[active]
         successor = self._assigned(layout, self._ready(list(self._ports)))
@@ -155,7 +155,7 @@ class AssignmentTask:
         self._on_move()
 
     @property
-    def _is_spread(self) -> bool:
+    def _is_balanced_shard(self) -> bool:
         return not self.core.is_blocked and self._log.record.state is not ShardState.SEALED
 
     def _ready(self, consumers: Sequence[int]) -> Sequence[int]:
@@ -172,6 +172,6 @@ class AssignmentTask:
         successor, self._successor = self._successor, ""
         named = {self._ports[consumer].name: consumer for consumer in able}
         layout = self._known_layout()
-        if successor not in named and layout is not None and self._is_spread:
+        if successor not in named and layout is not None and self._is_balanced_shard:
             successor = self._assigned(layout, able)
         return named.get(successor, able[0])

@@ -65,9 +65,9 @@ class Quota:
             return ""
         topic = self._log.record.topic
         return (
-            f"subscription {self.slowest} is behind by as much as the topic's quota allows: add consumers, delete the "
-            f"subscription, or raise the quota with `magnetar topics policy {topic} --quota-bytes` topic=`{topic}` "
-            f"shard=`{self._log.shard_id}` bytes=`{self.held_bytes}` quota=`{self._log.keeping.quota_bytes}`"
+            f"subscription {self.slowest} has reached the topic's backlog quota: add consumers, delete the "
+            f"subscription, or raise the quota with `magnetar topics policy {topic} --quota-bytes` (topic=`{topic}` "
+            f"shard=`{self._log.shard_id}` bytes=`{self.held_bytes}` quota=`{self._log.keeping.quota_bytes}`)"
         )
 
     def refusal(self) -> RpcError:

@@ -13,7 +13,7 @@ from magnetar.metadata.store import MetadataUnavailable
 from magnetar.node.rpc import RpcError
 from magnetar.shard.subscriptions.expiry import evaluated, first_open
 
-LOOK_S = 3600.0
+CHECK_INTERVAL_S = 3600.0
 """Interval between two checks of a topic's subscription records."""
 
 log = structlog.get_logger("magnetar.unused")
@@ -26,7 +26,7 @@ class UnusedSubscriptions:
         self._topic = topic
         self._shard_id = shard_id
         self._topics = topics
-        self._look_at = 0.0
+        self._check_at = 0.0
         self._seen: set[str] = set()
         """Subscriptions whose use has been recorded by recent checks."""
         self._noted: set[str] = set()
@@ -46,14 +46,14 @@ class UnusedSubscriptions:
         for names in (self.used, self._seen, self._noted):
             names.discard(name)
 
-    async def look(self, with_consumers: Iterable[str], expire_us: int, now_us: int) -> None:
+    async def check(self, with_consumers: Iterable[str], expire_us: int, now_us: int) -> None:
         """Updates last-used timestamps and deletes expired subscriptions. Should be called every few seconds.
 
         The records are read only if there may be something to update or delete.
         """
         used, self.used = {*self.used, *with_consumers}, set()
         loop_time = asyncio.get_running_loop().time()
-        is_due = loop_time >= self._look_at
+        is_due = loop_time >= self._check_at
         if not (used & self._noted if expire_us == 0 else is_due or not used <= self._seen):
             return
         try:
@@ -62,7 +62,7 @@ class UnusedSubscriptions:
             self.used |= used  # The next call tries again.
             return
         if is_due:
-            self._look_at, self._seen = loop_time + LOOK_S, set()
+            self._check_at, self._seen = loop_time + CHECK_INTERVAL_S, set()
         self._seen |= used
 
     async def _classify(self, used: set[str], expire_us: int, now_us: int) -> None:

@@ -69,11 +69,12 @@ _PEEK = "`magnetar subscriptions peek {topic} {name}"
 _HEALTH = "`magnetar cluster health` shows what is wrong"
 
 _WORDS = {
-    WaitReason.NO_OWNER: ("no broker answers for {shards}", _HEALTH),
+    WaitReason.NO_OWNER: ("no broker is responding for {shards}", _HEALTH),
     WaitReason.NOT_STORED: ("published messages cannot be stored in {shards}: {detail}", _HEALTH),
     WaitReason.QUOTA: (
-        "producers wait, because a subscription is behind by the quota of the topic: {detail}",
-        "add consumers to it, or allow more with `magnetar topics policy {topic} --quota-bytes SIZE`",
+        "producers are blocked because a subscription has reached the topic's backlog quota: {detail}",
+        "add consumers to that subscription, or raise the quota with `magnetar topics policy {topic} --quota-bytes "
+        "SIZE`",
     ),
     WaitReason.READ_FAILED: ("the broker cannot read {shards}: {detail}", _HEALTH),
     WaitReason.NO_SUBSCRIPTION: (
@@ -85,76 +86,82 @@ _WORDS = {
         "start a consumer of this subscription, or delete it: `magnetar subscriptions delete {topic} {name}`",
     ),
     WaitReason.ANCESTORS: (
-        "older shards come first, to keep the order of keys: {detail}",
+        "parent shards must be consumed first to preserve key order: {detail}",
         _PEEK + "` shows what is left there",
     ),
     WaitReason.SUBSCRIPTION_UNACKED: (
-        "consumers have {messages} without acknowledgement, which is the limit of a subscription",
-        "acknowledge messages, or give them back; " + _PEEK + " --state pending` shows them",
+        "consumers hold {messages} without acknowledging them, which is the limit for a subscription",
+        "acknowledge or nack messages; " + _PEEK + " --state pending` shows them",
     ),
     WaitReason.DELAYED_MAX: (
-        "consumers gave back {messages} with a delay, which is the limit: the subscription gets no new ones",
-        "correct what makes them fail, or skip them: `magnetar subscriptions skip {topic} {name} --count N`",
+        "consumers nacked {messages} with a delay, which is the limit, so the subscription receives no new messages",
+        "fix the cause of the failures, or skip the messages: `magnetar subscriptions skip {topic} {name} --count N`",
     ),
     WaitReason.BROKER_DELAYED_MAX: (
-        "the broker has too many delayed messages; this subscription has {messages} of them, and gets no new ones",
-        "correct what makes messages fail, skip them, or add a broker",
+        "the broker has too many delayed messages, including {messages} of this subscription, so the subscription "
+        "receives no new messages",
+        "fix the cause of the failures, skip the messages, or add a broker",
     ),
     WaitReason.LOOK_AHEAD: (
-        "the broker withholds {messages} behind earlier ones of their keys, which is the limit",
+        "the broker is holding back {messages} behind earlier messages with the same keys, which is the limit",
         _PEEK + "` shows the earlier ones",
     ),
     WaitReason.CONSUMER_UNACKED: (
-        "{consumers} got {messages} without acknowledging them, which is the limit of a consumer",
-        "acknowledge messages, or give them back; " + _PEEK + " --state pending` shows them",
+        "{consumers} received {messages} without acknowledging them, which is the limit for a consumer",
+        "acknowledge or nack messages; " + _PEEK + " --state pending` shows them",
     ),
     WaitReason.NO_CREDIT: (
-        "{consumers} got {messages} and did not ask for more yet",
-        "start more consumers, or see what they work on: " + _PEEK + " --state pending`",
+        "{consumers} received {messages} and did not request more yet",
+        "start more consumers, or see what they are working on: " + _PEEK + " --state pending`",
     ),
     WaitReason.BUFFER_FULL: (
         "{consumers} did not read what the broker sent",
-        "look at that program: its event loop may be blocked, or its network slow",
+        "check the consumer's program: its event loop may be blocked, or its network may be slow",
     ),
     WaitReason.SUSPECT: (
-        "{consumers} got a message that was lost with its last consumers, and others like it wait for the result",
-        "if it ends its consumers, skip it: " + _PEEK + "` shows its id for `skip --id`",
+        "{consumers} received a message that may have crashed earlier consumers, and other such messages are waiting "
+        "for the outcome",
+        "if the message keeps crashing consumers, skip it: " + _PEEK + "` shows its id for `skip --id`",
     ),
     WaitReason.DRAINING: (
-        "later messages of some keys wait for acknowledgements of {consumers}, which got the earlier ones",
+        "later messages of some keys are waiting for {consumers} to acknowledge the earlier ones",
         _PEEK + " --state pending` shows these",
     ),
     WaitReason.DELAYED: (
-        "consumers gave back {messages} with a delay; the next delay ends at {until}",
+        "consumers nacked {messages} with a delay; the next delay expires at {until}",
         "wait, or see which they are: " + _PEEK + " --state delayed`",
     ),
     WaitReason.NOTHING_TO_READ: (
-        "everything was delivered; without an acknowledgement of {consumers}: {messages}",
+        "everything was delivered; waiting for {consumers} to acknowledge {messages}",
         _PEEK + " --state pending` shows them",
     ),
     WaitReason.SEEK: ("a seek is being stored", ""),
-    WaitReason.NEW_OWNER: ("{shards} changed owners, and former consumers have a second to reconnect", ""),
-    WaitReason.LOST: ("the connection of {consumers} broke, and there is a second to reconnect", ""),
+    WaitReason.NEW_OWNER: (
+        "{shards} moved to another broker, which waits one second for the previous consumers to reconnect",
+        "",
+    ),
+    WaitReason.LOST: ("{consumers} lost the connection; the broker waits one second for a reconnect", ""),
     WaitReason.RELEASED: (
-        "{shards} will go to another consumer when {consumers} acknowledged what it has, after 15 s at the latest",
+        "{shards} will move to another consumer once the messages held by {consumers} are acknowledged or the "
+        "release timeout expires",
         "",
     ),
     WaitReason.READING: ("the broker is reading messages", ""),
     WaitReason.EXPIRED: (
-        "{messages} passed the TTL or quota of the topic, and will not be delivered",
+        "{messages} exceeded the topic's TTL or backlog quota and will not be delivered",
         "`magnetar topics policy {topic}` shows these rules",
     ),
     WaitReason.STANDBY: (
         "each shard of a stream has one active consumer, and no shard is left for {consumers}",
-        "`magnetar topics split {topic}` makes more shards; a queue shares messages without them",
+        "`magnetar topics split {topic}` adds shards; a queue subscription can have more consumers than shards",
     ),
     WaitReason.DEAD_LETTERS: (
-        "consumers gave up {messages}, which wait until they are published again",
+        "consumers dead-lettered {messages}, which can be redriven",
         "`magnetar read {topic} --output json` shows why; `magnetar topics redrive {topic}` publishes them",
     ),
     WaitReason.SCHEDULED: ("{messages} in {topic} will be published when due", _PEEK + "` shows when that is"),
     WaitReason.NOTHING_PUBLISHED: (
-        "nothing was published since the subscription began",
+        "nothing has been published since the subscription's start position",
         "`magnetar subscriptions seek {topic} {name} --to earliest` delivers what was published before: {messages}",
     ),
     WaitReason.ALL_ACKNOWLEDGED: ("all messages are acknowledged{last}", ""),
@@ -259,7 +266,7 @@ def _cause(topic: str, subscription: str, same: Sequence[Blocker]) -> Explanatio
         "topic": topic.removeprefix(_DEFAULT_NAMESPACE),
         "name": subscription,
         "shards": _listed("shard", [str(shard) for shard in shards]),
-        "consumers": _listed("consumer", [f"`{name}`" for name in consumers if name]) or "a consumer without a name",
+        "consumers": _listed("consumer", [f"`{name}`" for name in consumers if name]) or "an unnamed consumer",
         "messages": f"{messages:,} message{'' if messages == 1 else 's'}",
         "until": _time(until_us),
         "last": f"; the last one was published at {_time(last_us)}" if last_us else "",

@@ -115,7 +115,7 @@ class LineageTask:
     def describe(self, *, some_keys: bool) -> list[str]:
         """Describes in words what blocks the shard, or some of its keys."""
         if self.undrained is None:
-            return ["waits for the metadata store, which shows whether older shards are consumed"]
+            return ["waits for the metadata store to show whether the parent shards are fully consumed"]
         what = "some keys wait" if some_keys else "waits"
         return [f"{what} for {self._describe(ancestor)}" for ancestor in list(self.undrained)[:ASKED_MAX]]
 
@@ -177,16 +177,16 @@ class LineageTask:
         while True:
             self._woken.clear()
             try:
-                pause_s = await self._look()
+                pause_s = await self._check()
             except Exception as error:
                 if rpc_error_of(error) is None:
-                    log.exception("following older shards failed", shard=self._shard_id)
+                    log.exception("tracking the progress of parent shards failed", shard=self._shard_id)
                 pause_s = RETRY_S
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._woken.wait()
 
-    async def _look(self) -> float | None:
+    async def _check(self) -> float | None:
         """Checks the ancestors. Returns the seconds until the next check, or None to wait for a change."""
         await self._read()
         if self.undrained is None:
@@ -259,7 +259,7 @@ class LineageTask:
         except Exception as error:
             if rpc_error_of(error) is None:
                 raise
-            log.info("the owner of an older shard does not answer", shard=ancestor, problem=str(error))
+            log.info("the owner of a parent shard is not responding", shard=ancestor, problem=str(error))
             state = self._followed.responses.get(ancestor, NO_RESPONSE)._replace(consumer="")
         self._followed.responses[ancestor] = state
         return state.consumer

@@ -32,8 +32,8 @@ log = structlog.get_logger("magnetar.drained")
 class DrainProgress(Enum):
     """A subscription's progress in a sealed shard, which determines when it is checked again."""
 
-    SETTLED = "it has drained the shard, or its slots do not matter at present"
-    UNREAD = "some messages were not looked at: the slots that are left are unknown"
+    SETTLED = "the shard is fully consumed, or no key-ordered consumer needs per-slot progress"
+    UNREAD = "some messages have not been examined, so the remaining slots are unknown"
     LEFT = "messages are left in some slots"
 
 
@@ -49,7 +49,7 @@ class DrainedRecorder:
         self._shard_id = shard_id
         self._record = record
         self._waiting: dict[str, bool] = {}
-        self._looks: dict[str, asyncio.TimerHandle] = {}
+        self._checks: dict[str, asyncio.TimerHandle] = {}
         self._pauses_s: dict[str, float] = {}
         self._task: asyncio.Task[None] | None = None
 
@@ -60,9 +60,9 @@ class DrainedRecorder:
             self._task = asyncio.create_task(self._run(), name=f"drained shard {self._shard_id}")
 
     def stop(self) -> None:
-        for look in self._looks.values():
+        for look in self._checks.values():
             look.cancel()
-        self._looks.clear()
+        self._checks.clear()
         if self._task is not None:
             self._task.cancel()
             self._task = None
@@ -72,25 +72,29 @@ class DrainedRecorder:
             name = next(iter(self._waiting))
             with_slots = self._waiting.pop(name)
             try:
-                self._look_again(name, await self._record(name, with_slots))
+                self._check_later(name, await self._record(name, with_slots))
             except LogReleased:
                 return  # The shard's next owner checks again.
             except Exception as error:
                 if rpc_error_of(error) is None:
-                    log.exception("recording a drained subscription failed", shard=self._shard_id, subscription=name)
+                    log.exception(
+                        "recording that a subscription has fully consumed the shard failed",
+                        shard=self._shard_id,
+                        subscription=name,
+                    )
                 self._waiting[name] = with_slots
                 await asyncio.sleep(RETRY_S)
         self._task = None
 
-    def _look_again(self, name: str, progress: DrainProgress) -> None:
-        if progress is DrainProgress.SETTLED or name in self._looks:
+    def _check_later(self, name: str, progress: DrainProgress) -> None:
+        if progress is DrainProgress.SETTLED or name in self._checks:
             return
         pause_s = UNREAD_S
         if progress is DrainProgress.LEFT:
             pause_s = self._pauses_s.get(name, SLOTS_FIRST_S)
             self._pauses_s[name] = min(2 * pause_s, SLOTS_MAX_S)
-        self._looks[name] = asyncio.get_running_loop().call_later(pause_s, self._look, name)
+        self._checks[name] = asyncio.get_running_loop().call_later(pause_s, self._check, name)
 
-    def _look(self, name: str) -> None:
-        del self._looks[name]
+    def _check(self, name: str) -> None:
+        del self._checks[name]
         self.note(name, with_slots=True)

@@ -134,7 +134,9 @@ class SubscribedShard:
             self._unused.used.add(name)
             return known
         if isinstance(start, AtOffsets) and len(start.offsets) > OPEN_SHARDS_MAX + SEALED_SHARDS_MAX:
-            raise invalid_argument(f"the start names more shards than a topic can have subscription=`{name}`")
+            raise invalid_argument(
+                f"the start position lists more shards than a topic can have (subscription=`{name}`)"
+            )
         async with self._subscription_changes:
             known = self.subscriptions.get(name)
             if known is not None and known.type is kind:
@@ -186,13 +188,13 @@ class SubscribedShard:
 
     async def follow_policy(self) -> None:
         """Loads the retention rules from the topic's policy into the log. Raises MetadataUnavailable."""
-        keeping = self._topics.known_retention(self.topic)
-        if keeping is None:
+        rules = self._topics.known_retention(self.topic)
+        if rules is None:
             try:
-                keeping = await self._topics.keeping(self.topic)
+                rules = await self._topics.keeping(self.topic)
             except RpcError:
                 return  # The topic is being deleted, or the metadata store returned stale data.
-        self.log.keeping = keeping
+        self.log.keeping = rules
 
     async def apply_policy(self) -> None:
         """Expires messages and unused subscriptions. Call every few seconds, after `follow_policy`.
@@ -216,7 +218,7 @@ class SubscribedShard:
         wait_s = 0.0 if self._expected == {} else UNUSED_AFTER_S
         if asyncio.get_running_loop().time() >= self.grace_ends_at + wait_s:
             with_consumers = [name for name, subscription in self.subscriptions.items() if subscription.consumers]
-            await self._unused.look(with_consumers, self.log.keeping.expire_subscriptions_us, self.log.age_time_us())
+            await self._unused.check(with_consumers, self.log.keeping.expire_subscriptions_us, self.log.age_time_us())
 
     def _note_drained(self, subscriptions: Iterable[str]) -> None:
         for name in subscriptions if self.is_sealed else ():
@@ -272,7 +274,8 @@ class SubscribedShard:
                 await self.check_owned()
                 return
         raise unavailable(
-            f"this broker cannot confirm that it owns the shard: try again or ask another one shard=`{self.shard_id}`",
+            "this broker cannot confirm that it owns the shard: try again or use another broker "
+            f"(shard=`{self.shard_id}`)",
             retry_after_ms=RETRY_AFTER_MS,
         )
 
@@ -322,7 +325,9 @@ class SubscribedShard:
         durable = self.log.ack(name, ranges=ranges) if subscription is None else subscription.ack(None, 0, ranges)
         skipped = before - cursor.backlog(self.log.end_offset)
         if not skipped and subscription is not None and subscription.is_sought:
-            raise unavailable(f"a seek is being stored: try again subscription=`{name}`", retry_after_ms=RETRY_AFTER_MS)
+            raise unavailable(
+                f"a seek is being stored: try again (subscription=`{name}`)", retry_after_ms=RETRY_AFTER_MS
+            )
         await asyncio.shield(durable)
         if self.is_sealed:
             self._drained.note(name)
@@ -348,16 +353,18 @@ class SubscribedShard:
             RpcError: NOT_OWNER, SUBSCRIPTION_NOT_FOUND or UNAVAILABLE.
         """
         is_whole = bool(mark) and not isinstance(position, AtOffset)
-        if not is_whole and await self._was_cut():
+        if not is_whole and await self._was_resharded():
             await self.subscription_changed(subscription.name)
             # The consumer may have repeated this seek elsewhere and continued.
             if not subscription.is_attached(consumer):
-                raise unavailable(f"the consumer was closed: open it and seek again subscription=`{subscription.name}`")
-        if not is_whole or not await self._was_cut():
+                raise unavailable(
+                    f"the consumer was closed: open it and seek again (subscription=`{subscription.name}`)"
+                )
+        if not is_whole or not await self._was_resharded():
             async with self._cursor_moves:
                 await self._leave_all(subscription.name)
                 attached = await subscription.seek(position, by=consumer)
-            if not is_whole or not await self._was_cut():
+            if not is_whole or not await self._was_resharded():
                 return attached
             # The topic was resharded during the seek, and its new shards may already have delivered messages.
         async with self._subscription_changes:
@@ -396,7 +403,7 @@ class SubscribedShard:
         if cursor is not None and cursor.subscription_id != record.subscription_id:
             if not await self._drop_subscription(record.name):
                 raise unavailable(
-                    f"the metadata store has answered with an old state: try again subscription=`{record.name}`",
+                    f"the metadata store returned stale data: try again (subscription=`{record.name}`)",
                     retry_after_ms=RETRY_AFTER_MS,
                 )
             cursor = None
@@ -423,7 +430,7 @@ class SubscribedShard:
             if shard is None:
                 # Beginning at the end could skip messages.
                 raise unavailable(
-                    f"the metadata store answers with an old state: try again shard=`{self.shard_id}`",
+                    f"the metadata store returned stale data: try again (shard=`{self.shard_id}`)",
                     retry_after_ms=RETRY_AFTER_MS,
                 )
             if is_born_later(shard, record):
@@ -496,7 +503,7 @@ class SubscribedShard:
 
     # --- before and after a split or merge ---
 
-    async def _was_cut(self) -> bool:
+    async def _was_resharded(self) -> bool:
         """Returns whether the topic has ever been resharded, as far as this broker knows.
 
         The topic's record is in memory, except after a gap in the watch.

@@ -67,14 +67,14 @@ class SubscriptionFacts:
         ]
 
     @property
-    def obstacles(self) -> list[Blocker]:
+    def blockers(self) -> list[Blocker]:
         """Why nothing is delivered right now."""
-        return limited(self._obstacles())
+        return limited(self._blockers())
 
     @property
     def waiting_for(self) -> list[str]:
         """The blockers, described in words."""
-        return [f"shard {obstacle.shard_id}: {sentence(obstacle)}" for obstacle in self.obstacles]
+        return [f"shard {blocker.shard_id}: {sentence(blocker)}" for blocker in self.blockers]
 
     @property
     def standstill(self) -> tuple[int, ...] | None:
@@ -109,7 +109,7 @@ class SubscriptionFacts:
         keeps_order = isinstance(self.core, StreamDispatch | KeyOrderedDispatch)
         return blocking(self.core.explain(self.log.end_offset), self.core.consumers, keeps_order=keeps_order)
 
-    def _obstacles(self) -> Iterator[Blocker]:
+    def _blockers(self) -> Iterator[Blocker]:
         """Yields the conditions that hold back messages. Yields nothing if everything has been acknowledged."""
         shard_id = self.log.shard_id
         if self.cursor.backlog(self.log.end_offset) == 0:

@@ -49,7 +49,7 @@ from magnetar.v1 import common_pb2
 CONSUMERS_PER_SUBSCRIPTION_MAX = 10_000
 """Maximum number of consumers per subscription on one shard, including standby consumers."""
 
-RECONNECT_GRACE_S = 1.0
+DISCONNECTED_HOLD_S = 1.0
 """How long a queue reserves a disconnected consumer's messages, so that the consumer can reconnect and continue."""
 
 UNITED_AFTER_S = 30.0
@@ -162,7 +162,7 @@ class Subscription:
         else:
             self._assignment = AssignmentTask(shard_log, self._cursor, self._ports, lambda: self._task.wake())
             self._core = self._assignment.core
-        self._task = DispatchTask(shard_log, self._core, self._carry_out, self._trimmed, self._pass, self.close, name)
+        self._task = DispatchTask(shard_log, self._core, self._send_effect, self._trimmed, self._pass, self.close, name)
         self._returned = RedeliveryQueue(
             shard_log,
             name,
@@ -293,8 +293,8 @@ class Subscription:
 
         Args:
             taken: The messages that the application received, which therefore count as delivered. None means that the
-                connection broke. The consumer then has RECONNECT_GRACE_S to reattach and continue, after which all its
-                messages count as delivered.
+                connection broke. The consumer then has DISCONNECTED_HOLD_S to reattach and continue, after which all
+                its messages count as delivered.
         """
         consumer = self._ids.pop(port, None)
         if consumer is None:
@@ -306,7 +306,7 @@ class Subscription:
             core.detach(consumer)
         elif taken is None and port.name and core.consumers[consumer].pending:
             core.lose(consumer)
-            timer = asyncio.get_running_loop().call_later(RECONNECT_GRACE_S, self._give_up, port.name)
+            timer = asyncio.get_running_loop().call_later(DISCONNECTED_HOLD_S, self._give_up, port.name)
             self._lost[port.name] = LostConsumer(consumer, port.opening, timer)
         else:
             self._remove(core, consumer, taken)
@@ -381,12 +381,13 @@ class Subscription:
         """
         if floor and self.type is SubscriptionType.QUEUE:
             raise invalid_argument(
-                f"a queue has no cumulative acknowledgements: acknowledge ranges subscription=`{self.name}`"
+                "queue subscriptions do not support cumulative acknowledgements: acknowledge ranges instead "
+                f"(subscription=`{self.name}`)"
             )
         is_old = seeks is not None and seeks < self._cursor.seeks
         if self._seeks or is_old or (positions is not None and positions < self.positions):
             floor, ranges = 0, ()
-        with self._log_errors_refused():
+        with self._translating_log_errors():
             durable = self._log.ack(self.name, floor=floor, ranges=ranges)
         consumer = None if port is None else self._ids.get(port)
         self._core.acked(consumer, [(0, floor), *ranges] if floor else ranges)
@@ -407,21 +408,24 @@ class Subscription:
             RpcError: INVALID_ARGUMENT, or any error that `ack` raises.
         """
         if not isinstance(self._core, QueueDispatch):
-            raise invalid_argument(f"a stream has no negative acknowledgements subscription=`{self.name}`")
+            raise invalid_argument(
+                "stream subscriptions do not support negative acknowledgements: use a queue subscription "
+                f"(subscription=`{self.name}`)"
+            )
         for start, end in given.ranges:
             if not start < end:
-                raise invalid_argument(f"the range is empty start=`{start}` end=`{end}`")
+                raise invalid_argument(f"the range is empty (start=`{start}` end=`{end}`)")
         if given.delay_us > DELAY_MAX_US:
-            raise invalid_argument(f"messages can be delayed by at most 24 hours delay_us=`{given.delay_us}`")
+            raise invalid_argument(f"messages can be delayed by at most 24 hours (delay_us=`{given.delay_us}`)")
         if given.delay_us and not self._log.stores_returned:
             raise invalid_argument(
-                "messages cannot be delayed while the cluster may go back to an older version: raise its level first "
-                "with `magnetar cluster level --raise`"
+                "messages cannot be delayed at the cluster's current feature level: raise it with `magnetar cluster "
+                "level --raise`"
             )
         if positions is not None and positions < self.positions:
             given = GivenBack(())  # The seek redelivers these messages, and they may already be in flight.
         consumer = self._ids[port]
-        with self._log_errors_refused():
+        with self._translating_log_errors():
             durable = self._returned.add(self._core, consumer, given)
         self._returned.end_delays()
         self._task.wake()
@@ -429,7 +433,7 @@ class Subscription:
 
     def flushed(self) -> asyncio.Future[None]:
         """Completes when all earlier acknowledgements are durable. Raises as `ack`."""
-        with self._log_errors_refused():
+        with self._translating_log_errors():
             return self._log.ack(self.name)
 
     # --- position ---
@@ -456,7 +460,7 @@ class Subscription:
         Raises:
             RpcError: NOT_OWNER, SUBSCRIPTION_NOT_FOUND or UNAVAILABLE.
         """
-        with self._log_errors_refused():
+        with self._translating_log_errors():
             # Acknowledgements still take effect until the offset is known, because the seek may fail.
             floor = await offset_of(self._log, position)
             if self._log.cursors.get(self.name) is not self._cursor:
@@ -688,7 +692,7 @@ class Subscription:
 
     # --- parts ---
 
-    def _carry_out(self, effect: Deliver | Notice) -> None:
+    def _send_effect(self, effect: Deliver | Notice) -> None:
         port = self._ports.get(effect.consumer)
         if port is None:
             return  # The consumer is disconnected, and is notified when it reconnects.
@@ -720,7 +724,8 @@ class Subscription:
         if newest is None:
             return
         replaced = unavailable(
-            f"a newer connection of this consumer has the shard: open it again consumer=`{port.name}`",
+            "a newer connection of this consumer is attached to the shard: open the consumer again "
+            f"(consumer=`{port.name}`)",
             retry_after_ms=RETRY_AFTER_MS,
         )
         if newest.opening > port.opening:
@@ -736,15 +741,20 @@ class Subscription:
         """
         if isinstance(self._core, QueueDispatch) and key_ordered != isinstance(self._core, KeyOrderedDispatch):
             if self._ports:
-                others = str(not key_ordered).lower()
-                raise _busy(f"other consumers use key_ordered=`{others}`: use the same subscription=`{self.name}`")
+                raise _busy(
+                    f"the subscription has consumers with key_ordered={not key_ordered}: use that setting or "
+                    f"another subscription (subscription=`{self.name}`)"
+                )
             self._give_up_all()
             self._core = self._task.core = self._new_queue(key_ordered, replaced=self._core)
         limit = CONSUMERS_MAX if key_ordered else CONSUMERS_PER_SUBSCRIPTION_MAX
         if len(self._core.consumers) >= limit:
             self._give_up_all()
         if len(self._ports) >= limit:
-            raise _busy(f"too many consumers subscription=`{self.name}` shard=`{self._log.shard_id}` max=`{limit}`")
+            raise _busy(
+                f"the subscription has too many consumers: close some (subscription=`{self.name}` "
+                f"shard=`{self._log.shard_id}` max=`{limit}`)"
+            )
 
     def _give_up_all(self) -> None:
         for name in list(self._lost):
@@ -773,7 +783,7 @@ class Subscription:
         return ranges
 
     @contextmanager
-    def _log_errors_refused(self) -> Iterator[None]:
+    def _translating_log_errors(self) -> Iterator[None]:
         """Translates errors from the log into RpcError."""
         try:
             yield
