@@ -300,7 +300,7 @@ async def test_a_key_goes_to_one_consumer_and_waits_for_its_former_one(
         assert 0 < len(moved) < 10
         facts = (await broker.shard(TOPIC, shard)).subscriptions["audit"].facts()
         assert facts.waiting_for
-        assert "keys-in-progress" in [obstacle.reason for obstacle in facts.obstacles]
+        assert "keys-in-progress" in [obstacle.reason for obstacle in facts.blockers]
         await first.ack(*[(offset - 10, offset - 9) for offset in moved])
         assert sorted(await second.offsets(len(moved))) == moved
         assert sorted({o % 10 for o in mine} | {o % 10 for o in moved}) == list(range(10))

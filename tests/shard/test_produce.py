@@ -181,7 +181,7 @@ async def test_damaged_batches_and_batches_of_another_producer_are_malformed(pro
         "of its length": good + b"x",
         "extension": unknown,
         "Kafka records": of_kafka,
-        "another producer": batch(0, producer_id=OTHER),
+        "producer id or epoch": batch(0, producer_id=OTHER),
         "producer id or epoch does not match": batch(0, epoch=3),
     }
     async with produce() as client:

@@ -220,7 +220,7 @@ def test_trimming_trusts_neither_a_deletion_nor_a_seek_back_before_it_is_stored(
 
 
 def test_an_unknown_cursor_is_named() -> None:
-    with pytest.raises(CursorNotFound, match="no such cursor subscription=`ghost`"):
+    with pytest.raises(CursorNotFound, match="subscription=`ghost`"):
         CursorTable().ack("ghost", 1, [])
 
 

@@ -222,7 +222,7 @@ async def test_messages_that_were_acknowledged_or_are_held_are_not_delivered_to_
     shard.grace_ends_at = loop.time() + 3600
     async with ConsumeClient(pair.connect(b)) as second, ConsumeClient(pair.connect(b)) as first:
         await second.open(pair.shard, name="jobs", kind=QUEUE, consumer="second", messages=100)
-        assert shard.subscriptions["jobs"].facts().obstacles[0].reason == "new-owner"
+        assert shard.subscriptions["jobs"].facts().blockers[0].reason == "new-owner"
         # With the other one, all consumers that the former owner named are there: the wait ends at once.
         await first.open(pair.shard, name="jobs", kind=QUEUE, consumer="first", messages=0, held=[(2, 6)])
         assert sorted(await second.offsets(4, batch_size=1)) == [6, 7, 8, 9]

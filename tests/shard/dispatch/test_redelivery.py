@@ -54,7 +54,7 @@ async def test_counts_and_delays_survive_the_owner(
         await client.nack((4, 5), (7, 8), request_id=3, delay_ms=HOUR_MS)
         [served] = cluster.brokers[0].served
         assert served.delayed_messages == 2
-        [delayed] = served.subscriptions["audit"].facts().obstacles
+        [delayed] = served.subscriptions["audit"].facts().blockers
         assert (delayed.reason, delayed.messages) == ("delayed", 2)
         await cluster.brokers.pop().stop()
     registry = CollectorRegistry()

@@ -92,7 +92,7 @@ def test_thousands_of_consumers_make_a_short_answer() -> None:
     assert len(kept) == CONSUMERS_NAMED_MAX + 1
     assert sum(one.messages for one in kept) == sum(range(10_000))
     [cause] = explained(*kept)
-    assert "`c9995` and others got" in cause.text
+    assert "`c9995` and others received" in cause.text
 
 
 def test_a_consumer_without_a_name_is_described() -> None:

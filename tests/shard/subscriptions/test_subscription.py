@@ -441,7 +441,7 @@ async def test_a_consumer_with_a_full_buffer_gets_nothing_until_it_has_room(open
     subscription.has_capacity(full, True)
     assert await full.has(5) == list(range(5, 10))
     subscription.has_capacity(full, False)
-    obstacles = subscription.facts().obstacles
+    obstacles = subscription.facts().blockers
     assert {(one.reason, one.consumer, one.messages) for one in obstacles} == {
         ("not-acknowledged", name, 5) for name in ("full", "other")
     }

@@ -92,7 +92,7 @@ def describe_subscription(description: admin_pb2.SubscriptionDescription, shard:
         facts = served.facts()
         shown.unacked_messages = facts.unacked_messages
         description.consumers.extend(facts.consumers)
-        obstacles = facts.obstacles
+        obstacles = facts.blockers
     elif shown.backlog_messages:
         reason = WaitReason.NO_CONSUMER if shard.schedule is None else WaitReason.SCHEDULED
         obstacles = [Blocker(reason.value, shard.shard_id, messages=shown.backlog_messages)]
