@@ -43,8 +43,9 @@ OFFERED = {
     "OffsetDelete": (0, 0),
     "DescribeCluster": (0, 1),
 }
-"""The lowest and highest version of each API: the highest ones of Kafka 2.8, no more. Clients that guess the release of
-a broker from single versions, or have it as a setting, then guess right."""
+"""The lowest and highest version of each API. The highest versions are those of Kafka 2.8, because some clients infer
+the broker's release from single versions, or have the release as a setting.
+"""
 
 DOCSTRING = '''"""Kafka's messages by API key. Pure. `make kafka-tables` generates them from its jar of clients."""
 '''
@@ -52,11 +53,11 @@ ANY = 32767
 FIXED = {"bool", "int8", "int16", "uint16", "int32", "uint32", "int64", "float64", "uuid"}
 ZEROS = {"bool": False, "string": "", "bytes": b"", "uuid": bytes(16)}
 NAMES = {"ThrottleTimeMs": 0, "ErrorCode": 0, "RecordErrors": [], "OfflineReplicas": []}
-"""Fields that may be left out, though their definition has no default."""
+"""The fields that may be omitted although their definition has no default."""
 
 
 def versions(text: str | None) -> tuple[int, int] | None:
-    """`3`, `3-5` or `3+`."""
+    """Parses a version range such as `3`, `3-5` or `3+`."""
     if text is None or text == "none":
         return None
     first, _, last = text.rstrip("+").partition("-")
@@ -68,7 +69,7 @@ def snake_case(name: str) -> str:
 
 
 def default(definition: dict[str, Any], nullable: bool) -> object:
-    """What a field is that was left out; `...` if it must not be."""
+    """Returns the value of an omitted field, or `...` if the field is required."""
     kind, text = definition["type"], definition.get("default")
     if text in ("null", None) and nullable:
         return None
@@ -82,7 +83,7 @@ def default(definition: dict[str, Any], nullable: bool) -> object:
 
 
 def field(definition: dict[str, Any], structures: dict[str, Any], lowest: int, highest: int) -> str | None:
-    """The source text of a field; None if no version that we offer has it."""
+    """Returns the source text of a field, or None if no supported version has the field."""
     present = versions(definition["versions"])
     assert present is not None
     if present[0] > highest or present[1] < lowest:

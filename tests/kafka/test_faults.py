@@ -71,8 +71,8 @@ async def test_connections_that_break_before_the_answer_double_nothing(broker: B
         nonlocal due
         if end_offset >= due and due <= CUTS * BETWEEN_CUTS:
             due += BETWEEN_CUTS
-            for link in list(broker._kafka._links):
-                link.cut("the test breaks it")
+            for link in list(broker._kafka._connections):
+                link.disconnect("the test breaks it")
         return persisted(table, batches, end_offset, now_us)
 
     monkeypatch.setattr(ProducerTable, "persisted", cut_then)

@@ -138,7 +138,7 @@ async def test_strangers_learn_nothing(bootstrap, token, password):
 async def test_a_token_that_cannot_be_checked_yet_is_not_called_wrong(broker, token, cluster):
     """Kafka's clients give up at a wrong one. After a lost connection they try again."""
     reasons: list[str] = []
-    connection = KafkaConnection("127.0.0.1:5000", cut=reasons.append)
+    connection = KafkaConnection("127.0.0.1:5000", disconnect=reasons.append)
     handlers = SaslHandler(broker.access).handlers()
 
     async def ask(key: ApiKey, **body: Any) -> Any:

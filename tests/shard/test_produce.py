@@ -178,7 +178,7 @@ async def test_damaged_batches_and_batches_of_another_producer_are_malformed(pro
         "checksum": bytes(damaged),
         "short": good[:40],
         "bytes": b"",
-        "of its length": good + b"x",
+        "does not match its header": good + b"x",
         "extension": unknown,
         "Kafka records": of_kafka,
         "producer id or epoch": batch(0, producer_id=OTHER),

@@ -241,12 +241,12 @@ def test_compressed_bytes_of_once_can_always_be_read(codec: Codec, body: str) ->
 @pytest.mark.parametrize(
     ("content", "change", "reason"),
     [
-        (Columns([]), {}, "no messages"),
+        (Columns([]), {}, "is empty"),
         (Columns([b"a"], [b"k", b"k"]), {}, "columns differ"),
         (Columns([b"a"], event_times=[1 << 63]), {}, "event time"),
         (Columns([b"a"], properties=[{"k" * 65536: ""}]), {}, "properties"),
         (Columns([b"a"]), {"producer_id": b"short"}, "producer id"),
-        (Columns([b"a"]), {"slots": array("H", [1, 2])}, "a slot for each"),
+        (Columns([b"a"]), {"slots": array("H", [1, 2])}, "one slot for each"),
         (Columns([b"a"]), {"slot": 65536}, "slot"),
         (Columns([b"a"]), {"epoch": 1 << 64}, "epoch"),
         (Columns([b"a"]), {"previous": -2}, "sequence"),
@@ -279,8 +279,8 @@ KEYS = encode(GOLDEN_COLUMNS, slots=[7, 9, 65535], extensions=[(7, b"xyz"), (1, 
         (changed(PLAIN, 14, ">B", 3), "codec"),
         (changed(PLAIN, 16, ">I", 0), "count"),
         (changed(PLAIN, 16, ">I", COUNT_MAX + 1), "count"),
-        (changed(PLAIN, 20, ">H", 6), "slots"),
-        (changed(PLAIN, 20, ">H", 4), "slots"),
+        (changed(PLAIN, 20, ">H", 6), "invalid slot range"),
+        (changed(PLAIN, 20, ">H", 4), "invalid slot range"),
         (changed(PLAIN, 48, ">q", -2), "sequences"),
         (changed(PLAIN, 56, ">q", 1), "sequences"),
         (changed(PLAIN, 64, ">I", BODY_BYTES_MAX + 1), "too large"),
@@ -288,10 +288,10 @@ KEYS = encode(GOLDEN_COLUMNS, slots=[7, 9, 65535], extensions=[(7, b"xyz"), (1, 
         (changed(PLAIN, 68, ">I", len(PLAIN) + 1), "body"),
         (changed(PLAIN, 12, ">H", KEYED), "body"),
         (changed(changed(KEYS, 56, ">q", COUNT_MAX), 16, ">I", COUNT_MAX), "body"),
-        (changed(KEYS, 20, ">H", 8), "slot is out of range"),
-        (changed(KEYS, 22, ">H", 65534), "slot is out of range"),
+        (changed(KEYS, 20, ">H", 8), "outside the batch.s slot range"),
+        (changed(KEYS, 22, ">H", 65534), "outside the batch.s slot range"),
         (changed(KEYS, HEADER_SIZE + 6 + 2, ">I", 100), "does not fit"),
-        (changed(KEYS, HEADER_SIZE + 6 + 2, ">I", 4), "cut off"),
+        (changed(KEYS, HEADER_SIZE + 6 + 2, ">I", 4), "truncated"),
     ],
 )
 def test_a_header_that_contradicts_itself_or_the_data_is_refused(data: bytes, reason: str) -> None:
@@ -330,18 +330,18 @@ BLOCK = DIRECTORY + 4 + 20
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (reseal(PLAIN[:BLOCK]), "blocks are not"),
-        (changed(PLAIN[: DIRECTORY + 2], 0, ">H", 0x4D42), "directory is cut off"),
+        (reseal(PLAIN[:BLOCK]), "block totals do not match"),
+        (changed(PLAIN[: DIRECTORY + 2], 0, ">H", 0x4D42), "directory is truncated"),
         (changed(PLAIN, DIRECTORY, ">H", 0), "directory does not fit"),
         (changed(PLAIN, DIRECTORY, ">H", 60000), "directory does not fit"),
-        (changed(PLAIN, DIRECTORY + 4, ">I", 1), "block is not one"),
-        (changed(PLAIN, DIRECTORY + 8, ">I", 0), "block is not one"),
-        (changed(PLAIN, DIRECTORY + 8, ">I", 4), "blocks are not"),
-        (changed(PLAIN, DIRECTORY + 12, ">H", 4), "block is not one"),
-        (changed(PLAIN, DIRECTORY + 14, ">H", 6), "block is not one"),
-        (changed(PLAIN, DIRECTORY + 16, ">I", 1), "two sizes"),
-        (changed(PLAIN, DIRECTORY + 20, ">I", 1), "two sizes"),
-        (changed(PLAIN, 64, ">I", 1), "blocks are not"),
+        (changed(PLAIN, DIRECTORY + 4, ">I", 1), "a block does not match"),
+        (changed(PLAIN, DIRECTORY + 8, ">I", 0), "a block does not match"),
+        (changed(PLAIN, DIRECTORY + 8, ">I", 4), "block totals do not match"),
+        (changed(PLAIN, DIRECTORY + 12, ">H", 4), "a block does not match"),
+        (changed(PLAIN, DIRECTORY + 14, ">H", 6), "a block does not match"),
+        (changed(PLAIN, DIRECTORY + 16, ">I", 1), "two different sizes"),
+        (changed(PLAIN, DIRECTORY + 20, ">I", 1), "two different sizes"),
+        (changed(PLAIN, 64, ">I", 1), "block totals do not match"),
         (changed(PLAIN, BLOCK, ">B", 8), "unknown columns"),
         (changed(PLAIN, BLOCK, ">B", 1), "does not fit|unknown width"),
         (changed(PLAIN, BLOCK, ">B", 2), "does not fit|unknown width"),
@@ -350,7 +350,7 @@ BLOCK = DIRECTORY + 4 + 20
         (changed(PLAIN, BLOCK + 4, ">B", 4), "do not fill|does not fit"),
         (changed(PLAIN, BLOCK + 8, ">B", 4), "do not fill"),
         (changed(PLAIN, BLOCK + 8, ">B", 255), "do not fill"),
-        (reseal(PLAIN + b"\0"), "blocks are not"),
+        (reseal(PLAIN + b"\0"), "block totals do not match"),
     ],
 )
 def test_a_body_that_contradicts_itself_is_refused(data: bytes, reason: str) -> None:
@@ -483,7 +483,10 @@ def test_sizes_that_lie_allocate_nothing(codec: Codec) -> None:
     for data in claims:
         tracemalloc.reset_peak()
         before = tracemalloc.get_traced_memory()[0]
-        with pytest.raises(MalformedBatch, match=r"damaged|too short|another size|blocks are not|does not fit"):
+        with pytest.raises(
+            MalformedBatch,
+            match=r"damaged|too short|declared size|different size|block totals do not match|does not fit",
+        ):
             BatchBody(data)
         assert tracemalloc.get_traced_memory()[1] - before < 1 << 20
     with pytest.raises(MalformedBatch, match="max=`29999999`"):

@@ -91,10 +91,10 @@ def test_a_size_that_so_few_bytes_cannot_reach_is_not_allocated(codec: Codec) ->
 @pytest.mark.usefixtures("little_memory")
 def test_what_a_zstd_frame_claims_is_not_allocated() -> None:
     """The frame's own size says 32 MiB, the batch 300 bytes; and one frame that does not say."""
-    with pytest.raises(DecompressionFailed, match="another size"):
+    with pytest.raises(DecompressionFailed, match=r"declared size|different size"):
         decompress(Codec.ZSTD, BOMBS[Codec.ZSTD][:100], 300)
     silent = zstandard.ZstdCompressor(write_content_size=False).compress(b"abc" * 100)
-    with pytest.raises(DecompressionFailed, match="another size"):
+    with pytest.raises(DecompressionFailed, match=r"declared size|different size"):
         decompress(Codec.ZSTD, silent, 300)
 
 

@@ -38,9 +38,9 @@ def test_a_payload_is_a_view_of_the_envelope() -> None:
 
 
 def test_an_entry_of_another_ledger_or_position_is_named() -> None:
-    with pytest.raises(DamagedEnvelope, match="another ledger: wanted=`8` found=`7`"):
+    with pytest.raises(DamagedEnvelope, match=r"another ledger \(wanted=`8` found=`7`"):
         envelope.verify(GOLDEN, 8, 3)
-    with pytest.raises(DamagedEnvelope, match="another entry: wanted=`4` found=`3`"):
+    with pytest.raises(DamagedEnvelope, match=r"another entry \(wanted=`4` found=`3`"):
         envelope.verify(GOLDEN, 7, 4)
 
 

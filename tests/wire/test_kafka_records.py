@@ -56,16 +56,16 @@ def test_the_header_of_what_a_client_made_is_read() -> None:
 @pytest.mark.parametrize(
     ("records", "error", "reason"),
     [
-        (b"", DamagedRecords, "cut off"),
-        (THREE[: RECORDS_HEADER_SIZE - 1], DamagedRecords, "cut off"),
-        (THREE[:-1], DamagedRecords, "not of its length"),
+        (b"", DamagedRecords, "truncated"),
+        (THREE[: RECORDS_HEADER_SIZE - 1], DamagedRecords, "truncated"),
+        (THREE[:-1], DamagedRecords, "does not have its declared length"),
         (THREE[:-1] + b"\x01", DamagedRecords, "checksum"),
         (THREE + THREE, MalformedRecords, "several record batches"),
-        (changed(8, ">i", -20), DamagedRecords, "not of its length"),
+        (changed(8, ">i", -20), DamagedRecords, "does not have its declared length"),
         (changed(16, ">b", 1), MalformedRecords, "old format"),
-        (changed(57, ">i", 4), MalformedRecords, "counts wrong"),
-        (changed(57, ">i", 0), MalformedRecords, "counts wrong"),
-        (changed(23, ">i", -1), MalformedRecords, "counts wrong"),
+        (changed(57, ">i", 4), MalformedRecords, "inconsistent counts"),
+        (changed(57, ">i", 0), MalformedRecords, "inconsistent counts"),
+        (changed(23, ">i", -1), MalformedRecords, "inconsistent counts"),
         (changed(21, ">h", 5), MalformedRecords, "codec"),
         (changed(21, ">h", 32), MalformedRecords, "control"),
         (record_batch([b"a"], producer=(7, 2, 40), transactional=True), MalformedRecords, "transaction"),
@@ -100,7 +100,7 @@ def test_no_other_batch_is_taken_for_one_of_kafka() -> None:
 
 
 def test_numbers_that_a_batch_cannot_have_are_refused() -> None:
-    with pytest.raises(ValueError, match="no messages"):
+    with pytest.raises(ValueError, match="is empty"):
         wrapped(THREE, count=0)
     with pytest.raises(ValueError, match="sequence"):
         wrapped(THREE, count=14)

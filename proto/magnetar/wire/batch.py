@@ -198,9 +198,9 @@ def encode_batch(
     """
     count = len(columns.payloads)
     if not 1 <= count <= COUNT_MAX:
-        raise ValueError(f"batch has no messages or too many: count=`{count}` max=`{COUNT_MAX}`")
+        raise ValueError(f"the batch is empty or has too many messages (count=`{count}` max=`{COUNT_MAX}`)")
     if slots is not None and len(slots) != count:
-        raise ValueError(f"batch does not have a slot for each message: slots=`{len(slots)}` count=`{count}`")
+        raise ValueError(f"the batch needs one slot for each message (slots=`{len(slots)}` count=`{count}`)")
     block = columnar.encode_block(columns)
     body_size = sum(map(len, block))
     _check_fields(count, slot, producer_id, epoch, previous, last, body_size)
@@ -234,7 +234,7 @@ def wrap_kafka_records(
 ) -> bytes:
     """Wraps an already validated Kafka record batch in a batch. Raises ValueError like `encode_batch`."""
     if not 1 <= count <= COUNT_MAX:
-        raise ValueError(f"batch has no messages or too many: count=`{count}` max=`{COUNT_MAX}`")
+        raise ValueError(f"the batch is empty or has too many messages (count=`{count}` max=`{COUNT_MAX}`)")
     size = len(records)
     _check_fields(count, slot, producer_id, epoch, previous, last, size)
     fields = _FIELDS.pack(0, Codec.NONE, count, slot, slot, producer_id, epoch, previous, last, size, _KAFKA_BODY_AT)
@@ -263,18 +263,18 @@ def parse_header(data: bytes | memoryview, *, check: bool = True) -> BatchHeader
         MalformedBatch: The batch is invalid. An unknown must-understand extension raises the subclass UnknownExtension.
     """
     if len(data) < HEADER_SIZE:
-        raise MalformedBatch(f"batch is short: bytes=`{len(data)}`")
+        raise MalformedBatch(f"the batch is shorter than its header (bytes=`{len(data)}`)")
     magic, version, length, crc, flags, codec, count, *rest = _HEADER.unpack_from(data)
     if magic != MAGIC or version != VERSION:
-        raise MalformedBatch(f"batch is of another format: magic=`{magic:04x}` version=`{version}`")
+        raise MalformedBatch(f"the batch has an unknown format (magic=`{magic:04x}` version=`{version}`)")
     if length != len(data):
-        raise MalformedBatch(f"batch is not of its length: length=`{length}` bytes=`{len(data)}`")
+        raise MalformedBatch(f"the batch size does not match its header (length=`{length}` bytes=`{len(data)}`)")
     if check:
         computed = crc32.iscsi(memoryview(data)[_CHECKED_FROM:])
         if computed != crc:
-            raise MalformedBatch(f"batch has a wrong checksum: stored=`{crc:08x}` computed=`{computed:08x}`")
+            raise MalformedBatch(f"the batch has a wrong checksum (stored=`{crc:08x}` computed=`{computed:08x}`)")
     if flags & ~KEYED or codec >= len(_CODECS):
-        raise MalformedBatch(f"batch has unknown flags or an unknown codec: flags=`{flags}` codec=`{codec}`")
+        raise MalformedBatch(f"the batch has unknown flags or an unknown codec (flags=`{flags}` codec=`{codec}`)")
     header = BatchHeader(length, crc, flags, _CODECS[codec], count, *rest)
     _check_header(header)
     if check and header.body_offset > HEADER_SIZE:  # Slots and extensions lie between the header and the body.
@@ -286,11 +286,11 @@ def parse_header(data: bytes | memoryview, *, check: bool = True) -> BatchHeader
 def count_of(data: bytes | memoryview) -> int:
     """Returns the number of messages, reading only the header. Raises MalformedBatch."""
     if len(data) < HEADER_SIZE:
-        raise MalformedBatch(f"batch is short: bytes=`{len(data)}`")
+        raise MalformedBatch(f"the batch is shorter than its header (bytes=`{len(data)}`)")
     magic, version, length, _ = _START.unpack_from(data)
     (count,) = _COUNT.unpack_from(data, _COUNT_AT)
     if magic != MAGIC or version != VERSION or length != len(data) or not 1 <= count <= COUNT_MAX:
-        raise MalformedBatch(f"batch has a damaged header: length=`{length}` bytes=`{len(data)}` count=`{count}`")
+        raise MalformedBatch(f"the batch has a damaged header (length=`{length}` bytes=`{len(data)}` count=`{count}`)")
     return int(count)
 
 
@@ -300,7 +300,7 @@ def slots(data: bytes | memoryview, header: BatchHeader) -> array[int]:
         return array("H", [header.min_slot]) * header.count
     column = bytes(data[HEADER_SIZE : _slots_end(header)])
     if len(column) != header.count * _SLOT_SIZE:
-        raise MalformedBatch(f"slots are cut off: bytes=`{len(data)}` count=`{header.count}`")
+        raise MalformedBatch(f"the slots of the batch are truncated (bytes=`{len(data)}` count=`{header.count}`)")
     found = array("H", column)
     if sys.byteorder == "little":
         found.byteswap()
@@ -313,11 +313,13 @@ def extensions(data: bytes | memoryview, header: BatchHeader) -> list[tuple[int,
     position, end = _slots_end(header), min(header.body_offset, len(data))
     while position < end:
         if end - position < _EXTENSION.size:
-            raise MalformedBatch(f"extension is cut off: left=`{end - position}`")
+            raise MalformedBatch(f"an extension of the batch is truncated (left=`{end - position}`)")
         kind, size = _EXTENSION.unpack_from(data, position)
         position += _EXTENSION.size
         if size > end - position:
-            raise MalformedBatch(f"extension does not fit: type=`{kind}` bytes=`{size}` left=`{end - position}`")
+            raise MalformedBatch(
+                f"an extension does not fit in the batch (type=`{kind}` bytes=`{size}` left=`{end - position}`)"
+            )
         found.append((kind, bytes(data[position : position + size])))
         position += size
     return found
@@ -341,7 +343,7 @@ def restamp(data: bytes, *, previous: int, epoch: int | None = None, last: int |
     last = header.last if last is None else last
     sequences = NO_SEQUENCE <= previous <= _SEQUENCE_MAX and 0 <= last <= _SEQUENCE_MAX
     if not (sequences and (epoch is None or 0 <= epoch <= _EPOCH_MAX)):
-        raise ValueError(f"sequence or epoch is out of range: previous=`{previous}` last=`{last}` epoch=`{epoch}`")
+        raise ValueError(f"the sequence or epoch is out of range (previous=`{previous}` last=`{last}` epoch=`{epoch}`)")
     fields = _FIELDS.pack(
         header.flags,
         header.codec,
@@ -480,7 +482,7 @@ def _seal(parts: Sequence[bytes | memoryview]) -> bytes:
     sealed = BytesIO(b"".join((bytes(_CHECKED_FROM), *parts)))
     with sealed.getbuffer() as view:
         if len(view) > _LENGTH_MAX:
-            raise ValueError(f"batch is too large: bytes=`{len(view)}` max=`{_LENGTH_MAX}`")
+            raise ValueError(f"the batch is too large (bytes=`{len(view)}` max=`{_LENGTH_MAX}`)")
         with view[_CHECKED_FROM:] as checked:
             crc = crc32.iscsi(checked)
         _START.pack_into(view, 0, MAGIC, VERSION, len(view), crc)
@@ -503,27 +505,27 @@ def _check_fields(
 ) -> None:
     """Raises ValueError if a value does not fit the header."""
     if len(producer_id) != PRODUCER_ID_SIZE:
-        raise ValueError(f"producer id is not {PRODUCER_ID_SIZE} bytes long: bytes=`{len(producer_id)}`")
+        raise ValueError(f"the producer id must be {PRODUCER_ID_SIZE} bytes long (bytes=`{len(producer_id)}`)")
     if not (NO_SEQUENCE <= previous <= _SEQUENCE_MAX and count - 1 <= last <= _SEQUENCE_MAX):
-        raise ValueError(f"sequence is out of range: previous=`{previous}` last=`{last}` count=`{count}`")
+        raise ValueError(f"the sequence is out of range (previous=`{previous}` last=`{last}` count=`{count}`)")
     if not (0 <= slot < SLOTS and 0 <= epoch <= _EPOCH_MAX):
-        raise ValueError(f"slot or epoch is out of range: slot=`{slot}` epoch=`{epoch}`")
+        raise ValueError(f"the slot or epoch is out of range (slot=`{slot}` epoch=`{epoch}`)")
     if body_size > BODY_BYTES_MAX:
-        raise ValueError(f"batch is too large: bytes=`{body_size}` max=`{BODY_BYTES_MAX}`")
+        raise ValueError(f"the batch is too large (bytes=`{body_size}` max=`{BODY_BYTES_MAX}`)")
 
 
 def _check_header(header: BatchHeader) -> None:
     if not 1 <= header.count <= COUNT_MAX:
-        raise MalformedBatch(f"batch has no messages or too many: count=`{header.count}` max=`{COUNT_MAX}`")
+        raise MalformedBatch(f"the batch is empty or has too many messages (count=`{header.count}` max=`{COUNT_MAX}`)")
     if header.min_slot > header.max_slot or (header.min_slot != header.max_slot and not header.keyed):
-        raise MalformedBatch(f"batch has impossible slots: min=`{header.min_slot}` max=`{header.max_slot}`")
+        raise MalformedBatch(f"the batch has an invalid slot range (min=`{header.min_slot}` max=`{header.max_slot}`)")
     if header.previous < NO_SEQUENCE or header.first_sequence < 0:
-        raise MalformedBatch(f"batch has negative sequences: previous=`{header.previous}` last=`{header.last}`")
+        raise MalformedBatch(f"the batch has negative sequences (previous=`{header.previous}` last=`{header.last}`)")
     if header.body_size > BODY_BYTES_MAX:
-        raise MalformedBatch(f"batch is too large: bytes=`{header.body_size}` max=`{BODY_BYTES_MAX}`")
+        raise MalformedBatch(f"the batch is too large (bytes=`{header.body_size}` max=`{BODY_BYTES_MAX}`)")
     if not _slots_end(header) <= header.body_offset <= header.length:
         raise MalformedBatch(
-            f"body does not begin inside the batch: body_offset=`{header.body_offset}` length=`{header.length}`"
+            f"the body does not begin inside the batch (body_offset=`{header.body_offset}` length=`{header.length}`)"
         )
 
 
@@ -532,7 +534,9 @@ def _check_slots(data: bytes | memoryview, header: BatchHeader) -> None:
         return
     column = slots(data, header)
     if min(column) < header.min_slot or max(column) > header.max_slot:
-        raise MalformedBatch(f"slot is out of range: min=`{header.min_slot}` max=`{header.max_slot}`")
+        raise MalformedBatch(
+            f"a slot is outside the batch's slot range (min=`{header.min_slot}` max=`{header.max_slot}`)"
+        )
 
 
 def _check_extensions(data: bytes | memoryview, header: BatchHeader) -> None:
@@ -540,7 +544,9 @@ def _check_extensions(data: bytes | memoryview, header: BatchHeader) -> None:
         return
     for kind, _ in extensions(data, header):
         if kind & MUST_UNDERSTAND:
-            raise UnknownExtension(f"batch needs an extension unknown here: type=`{kind & ~MUST_UNDERSTAND}`")
+            raise UnknownExtension(
+                f"the batch requires an extension that this version does not support (type=`{kind & ~MUST_UNDERSTAND}`)"
+            )
 
 
 def _check_selection(chosen: bytes, count: int) -> None:
@@ -553,7 +559,7 @@ def _check_selection(chosen: bytes, count: int) -> None:
 def _parse_body(data: bytes, header: BatchHeader, max_body_bytes: int) -> Block:
     """Returns the columns of all messages. All sizes are checked before anything is decompressed."""
     if header.body_size > max_body_bytes:
-        raise MalformedBatch(f"body is too large: bytes=`{header.body_size}` max=`{max_body_bytes}`")
+        raise MalformedBatch(f"the batch body is too large (bytes=`{header.body_size}` max=`{max_body_bytes}`)")
     records = kafka_records_of(data)
     if records is not None:
         return block_of_records(records, header.count, max_body_bytes)
@@ -580,26 +586,33 @@ def _parse_directory(data: bytes, header: BatchHeader) -> tuple[int, list[tuple[
     """
     start = header.body_offset + _DIRECTORY.size
     if start > len(data):
-        raise MalformedBatch(f"directory is cut off: body_offset=`{header.body_offset}` bytes=`{len(data)}`")
+        raise MalformedBatch(
+            f"the block directory is truncated (body_offset=`{header.body_offset}` bytes=`{len(data)}`)"
+        )
     block_count, _ = _DIRECTORY.unpack_from(data, header.body_offset)
     end = start + block_count * _DIRECTORY_BLOCK.size
     if end > len(data) or block_count == 0:
-        raise MalformedBatch(f"directory does not fit: blocks=`{block_count}` bytes=`{len(data)}`")
+        raise MalformedBatch(
+            f"the block directory does not fit in the batch (blocks=`{block_count}` bytes=`{len(data)}`)"
+        )
     sizes: list[tuple[int, int, int]] = []
     messages = uncompressed_sum = compressed_sum = 0
     for first, count, low, high, uncompressed, compressed in _DIRECTORY_BLOCK.iter_unpack(data[start:end]):
         if first != messages or count == 0 or not header.min_slot <= low <= high <= header.max_slot:
             raise MalformedBatch(
-                f"block is not one of its batch: first=`{first}` count=`{count}` min=`{low}` max=`{high}`"
+                f"a block does not match the batch header (first=`{first}` count=`{count}` min=`{low}` max=`{high}`)"
             )
         if header.codec is Codec.NONE and uncompressed != compressed:
-            raise MalformedBatch(f"block has two sizes: uncompressed=`{uncompressed}` stored=`{compressed}`")
+            raise MalformedBatch(
+                f"an uncompressed block declares two different sizes (uncompressed=`{uncompressed}` "
+                f"stored=`{compressed}`)"
+            )
         sizes.append((count, uncompressed, compressed))
         messages, uncompressed_sum = messages + count, uncompressed_sum + uncompressed
         compressed_sum += compressed
     if messages != header.count or uncompressed_sum != header.body_size or end + compressed_sum != len(data):
         raise MalformedBatch(
-            f"blocks are not the batch: messages=`{messages}` "
-            f"uncompressed=`{uncompressed_sum}` stored=`{compressed_sum}`"
+            f"the block totals do not match the batch header (messages=`{messages}` uncompressed=`{uncompressed_sum}` "
+            f"stored=`{compressed_sum}`)"
         )
     return end, sizes

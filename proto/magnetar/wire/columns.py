@@ -91,7 +91,7 @@ def encode_block(columns: Columns) -> list[bytes]:
     count = len(columns.payloads)
     for column in (columns.keys, columns.properties, columns.event_times):
         if column is not None and len(column) != count:
-            raise ValueError(f"columns differ in length: payloads=`{count}` other=`{len(column)}`")
+            raise ValueError(f"the columns differ in length (payloads=`{count}` other=`{len(column)}`)")
     flags = 0
     parts = [b"", _encode_lengths(list(map(len, columns.payloads)))]
     if columns.keys is not None:
@@ -120,10 +120,10 @@ def parse_block(source: bytes, start: int, end: int, count: int) -> Block:
     On return, every column lies within the block, and the payloads end exactly at the end of the block.
     """
     if end - start < _PREFIX_SIZE:
-        raise MalformedBatch(f"block is short: bytes=`{end - start}`")
+        raise MalformedBatch(f"the block is shorter than its header (bytes=`{end - start}`)")
     flags = source[start]
     if flags & ~(_KEYS | _PROPERTIES | _EVENT_TIMES):
-        raise MalformedBatch(f"block has unknown columns: flags=`{flags}`")
+        raise MalformedBatch(f"the block has unknown columns (flags=`{flags}`)")
     payload_lengths, position = _parse_lengths(source, start + _PREFIX_SIZE, end, count)
     block = Block(source, payload_lengths, 0)
     if flags & _KEYS:
@@ -140,7 +140,7 @@ def parse_block(source: bytes, start: int, end: int, count: int) -> Block:
     block.payload_start = position
     if position + sum(payload_lengths) != end:
         raise MalformedBatch(
-            f"payloads do not fill the block: lengths=`{sum(payload_lengths)}` bytes=`{end - position}`"
+            f"the payloads do not fill the block (lengths=`{sum(payload_lengths)}` bytes=`{end - position}`)"
         )
     return block
 
@@ -170,7 +170,7 @@ def join_blocks(blocks: Sequence[Block]) -> Block:
 
 def payloads_of(block: Block, mask: bytes | None = None) -> list[bytes]:
     """Returns the payloads. With a mask, returns only the payloads of the messages whose mask byte is 1."""
-    return _cut(block.source, block.payload_start, block.payload_lengths, mask)
+    return _split_values(block.source, block.payload_start, block.payload_lengths, mask)
 
 
 def keys_of(block: Block, mask: bytes | None = None) -> list[bytes | None] | None:
@@ -178,7 +178,7 @@ def keys_of(block: Block, mask: bytes | None = None) -> list[bytes | None] | Non
     stored = block.key_lengths
     if stored is None:
         return None
-    keys: list[bytes | None] = list(_cut(block.source, block.key_start, _key_sizes(stored), mask))
+    keys: list[bytes | None] = list(_split_values(block.source, block.key_start, _key_sizes(stored), mask))
     if 0 not in stored:
         return keys
     present = stored if mask is None else compress(stored, mask)
@@ -195,7 +195,7 @@ def encoded_properties_of(block: Block, mask: bytes | None = None) -> list[bytes
     """Like `properties_of`, but returns the stored bytes, with b"" for a message without properties."""
     if block.property_lengths is None:
         return None
-    return _cut(block.source, block.property_start, block.property_lengths, mask)
+    return _split_values(block.source, block.property_start, block.property_lengths, mask)
 
 
 def event_times_of(block: Block, mask: bytes | None = None) -> list[int | None] | None:
@@ -214,7 +214,9 @@ def encode_properties(pairs: Mapping[str, str]) -> bytes:
             key_bytes, value_bytes = property_bytes(key), property_bytes(value)
             parts += _U16.pack(len(key_bytes)), key_bytes, _U32.pack(len(value_bytes)), value_bytes
     except struct.error:
-        raise ValueError(f"properties are too many or a name is too long: count=`{len(pairs)}`") from None
+        raise ValueError(
+            f"the message has too many properties, or a property name is too long (count=`{len(pairs)}`)"
+        ) from None
     return b"".join(parts)
 
 
@@ -230,14 +232,14 @@ def decode_properties(data: bytes) -> dict[str, str]:
             (value_size,) = _U32.unpack_from(data, value_at)
             end = value_at + _U32.size + value_size
             if end > len(data):
-                raise MalformedBatch(f"property is cut off: bytes=`{len(data)}` end=`{end}`")
+                raise MalformedBatch(f"a property is truncated (bytes=`{len(data)}` end=`{end}`)")
             name = data[position + _U16.size : value_at].decode("utf-8", "surrogateescape")
             pairs[name] = data[value_at + _U32.size : end].decode("utf-8", "surrogateescape")
             position = end
     except struct.error as error:
-        raise MalformedBatch(f"properties are damaged: bytes=`{len(data)}`") from error
+        raise MalformedBatch(f"the properties are damaged (bytes=`{len(data)}`)") from error
     if not pairs or len(pairs) != count or position != len(data):
-        raise MalformedBatch(f"properties are not what they count: count=`{count}` bytes=`{len(data)}`")
+        raise MalformedBatch(f"the properties do not match their count (count=`{count}` bytes=`{len(data)}`)")
     return pairs
 
 
@@ -259,7 +261,7 @@ def _key_sizes(stored: array[int] | None) -> array[int]:
     return array("I", map((-1).__add__, stored))
 
 
-def _cut(source: bytes, start: int, lengths: array[int], mask: bytes | None) -> list[bytes]:
+def _split_values(source: bytes, start: int, lengths: array[int], mask: bytes | None) -> list[bytes]:
     """Slices consecutive values of these lengths from `source`, beginning at `start`."""
     if mask is None:
         # A BytesIO shares the buffer, and its read() creates each value without a slice object or an offset.
@@ -275,7 +277,7 @@ def _encode_event_times(times: list[int]) -> bytes:
     try:
         return _little_endian("q", times)
     except OverflowError:
-        raise ValueError("event time is not a 64-bit number of microseconds") from None
+        raise ValueError("the event time does not fit in a 64-bit number of microseconds") from None
 
 
 def _encode_lengths(lengths: list[int]) -> bytes:
@@ -287,7 +289,7 @@ def _encode_lengths(lengths: list[int]) -> bytes:
             return bytes((width, 0, 0, 0)) + _little_endian(typecode, lengths)
         except OverflowError:
             continue
-    raise ValueError(f"value is too long: bytes=`{max(lengths)}`")
+    raise ValueError(f"a value is too long (bytes=`{max(lengths)}`)")
 
 
 def _parse_lengths(source: bytes, position: int, end: int, count: int) -> tuple[array[int], int]:
@@ -295,14 +297,14 @@ def _parse_lengths(source: bytes, position: int, end: int, count: int) -> tuple[
     start = _advance(position, _PREFIX_SIZE, end)
     typecode = _TYPECODES.get(source[position])
     if typecode is None:
-        raise MalformedBatch(f"lengths are of an unknown width: width=`{source[position]}`")
+        raise MalformedBatch(f"a column of lengths has an unknown width (width=`{source[position]}`)")
     after = _advance(start, count * source[position], end)
     return _from_little_endian(typecode, source[start:after]), after
 
 
 def _advance(position: int, size: int, end: int) -> int:
     if size > end - position:
-        raise MalformedBatch(f"column does not fit the block: bytes=`{size}` left=`{end - position}`")
+        raise MalformedBatch(f"a column does not fit in the block (bytes=`{size}` left=`{end - position}`)")
     return position + size
 
 

@@ -49,14 +49,16 @@ def decompress(codec: int, data: bytes | memoryview, size: int) -> bytes:
     The caller is responsible for limiting `size`.
     """
     if codec not in (Codec.NONE, Codec.LZ4, Codec.ZSTD):
-        raise DecompressionFailed(f"codec is unknown: codec=`{codec}`")
+        raise DecompressionFailed(f"the codec is unknown (codec=`{codec}`)")
     if codec == Codec.NONE or size == 0:
         if len(data) != size:
-            raise DecompressionFailed(f"data is not of its size: size=`{size}` bytes=`{len(data)}`")
+            raise DecompressionFailed(f"the data does not have its declared size (size=`{size}` bytes=`{len(data)}`)")
         return bytes(data)
     result = _decompress_lz4(data, size) if codec == Codec.LZ4 else _decompress_zstd(data, size)
     if len(result) != size:
-        raise DecompressionFailed(f"data decompresses to another size: size=`{size}` bytes=`{len(result)}`")
+        raise DecompressionFailed(
+            f"the data does not decompress to its declared size (size=`{size}` bytes=`{len(result)}`)"
+        )
     return result
 
 
@@ -65,7 +67,7 @@ def _decompress_lz4(data: bytes | memoryview, size: int) -> bytes:
     try:
         result: bytes = lz4.block.decompress(data, uncompressed_size=size)
     except lz4.block.LZ4BlockError as error:
-        raise DecompressionFailed(f"lz4 data is damaged: size=`{size}` bytes=`{len(data)}`") from error
+        raise DecompressionFailed(f"the lz4 data is damaged (size=`{size}` bytes=`{len(data)}`)") from error
     return result
 
 
@@ -75,14 +77,14 @@ def _decompress_zstd(data: bytes | memoryview, size: int) -> bytes:
         # The library allocates the size that the frame declares, so that must equal the size that the caller limited.
         claimed = zstandard.frame_content_size(data)
         if claimed != size:
-            raise DecompressionFailed(f"zstd frame is of another size: size=`{size}` frame=`{claimed}`")
+            raise DecompressionFailed(f"the zstd frame declares a different size (size=`{size}` frame=`{claimed}`)")
         return zstandard.ZstdDecompressor().decompress(
             data, max_output_size=size, read_across_frames=False, allow_extra_data=False
         )
     except zstandard.ZstdError as error:
-        raise DecompressionFailed(f"zstd data is damaged: size=`{size}` bytes=`{len(data)}`") from error
+        raise DecompressionFailed(f"the zstd data is damaged (size=`{size}` bytes=`{len(data)}`)") from error
 
 
 def _check_expansion(data: bytes | memoryview, size: int, expansion_max: int) -> None:
     if size > _SMALLEST_EXPANSION + len(data) * expansion_max:
-        raise DecompressionFailed(f"data is too short for its size: size=`{size}` bytes=`{len(data)}`")
+        raise DecompressionFailed(f"the data is too short for its declared size (size=`{size}` bytes=`{len(data)}`)")

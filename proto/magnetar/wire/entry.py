@@ -85,7 +85,9 @@ class EntryBatch(NamedTuple):
 def encode_entry(first_offset: int, publish_time_us: int, batches: Sequence[tuple[bytes, bytes, int]]) -> bytes:
     """Encodes an entry from tuples of batch, selection and selected count. Raises ValueError if there are too many."""
     if not 1 <= len(batches) <= BATCH_COUNT_MAX:
-        raise ValueError(f"entry has no batch or too many: batches=`{len(batches)}` max=`{BATCH_COUNT_MAX}`")
+        raise ValueError(
+            f"the entry is empty or has too many batches (batches=`{len(batches)}` max=`{BATCH_COUNT_MAX}`)"
+        )
     message_count = 0
     lengths: list[bytes] = []
     parts: list[bytes] = []
@@ -94,7 +96,7 @@ def encode_entry(first_offset: int, publish_time_us: int, batches: Sequence[tupl
         lengths.append(_LENGTHS.pack(len(data), len(chosen)))
         parts += (chosen, data)
     if first_offset + message_count > OFFSET_MAX:
-        raise ValueError(f"offsets are used up: first_offset=`{first_offset}` messages=`{message_count}`")
+        raise ValueError(f"the shard has run out of offsets (first_offset=`{first_offset}` messages=`{message_count}`)")
     header = _HEADER.pack(_MESSAGES, VERSION, len(batches), message_count, first_offset, publish_time_us)
     return b"".join([header, *lengths, *parts])
 
@@ -114,18 +116,23 @@ def encode_lost(first_offset: int, end_offset: int, publish_time_us: int) -> byt
 def peek_entry(payload: bytes | memoryview) -> EntryInfo:
     """Parses only the header. Raises MalformedEntry."""
     if len(payload) < HEADER_SIZE:
-        raise MalformedEntry(f"entry is short: bytes=`{len(payload)}`")
+        raise MalformedEntry(f"the entry is shorter than its header (bytes=`{len(payload)}`)")
     kind, version, batch_count, message_count, first_offset, publish_time_us = _HEADER.unpack_from(payload)
     if version != VERSION or kind not in _KINDS:
-        raise MalformedEntry(f"entry is of another format: kind=`{kind}` version=`{version}`")
+        raise MalformedEntry(f"the entry has an unknown format (kind=`{kind}` version=`{version}`)")
     if (kind == EntryKind.MESSAGES) != (batch_count > 0) or message_count < batch_count:
-        raise MalformedEntry(f"entry counts wrong: kind=`{kind}` batches=`{batch_count}` messages=`{message_count}`")
+        raise MalformedEntry(
+            f"the entry has inconsistent counts (kind=`{kind}` batches=`{batch_count}` messages=`{message_count}`)"
+        )
     if kind != _MESSAGES and ((message_count > 0) != (kind == EntryKind.LOST) or len(payload) != HEADER_SIZE):
         raise MalformedEntry(
-            f"an entry without batches is wrong: kind=`{kind}` messages=`{message_count}` bytes=`{len(payload)}`"
+            f"an entry without batches has an invalid count or size (kind=`{kind}` messages=`{message_count}` "
+            f"bytes=`{len(payload)}`)"
         )
     if first_offset + message_count > OFFSET_MAX:
-        raise MalformedEntry(f"offsets are impossible: first_offset=`{first_offset}` messages=`{message_count}`")
+        raise MalformedEntry(
+            f"the entry's offsets are out of range (first_offset=`{first_offset}` messages=`{message_count}`)"
+        )
     return EntryInfo(EntryKind(kind), first_offset, message_count, publish_time_us, batch_count)
 
 
@@ -140,14 +147,16 @@ def split_entry(payload: bytes | memoryview) -> tuple[EntryInfo, list[EntryBatch
     view = memoryview(payload)
     position = HEADER_SIZE + info.batch_count * BATCH_OVERHEAD
     if position > len(view):
-        raise MalformedEntry(f"lengths are cut off: batches=`{info.batch_count}` bytes=`{len(view)}`")
+        raise MalformedEntry(
+            f"the entry's batch lengths are truncated (batches=`{info.batch_count}` bytes=`{len(view)}`)"
+        )
     batches: list[EntryBatch] = []
     offset = info.first_offset
     for batch_size, selection_size in _LENGTHS.iter_unpack(view[HEADER_SIZE:position]):
         batch_at = position + selection_size
         end = batch_at + batch_size
         if end > len(view):
-            raise MalformedEntry(f"batch is cut off: end=`{end}` bytes=`{len(view)}`")
+            raise MalformedEntry(f"a batch in the entry is truncated (end=`{end}` bytes=`{len(view)}`)")
         data: bytes | memoryview = view[batch_at:end]
         if info.batch_count > 1 or batch_size < VIEWED_BYTES_MIN:
             data = bytes(data)
@@ -158,8 +167,8 @@ def split_entry(payload: bytes | memoryview) -> tuple[EntryInfo, list[EntryBatch
         position = end
     if position != len(view) or offset != info.end_offset:
         raise MalformedEntry(
-            f"batches are not the entry: end=`{position}` bytes=`{len(view)}` "
-            f"messages=`{offset - info.first_offset}` counted=`{info.message_count}`"
+            f"the batches do not match the entry header (end=`{position}` bytes=`{len(view)}` "
+            f"messages=`{offset - info.first_offset}` counted=`{info.message_count}`)"
         )
     return info, batches
 
@@ -168,7 +177,7 @@ def _count(data: bytes | memoryview, chosen: bytes) -> int:
     try:
         count = selection.count_of(chosen, batch.count_of(data))
     except (batch.MalformedBatch, selection.InvalidSelection) as error:
-        raise MalformedEntry(f"entry holds a damaged batch: {error}") from error
+        raise MalformedEntry(f"the entry contains a damaged batch: {error}") from error
     if count == 0:
-        raise MalformedEntry(f"entry holds a batch of which nothing is selected: bytes=`{len(data)}`")
+        raise MalformedEntry(f"the entry contains a batch with no selected messages (bytes=`{len(data)}`)")
     return count

@@ -59,28 +59,32 @@ def verify(data: bytes | memoryview, ledger_id: int | None = None, entry_id: int
     view = memoryview(data)
     computed = crc32.iscsi(view[HEADER_SIZE:], crc32.iscsi(view[: _FIELDS.size]))
     if computed != stored:
-        raise DamagedEnvelope(f"envelope has a wrong checksum: stored=`{stored:08x}` computed=`{computed:08x}`")
+        raise DamagedEnvelope(f"the envelope has a wrong checksum (stored=`{stored:08x}` computed=`{computed:08x}`)")
     if ledger_id is not None and envelope.ledger_id != ledger_id:
-        raise DamagedEnvelope(f"envelope is of another ledger: wanted=`{ledger_id}` found=`{envelope.ledger_id}`")
+        raise DamagedEnvelope(
+            f"the envelope belongs to another ledger (wanted=`{ledger_id}` found=`{envelope.ledger_id}`)"
+        )
     if entry_id is not None and envelope.entry_id != entry_id:
-        raise DamagedEnvelope(f"envelope is of another entry: wanted=`{entry_id}` found=`{envelope.entry_id}`")
+        raise DamagedEnvelope(
+            f"the envelope belongs to another entry (wanted=`{entry_id}` found=`{envelope.entry_id}`)"
+        )
     return envelope
 
 
 def payload(data: bytes | memoryview) -> memoryview:
     """Returns a view of the bytes after the header. Raises DamagedEnvelope if the header is incomplete."""
     if len(data) < HEADER_SIZE:
-        raise DamagedEnvelope(f"envelope is short: bytes=`{len(data)}`")
+        raise DamagedEnvelope(f"the envelope is shorter than its header (bytes=`{len(data)}`)")
     return memoryview(data)[HEADER_SIZE:]
 
 
 def _parse(data: bytes | memoryview) -> tuple[Envelope, int]:
     """Returns the header and its stored checksum."""
     if len(data) < HEADER_SIZE:
-        raise DamagedEnvelope(f"envelope is short: bytes=`{len(data)}`")
+        raise DamagedEnvelope(f"the envelope is shorter than its header (bytes=`{len(data)}`)")
     version, flags, reserved, ledger_id, entry_id, lac, length, stored = _HEADER.unpack_from(data)
     if version != VERSION:
-        raise DamagedEnvelope(f"envelope is of another version: version=`{version}`")
+        raise DamagedEnvelope(f"the envelope has an unknown version (version=`{version}`)")
     if flags or reserved:
-        raise DamagedEnvelope(f"envelope has unknown flags: flags=`{flags}` reserved=`{reserved}`")
+        raise DamagedEnvelope(f"the envelope has unknown flags (flags=`{flags}` reserved=`{reserved}`)")
     return Envelope(ledger_id, entry_id, lac, length), stored

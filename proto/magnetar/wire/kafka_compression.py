@@ -50,9 +50,9 @@ def decompress_records(codec: int, data: memoryview, size_bytes_max: int) -> byt
     except (zlib.error, RuntimeError, ValueError, zstandard.ZstdError) as error:
         if isinstance(error, MalformedBatch):
             raise
-        raise MalformedBatch(f"compressed records are damaged: codec=`{codec}` bytes=`{len(data)}`") from error
+        raise MalformedBatch(f"the compressed records are damaged (codec=`{codec}` bytes=`{len(data)}`)") from error
     if len(records) > size_bytes_max:
-        raise MalformedBatch(f"records are too large: codec=`{codec}` max=`{size_bytes_max}`")
+        raise MalformedBatch(f"the records are too large (codec=`{codec}` max=`{size_bytes_max}`)")
     return records
 
 
@@ -88,7 +88,7 @@ def _snappy(data: memoryview, size_bytes_max: int) -> bytes:
     position, left = _XERIAL_HEADER_SIZE, size_bytes_max
     while position < len(data):
         if len(data) - position < _BLOCK_SIZE.size:
-            raise MalformedBatch(f"snappy block is cut off: bytes=`{len(data)}`")
+            raise MalformedBatch(f"a snappy block is truncated (bytes=`{len(data)}`)")
         (size,) = _BLOCK_SIZE.unpack_from(data, position)
         position += _BLOCK_SIZE.size
         found.append(_snappy_block(data[position : position + size], left))
@@ -102,8 +102,7 @@ def _snappy_block(data: memoryview, size_bytes_max: int) -> bytes:
         from cramjam import DecompressionError, snappy
     except ImportError:
         raise CodecMissing(
-            "records are compressed with snappy, and a package that reads it is missing: `pip install "
-            "'magnetar[snappy]'`"
+            "the records are compressed with snappy, which needs an extra package: run `pip install 'magnetar[snappy]'`"
         ) from None
     # The library allocates the size that the block declares, so check that size first.
     try:
@@ -111,8 +110,8 @@ def _snappy_block(data: memoryview, size_bytes_max: int) -> bytes:
         if size <= size_bytes_max:
             return bytes(snappy.decompress_raw(data))
     except DecompressionError as error:
-        raise MalformedBatch(f"compressed records are damaged: codec=`snappy` bytes=`{len(data)}`") from error
-    raise MalformedBatch(f"records are too large: codec=`snappy` bytes=`{size}` max=`{size_bytes_max}`")
+        raise MalformedBatch(f"the compressed records are damaged (codec=`snappy` bytes=`{len(data)}`)") from error
+    raise MalformedBatch(f"the records are too large (codec=`snappy` bytes=`{size}` max=`{size_bytes_max}`)")
 
 
 _DECOMPRESS: dict[int, Callable[[memoryview, int], bytes]] = {

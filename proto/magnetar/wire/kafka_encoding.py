@@ -124,7 +124,7 @@ def _headers(pairs: bytes) -> bytes:
             position = value_at + _U32.size + size
             parts += _varint[size], pairs[value_at + _U32.size : position]
     except struct.error as error:
-        raise MalformedBatch(f"properties are damaged: bytes=`{len(pairs)}`") from error
+        raise MalformedBatch(f"the properties are damaged (bytes=`{len(pairs)}`)") from error
     if position != len(pairs):
-        raise MalformedBatch(f"properties are not what they count: count=`{count}` bytes=`{len(pairs)}`")
+        raise MalformedBatch(f"the properties do not match their count (count=`{count}` bytes=`{len(pairs)}`)")
     return b"".join(parts)

@@ -52,12 +52,14 @@ def block_of_records(batch: memoryview, count: int, size_bytes_max: int) -> Bloc
     """
     header = parse_records_header(batch, check=False)
     if header.count != count:
-        raise MalformedBatch(f"record batch is not the one of its batch: count=`{header.count}` expected=`{count}`")
+        raise MalformedBatch(
+            f"the record count does not match the enclosing batch (count=`{header.count}` expected=`{count}`)"
+        )
     records = decompress_records(header.codec, batch[RECORDS_HEADER_SIZE:], size_bytes_max)
     try:
         keys, values, properties, deltas = _parse(records, count)
     except IndexError:
-        raise MalformedBatch(f"records are cut off: count=`{count}` bytes=`{len(records)}`") from None
+        raise MalformedBatch(f"the records are truncated (count=`{count}` bytes=`{len(records)}`)") from None
     key_bytes, property_bytes = b"".join([key for key in keys if key]), b"".join(properties)
     return Block(
         b"".join((key_bytes, property_bytes, *[value for value in values if value])),
@@ -131,11 +133,11 @@ def _parse(records: bytes, count: int) -> tuple[list[bytes | None], list[bytes |
             position += 1
             properties.append(b"")
         if position != end:
-            raise MalformedBatch(f"record is not of its length: end=`{end}` parsed=`{position}`")
+            raise MalformedBatch(f"a record does not have its declared length (end=`{end}` parsed=`{position}`)")
     # Each value was sliced from where the previous value ended. If the last record ends exactly at the end of the data,
     # no slice was truncated.
     if position != len(records):
-        raise MalformedBatch(f"records are not the batch: bytes=`{len(records)}` parsed=`{position}`")
+        raise MalformedBatch(f"the records do not fill the batch (bytes=`{len(records)}` parsed=`{position}`)")
     return keys, values, properties, deltas
 
 
@@ -152,7 +154,7 @@ def _unsigned(data: bytes, position: int) -> tuple[int, int]:
         number |= (byte & 127) << shift
         if byte < 128:
             return number, position
-    raise MalformedBatch(f"number is too long: position=`{position}`")
+    raise MalformedBatch(f"a varint is too long (position=`{position}`)")
 
 
 def _parse_headers(records: bytes, position: int) -> tuple[bytes, int]:
@@ -165,7 +167,9 @@ def _parse_headers(records: bytes, position: int) -> tuple[bytes, int]:
     parts = [_U16.pack(min(len(found), _NAME_BYTES_MAX))]
     for name, value in found.items():
         if len(name) > _NAME_BYTES_MAX or len(found) > _NAME_BYTES_MAX:
-            raise MalformedBatch(f"headers are too many or a name is too long: count=`{len(found)}` name=`{len(name)}`")
+            raise MalformedBatch(
+                f"a record has too many headers, or a header name is too long (count=`{len(found)}` name=`{len(name)}`)"
+            )
         parts += _U16.pack(len(name)), name, _U32.pack(len(value)), value
     return b"".join(parts), position
 

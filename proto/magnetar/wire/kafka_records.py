@@ -108,24 +108,31 @@ def parse_records_header(records: bytes | memoryview, *, check: bool = True) -> 
     size = len(records)
     if size > _MAGIC_AT and records[_MAGIC_AT] != MAGIC:
         raise MalformedRecords(
-            f"records are of an old format, use a client of Kafka 0.11 or later: magic=`{records[16]}`"
+            f"the records have an old format: use a client for Kafka 0.11 or later (magic=`{records[16]}`)"
         )
     if size < RECORDS_HEADER_SIZE:
-        raise DamagedRecords(f"record batch is cut off: bytes=`{size}`")
+        raise DamagedRecords(f"the record batch is truncated (bytes=`{size}`)")
     _, length, _, _, crc, attributes, last_delta, first_ms, max_ms, *producer, count = _HEADER.unpack_from(records)
     if length + _LENGTH_FROM != size:
         if RECORDS_HEADER_SIZE <= length + _LENGTH_FROM < size:
-            raise MalformedRecords(f"there are several record batches, send one: first=`{length}` bytes=`{size}`")
-        raise DamagedRecords(f"record batch is not of its length: length=`{length}` bytes=`{size}`")
+            raise MalformedRecords(
+                f"the partition has several record batches: send one per request (first=`{length}` bytes=`{size}`)"
+            )
+        raise DamagedRecords(f"the record batch does not have its declared length (length=`{length}` bytes=`{size}`)")
     if check:
         computed = crc32.iscsi(memoryview(records)[_CHECKED_FROM:])
         if computed != crc:
-            raise DamagedRecords(f"record batch has a wrong checksum: stored=`{crc:08x}` computed=`{computed:08x}`")
+            raise DamagedRecords(
+                f"the record batch has a wrong checksum (stored=`{crc:08x}` computed=`{computed:08x}`)"
+            )
     if count < 1 or last_delta != count - 1:
-        raise MalformedRecords(f"record batch counts wrong: count=`{count}` last_offset_delta=`{last_delta}`")
+        raise MalformedRecords(
+            f"the record batch has inconsistent counts (count=`{count}` last_offset_delta=`{last_delta}`)"
+        )
     if attributes & (TRANSACTIONAL | CONTROL) or attributes & _CODEC_MASK >= CODECS:
         raise MalformedRecords(
-            f"record batch is of a transaction, of control records or of an unknown codec: attributes=`{attributes}`"
+            "the record batch is transactional, has control records or uses an unknown codec "
+            f"(attributes=`{attributes}`)"
         )
     return RecordsHeader(attributes, count, first_ms, max_ms, *producer)
 

@@ -35,8 +35,8 @@ def check_name(kind: str, value: str) -> str:
     """Returns the value if it is a valid name. Otherwise raises InvalidName with a message that mentions `kind`."""
     if not is_name(value):
         raise InvalidName(
-            f"a {kind} must have 1 to {NAME_LENGTH_MAX} letters, digits, '_', '.' or '-', not first '.' or '-': "
-            f"{kind}=`{_shown(value)}`"
+            f"a {kind} must have 1 to {NAME_LENGTH_MAX} letters, digits, '_', '.' or '-', and cannot start with '.' "
+            f"or '-' ({kind}=`{_shown(value)}`)"
         )
     return value
 
@@ -63,7 +63,7 @@ class TopicName:
             case [tenant, namespace, topic]:
                 return cls(tenant, namespace, topic)
             case _:
-                raise InvalidName(f"a topic must be a name or tenant/namespace/topic: topic=`{_shown(text)}`")
+                raise InvalidName(f"a topic must be a name or tenant/namespace/topic (topic=`{_shown(text)}`)")
 
     def __str__(self) -> str:
         return f"{self.tenant}/{self.namespace}/{self.topic}"

@@ -25,7 +25,7 @@ def from_indices(count: int, indices: Iterable[int]) -> bytes:
     mask = bytearray(count)
     for index in indices:
         if not 0 <= index < count:
-            raise InvalidSelection(f"message is not in the batch: index=`{index}` count=`{count}`")
+            raise InvalidSelection(f"the message is not in the batch (index=`{index}` count=`{count}`)")
         mask[index] = 1
     return from_mask(mask)
 
@@ -35,7 +35,7 @@ def from_ranges(count: int, ranges: Iterable[tuple[int, int]]) -> bytes:
     mask = bytearray(count)
     for start, end in ranges:
         if not 0 <= start <= end <= count:
-            raise InvalidSelection(f"range is not in the batch: start=`{start}` end=`{end}` count=`{count}`")
+            raise InvalidSelection(f"the range is not in the batch (start=`{start}` end=`{end}` count=`{count}`)")
         mask[start:end] = b"\x01" * (end - start)
     return from_mask(mask)
 
@@ -94,9 +94,9 @@ def check(selection: bytes, count: int) -> None:
     if not selection:
         return
     if len(selection) != _size(count):
-        raise InvalidSelection(f"selection does not fit the batch: bytes=`{len(selection)}` count=`{count}`")
+        raise InvalidSelection(f"the selection does not fit the batch (bytes=`{len(selection)}` count=`{count}`)")
     if count & 7 and selection[-1] >> (count & 7):
-        raise InvalidSelection(f"selection has a bit beyond the batch: count=`{count}`")
+        raise InvalidSelection(f"the selection has a bit beyond the batch (count=`{count}`)")
 
 
 def _size(count: int) -> int:

@@ -28,11 +28,13 @@ def full_pattern(text: str) -> str:
         return str(TopicName.parse(text))
     namespace, slash, name = text.rpartition("/")
     if is_pattern(namespace):
-        raise InvalidName(f"only the last part of a topic's name can have * and ?: name the namespace topic=`{text}`")
+        raise InvalidName(
+            f"only the last part of a topic name can contain * or ?: spell out the namespace (topic=`{text}`)"
+        )
     if _PATTERN.fullmatch(name) is None:
         raise InvalidName(
-            f"a pattern of topics must have 1 to {NAME_LENGTH_MAX} letters, digits, '_', '.', '-', '*' or '?': "
-            f"topic=`{ascii(text[:NAME_LENGTH_MAX])[1:-1]}`"
+            f"a topic pattern must have 1 to {NAME_LENGTH_MAX} letters, digits, '_', '.', '-', '*' or '?' "
+            f"(topic=`{ascii(text[:NAME_LENGTH_MAX])[1:-1]}`)"
         )
     full = TopicName.parse(f"{namespace}{slash}x")
     return f"{full.tenant}/{full.namespace}/{name}"

@@ -63,8 +63,8 @@ class KafkaServer:
         self._keyspace = keyspace
         self._context = context
         self._memory = RequestMemory()
-        self._links: set[ConnectionProtocol] = set()
-        self._metrics = KafkaMetrics(registry or CollectorRegistry(), lambda: len(self._links))
+        self._connections: set[ConnectionProtocol] = set()
+        self._metrics = KafkaMetrics(registry or CollectorRegistry(), lambda: len(self._connections))
         self._handlers: Handlers = {}
         self._coordinator: Coordinator | None = None
         self._group_lag: GroupLag | None = None
@@ -79,15 +79,17 @@ class KafkaServer:
         """
         settings = broker.settings
         node = await node_number(self._store, self._keyspace, settings.id)
-        if obstacle := await feature_blocker(self._store, self._keyspace, KAFKA):
+        if blocker := await feature_blocker(self._store, self._keyspace, KAFKA):
             # Clients receive an error without a reason, so the reason is logged here.
-            log.warning("Kafka clients cannot use topics yet", reason=obstacle)
+            log.warning("Kafka clients cannot use topics yet", reason=blocker)
         self._handlers |= self._parts(broker, node)
 
-        def new_link(kind: PortKind) -> ConnectionProtocol:
-            return ConnectionProtocol(self._handlers, self._links, self._memory, self._metrics, broker.authorizer, kind)
+        def new_connection(kind: PortKind) -> ConnectionProtocol:
+            return ConnectionProtocol(
+                self._handlers, self._connections, self._memory, self._metrics, broker.authorizer, kind
+            )
 
-        self._port = KafkaPort(settings.kafka_listen, self._links, new_link, self._context)
+        self._port = KafkaPort(settings.kafka_listen, self._connections, new_connection, self._context)
         self.address = settings.kafka_advertised_address or f"{settings.kafka_host}:{self.port}"
         return self.address, node
 
@@ -124,12 +126,12 @@ class KafkaServer:
             self._port.serve()
             if self._group_lag is not None:
                 self._group_lag.start()
-            log.info("Kafka clients are served", port=self.port)
+            log.info("serving Kafka clients", port=self.port)
 
     async def stop(self) -> None:
         if self._port is not None:
             await self._port.stop()
-        await asyncio.gather(*(link.stop() for link in list(self._links)))
+        await asyncio.gather(*(connection.stop() for connection in list(self._connections)))
         if self._coordinator is not None:
             self._coordinator.stop()
         if self._group_lag is not None:

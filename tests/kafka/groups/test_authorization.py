@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from magnetar.kafka.groups.authorization import LOOKED_MAX, is_foreign
+from magnetar.kafka.groups.authorization import CHECKED_MAX, is_foreign
 from magnetar.kafka.groups.events import GroupRecord, MemberRecord
 from magnetar.kafka.groups.group import ConsumerGroup
 
@@ -28,4 +28,4 @@ def test_a_group_of_many_topics_is_compared_with_few_grants() -> None:
         return False
 
     assert is_foreign(group_of(*map(str, range(100_000))), "t/n", refuse)
-    assert len(asked) == LOOKED_MAX
+    assert len(asked) == CHECKED_MAX

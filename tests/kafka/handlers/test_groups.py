@@ -54,7 +54,7 @@ async def test_a_client_that_leaves_while_it_waits_does_not_hold_up_the_others(c
         while (await client.in_group(ApiKey.HEARTBEAT))["error_code"] == ErrorCode.NONE:
             pass
         joining.cancel()
-    await eventually(lambda: len(broker._kafka._links) == 1)
+    await eventually(lambda: len(broker._kafka._connections) == 1)
     joined = await client.join()
     assert len(joined["members"]) == 1
 

@@ -34,7 +34,7 @@ class Connection:
     def __init__(self, requests: ProduceRequests) -> None:
         self._handlers = requests.handlers()
         self.cut = ""
-        self.connection = KafkaConnection(cut=self._cut)
+        self.connection = KafkaConnection(disconnect=self._cut)
 
     def _cut(self, why: str) -> None:
         self.cut = why
@@ -285,13 +285,13 @@ async def test_a_batch_without_an_answer_waits_until_its_shard_is_open(cluster, 
 async def test_a_client_without_answers_is_disconnected_if_its_shard_does_not_open(
     cluster, client, shard, requests, monkeypatch
 ):
-    monkeypatch.setattr(produce, "UNANSWERED_S", 0.1)
+    monkeypatch.setattr(produce, "NO_ACKS_S", 0.1)
     cluster.disk.clear()
     await client.request((0, numbered(0)))
     client.connection.end()
     again = Connection(requests)
     assert await again.request((0, numbered(1)), acks=0) is None
-    assert "was refused" in again.cut
+    assert "was rejected" in again.cut
 
 
 @pytest.mark.parametrize(
@@ -333,7 +333,7 @@ async def test_names_that_no_topic_can_have_are_refused(client):
 
 async def test_a_request_with_more_partitions_than_a_client_can_use_ends_its_connection(client):
     assert await client.request(*[(0, b"")] * (2 * PRODUCERS_MAX)) is None
-    assert "uses too many" in client.cut
+    assert "too many producers" in client.cut
 
 
 async def test_records_get_the_time_of_publishing_if_the_topic_says_so(broker, client, shard):

@@ -76,7 +76,7 @@ async def test_what_cannot_be_created_is_refused(broker, admin, topic, error):
     assert await outcome(admin.create_topics([topic])) == error
 
 
-@pytest.mark.parametrize(("count", "remedy"), [(8, "create another topic with 8 partitions"), (4, "ask for more")])
+@pytest.mark.parametrize(("count", "remedy"), [(8, "create another topic with 8 partitions"), (4, "cannot be reduced")])
 async def test_a_topic_keeps_its_partitions_and_the_refusal_says_what_to_do(broker, admin, count, remedy):
     await outcome(admin.create_topics([NewTopic("orders", 4)]))
     (refused,) = admin.create_partitions([NewPartitions("orders", count)]).values()

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from magnetar.kafka.network import connection as link_module
+from magnetar.kafka.network import connection as connection_module
 from magnetar.kafka.network.connection import ConnectionProtocol
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.kafka.network.request_memory import LONG_REQUESTS_MAX, RequestMemory
@@ -51,18 +51,18 @@ async def response(reader: asyncio.StreamReader) -> tuple[int, bytes]:
 @asynccontextmanager
 async def served(
     handlers: dict[int, Any],
-    links: set[ConnectionProtocol] | None = None,
-    gate: Authorizer = OPEN,
+    connections: set[ConnectionProtocol] | None = None,
+    authorizer: Authorizer = OPEN,
     tls: Path | None = None,
 ):
     """A port with these handlers, as `(reader, writer)` of one client. `tls`: the directory of its certificate."""
-    links = set() if links is None else links
-    metrics = KafkaMetrics(CollectorRegistry(), lambda: len(links))
+    connections = set() if connections is None else connections
+    metrics = KafkaMetrics(CollectorRegistry(), lambda: len(connections))
     loop = asyncio.get_running_loop()
     memory = RequestMemory(1 << 20)
     kind = PortKind.CLIENTS if tls else PortKind.PLAIN
     server = await loop.create_server(
-        lambda: ConnectionProtocol(handlers, links, memory, metrics, gate, kind),
+        lambda: ConnectionProtocol(handlers, connections, memory, metrics, authorizer, kind),
         "127.0.0.1",
         0,
         ssl=tls and ServerCertificate(tls, CollectorRegistry()).context(),
@@ -74,7 +74,7 @@ async def served(
     finally:
         writer.close()
         server.close()
-        await asyncio.gather(*(link.stop() for link in list(links)))
+        await asyncio.gather(*(protocol.stop() for protocol in list(connections)))
 
 
 async def named(request: Any) -> dict[str, Any]:
@@ -238,17 +238,17 @@ async def test_a_client_that_floods_waits() -> None:
 
 async def test_a_link_that_stops_sends_the_answers_that_are_due_soon() -> None:
     """Else clients would publish again what is stored."""
-    links: set[ConnectionProtocol] = set()
+    connections: set[ConnectionProtocol] = set()
     later: list[asyncio.Future[Any]] = []
 
     async def begin(request: Any) -> asyncio.Future[Any]:
         later.append(asyncio.get_running_loop().create_future())
         return later[-1]
 
-    async with served({3: begin}, links) as (reader, writer):
+    async with served({3: begin}, connections) as (reader, writer):
         writer.write(described(1) + described(2))
         await eventually(lambda: len(later) == 2)
-        stopping = asyncio.gather(*(link.stop() for link in links))
+        stopping = asyncio.gather(*(protocol.stop() for protocol in connections))
         await asyncio.sleep(0)
         for future in later:
             future.set_result({"brokers": [], "topics": []})
@@ -264,22 +264,22 @@ async def test_after_it_has_authenticated_a_client_may_send_a_large_request() ->
         request.connection.caller = replace(request.connection.caller, principal="token:app")
         return {"error_message": None, "auth_bytes": b""}
 
-    gate = Authorizer(
+    authorizer = Authorizer(
         "", OPEN.authenticate, lambda caller, *_: None if caller.principal == "token:app" else "a stranger"
     )
-    links: set[ConnectionProtocol] = set()
-    async with served({3: named, 36: authenticate}, links, gate) as (reader, writer):
+    connections: set[ConnectionProtocol] = set()
+    async with served({3: named, 36: authenticate}, connections, authorizer) as (reader, writer):
         writer.write(request(36, 0, 1, b"".join(encode_request(36, 0, {"auth_bytes": b""}))))
         assert (await response(reader))[0] == 1
-        (link,) = links
-        assert link._stranger is None, "it is not cut off for its silence"
+        (protocol,) = connections
+        assert protocol._login_deadline is None, "it is not cut off for its silence"
         topics = [{"name": "t" * 200}] * (SMALL_BYTES // 200 + 1)
         writer.write(request(3, 1, 2, b"".join(encode_request(3, 1, {"topics": topics}))))
         assert (await response(reader))[0] == 2
 
 
 async def test_long_requests_that_take_too_long_end_and_others_get_their_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_module, "LONG_REQUEST_S", 0.0)
+    monkeypatch.setattr(connection_module, "LONG_REQUEST_S", 0.0)
     body = b"".join(encode_request(3, 1, {"topics": [{"name": "t" * 200}] * (SMALL_BYTES // 200 + 1)}))
 
     async def hang_once(request: Any) -> dict[str, Any]:
@@ -307,50 +307,50 @@ async def test_long_requests_that_take_too_long_end_and_others_get_their_turns(m
 async def test_answers_that_clients_do_not_read_are_counted(encrypted: bool, tmp_path: Path) -> None:
     """They are in the broker's memory as long as the client stands still."""
     tls = write_certificate(tmp_path / "tls", new_authority("test", days=1), "127.0.0.1") if encrypted else None
-    links: set[ConnectionProtocol] = set()
+    connections: set[ConnectionProtocol] = set()
     size_bytes = 16 << 20
 
     async def large(_request: Any) -> dict[str, Any]:
         return {"error_message": None, "auth_bytes": bytes(size_bytes)}
 
-    async with served({36: large}, links, tls=tls) as (reader, writer):
+    async with served({36: large}, connections, tls=tls) as (reader, writer):
         # Else the kernel gives this connection more and more memory, in the end for a whole answer.
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
         writer.write(request(36, 0, 1, b"".join(encode_request(36, 0, {"auth_bytes": b""}))))
-        await eventually(lambda: bool(links))
-        (link,) = links
-        unread = link._memory.unread_responses
+        await eventually(lambda: bool(connections))
+        (protocol,) = connections
+        unread = protocol._memory.unread_responses
         await eventually(lambda: unread.size_bytes > size_bytes // 2)
         await response(reader)
         await eventually(lambda: unread.size_bytes == 0)
         writer.write(request(36, 0, 2, b"".join(encode_request(36, 0, {"auth_bytes": b""}))))
         await eventually(lambda: unread.size_bytes > size_bytes // 2)
-        link.cut("the client stands still")
+        protocol.disconnect("the client stands still")
         await eventually(lambda: unread.size_bytes == 0)
 
 
 async def test_an_encrypted_connection_that_was_just_cut_can_be_stopped(tmp_path: Path) -> None:
     tls = write_certificate(tmp_path / "tls", new_authority("test", days=1), "127.0.0.1")
-    links: set[ConnectionProtocol] = set()
-    async with served({3: named}, links, tls=tls) as (reader, writer):
+    connections: set[ConnectionProtocol] = set()
+    async with served({3: named}, connections, tls=tls) as (reader, writer):
         writer.write(described(1))
         await response(reader)
-        (link,) = links
-        link.cut("the client stands still")
-        await link.stop()
-        assert not links
+        (protocol,) = connections
+        protocol.disconnect("the client stands still")
+        await protocol.stop()
+        assert not connections
 
 
 async def test_a_request_is_freed_when_it_is_answered() -> None:
     """Not with the next one: silent clients would keep the memory of their last requests."""
-    links: set[ConnectionProtocol] = set()
-    async with served({3: named}, links) as (reader, writer):
+    connections: set[ConnectionProtocol] = set()
+    async with served({3: named}, connections) as (reader, writer):
         writer.write(described(1))
         await response(reader)
-        (link,) = links
+        (protocol,) = connections
         data = described(2, "t" * 300)
         unused = sys.getrefcount(data)
-        link.data_received(data)
+        protocol.data_received(data)
         await response(reader)
         assert sys.getrefcount(data) == unused
 

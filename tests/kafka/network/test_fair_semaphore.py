@@ -19,7 +19,7 @@ class World:
 
     async def want(self, *clients):
         async def work(client, ends):
-            async with self.turns.turn(client):
+            async with self.turns.permit(client):
                 self.has.append((client, ends))
                 await ends.wait()
 
@@ -87,15 +87,15 @@ async def test_a_turn_that_a_client_got_as_it_left_goes_to_the_next():
     turns = FairSemaphore(1)
 
     async def work():
-        async with turns.turn("b"):
+        async with turns.permit("b"):
             pass
 
-    async with turns.turn("a"):
+    async with turns.permit("a"):
         gone = asyncio.create_task(work())
         await asyncio.sleep(0)
     gone.cancel()
     await asyncio.wait({gone})
-    async with asyncio.timeout(10), turns.turn("c"):
+    async with asyncio.timeout(10), turns.permit("c"):
         assert gone.cancelled()
 
 
@@ -103,10 +103,10 @@ async def test_a_client_that_leaves_as_a_turn_ends_is_passed_over():
     turns = FairSemaphore(1)
 
     async def work(client):
-        async with turns.turn(client):
+        async with turns.permit(client):
             return client
 
-    async with turns.turn("a"):
+    async with turns.permit("a"):
         waiting = [asyncio.create_task(work(client)) for client in "bbc"]
         await asyncio.sleep(0)
         waiting[0].cancel()

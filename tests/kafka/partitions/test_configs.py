@@ -57,7 +57,7 @@ def test_clients_see_what_they_have_set_letter_for_letter(settings):
 @pytest.mark.parametrize(
     ("name", "value", "why"),
     [
-        ("retention", "1", "no setting"),
+        ("retention", "1", "unknown topic setting"),
         ("retention.ms", "a week", "-1 to"),
         ("retention.ms", None, "needs a value"),
         ("retention.ms", "-2", "-1 to"),

@@ -4,7 +4,7 @@ A group's name says nothing about its topics, and most grants cover all subscrip
 therefore access a group if it may consume one of the topics that the members subscribe to, and may access an offset if
 it may consume that offset's topic.
 
-Only the first LOOKED_MAX topics of a group are considered, because other requests wait while the topics are compared
+Only the first CHECKED_MAX topics of a group are considered, because other requests wait while the topics are compared
 with the grants.
 
 Pure: this module does no I/O.
@@ -20,7 +20,7 @@ from magnetar.kafka.groups.consumer_protocol import CONSUMER, subscribed_topics
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.group import ConsumerGroup
 
-LOOKED_MAX = 500
+CHECKED_MAX = 500
 
 MayConsume: TypeAlias = Callable[[str], bool]
 """Returns whether a client may consume a topic, given as tenant/namespace/topic, in the group."""
@@ -29,7 +29,7 @@ MayConsume: TypeAlias = Callable[[str], bool]
 def is_foreign(group: ConsumerGroup, namespace: str, may_consume: MayConsume) -> bool:
     """Returns whether the members subscribe to topics and the client may consume none of those topics."""
     has_topics = False
-    for topic in islice(_topics(group), LOOKED_MAX):  # Usually the first one is enough.
+    for topic in islice(_topics(group), CHECKED_MAX):  # Usually the first one is enough.
         if may_consume(f"{namespace}/{topic}"):
             return False
         has_topics = True

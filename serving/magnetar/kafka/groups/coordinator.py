@@ -39,7 +39,7 @@ class GroupsLoading(RpcError):
     def __init__(self, shard_id: int) -> None:
         super().__init__(
             common_pb2.ERROR_REASON_UNAVAILABLE,
-            f"consumer groups are being read: try again shard=`{shard_id}`",
+            f"the consumer groups are still loading: try again (shard=`{shard_id}`)",
             retry_after_ms=RETRY_AFTER_MS,
         )
 
@@ -110,7 +110,7 @@ class Coordinator:
             raise GroupsLoading(shard_id) from None
         except LogError as error:
             raise unavailable(
-                f"consumer groups cannot be read: try again shard=`{shard_id}` cause=`{error}`",
+                f"cannot load the consumer groups: try again (shard=`{shard_id}` cause=`{error}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             ) from error
         served.check_served()

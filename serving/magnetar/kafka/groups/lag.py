@@ -80,7 +80,7 @@ class GroupLag:
             except Exception as error:
                 if (refused := rpc_error_of(error)) is None:
                     raise
-                log.warning("the lag of consumer groups is not known", problem=refused.message)
+                log.warning("cannot measure the lag of consumer groups", problem=refused.message)
 
     async def measure(self) -> None:
         """Measures the lag of the groups that have members or recently had members."""

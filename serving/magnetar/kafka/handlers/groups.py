@@ -71,7 +71,7 @@ class GroupHandler:
         for node in nodes.values():
             if node.number == leader:
                 return {"node_id": node.number, "host": node.host, "port": node.port}
-        problem = "Kafka clients cannot reach the group's coordinator now: it is starting, or has no kafka_listen"
+        problem = "the group's coordinator is unreachable because it is starting or has no kafka_listen setting"
         return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE, "error_message": problem, **NO_NODE}
 
     async def _join(self, request: KafkaRequest) -> Response:

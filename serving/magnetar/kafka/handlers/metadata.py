@@ -96,7 +96,7 @@ class MetadataHandler:
     async def _describe_cluster(self, request: KafkaRequest) -> Response:
         nodes = self.nodes(request.connection.local)
         if request.body.get("endpoint_type", BROKERS) != BROKERS:
-            problem = "this is a broker: name it in bootstrap.servers, not in bootstrap.controllers"
+            problem = "this server is a broker: list it in bootstrap.servers, not in bootstrap.controllers"
             code = ErrorCode.MISMATCHED_ENDPOINT_TYPE
             return {"error_code": code, "error_message": problem, "cluster_id": "", "brokers": []}
         return {
@@ -109,7 +109,7 @@ class MetadataHandler:
 
     async def _describe_acls(self, _request: KafkaRequest) -> Response:
         """Responds like Kafka without an authorizer, because some user interfaces understand no other error."""
-        problem = "there are no ACLs of Kafka: `magnetar access list` shows who may do what"
+        problem = "Kafka ACLs are not supported: run `magnetar access list` to see the permissions"
         return {"error_code": ErrorCode.SECURITY_DISABLED, "error_message": problem, "resources": []}
 
     async def _list_reassignments(self, _request: KafkaRequest) -> Response:

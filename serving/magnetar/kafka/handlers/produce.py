@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 RESPONSE_S = 10.0
 """How long a batch may take to be stored. Half of the client's timeout applies if that is shorter."""
 RESPONSE_LEAST_S = 0.5
-UNANSWERED_S = 60.0
+NO_ACKS_S = 60.0
 """Replaces RESPONSE_S for `acks=0`. The client sends each batch once and waits only for space in its socket."""
 OPEN_LATE_S = 1.0
 """If opening a producer fails after this long, later requests wait only OPEN_AGAIN_S for each further attempt."""
@@ -75,21 +75,21 @@ class PendingProduce:
     def __init__(self) -> None:
         self.message: Message = {"responses": []}
         self.batches: list[tuple[PartitionProducer, ProducedBatch]] = []
-        self._unanswered = 0
+        self._incomplete = 0
         self._complete: asyncio.Future[Response] | None = None
 
     def add(self, producer: PartitionProducer, batch: ProducedBatch) -> None:
-        self._unanswered += 1
+        self._incomplete += 1
         self.batches.append((producer, batch))
 
-    def batch_answered(self) -> None:
-        self._unanswered -= 1
-        if self._unanswered == 0 and self._complete is not None:
+    def batch_completed(self) -> None:
+        self._incomplete -= 1
+        if self._incomplete == 0 and self._complete is not None:
             self._complete.set_result(self.message)
 
     @property
     def is_complete(self) -> bool:
-        return self._unanswered == 0
+        return self._incomplete == 0
 
     @property
     def has_errors(self) -> bool:
@@ -135,27 +135,29 @@ class ProduceRequests:
         connection, loop = request.connection, asyncio.get_running_loop()
         response = PendingProduce()
         if not self._read(request, response):
-            connection.cut("a newer connection uses its producer, or it uses too many")
+            connection.disconnect(
+                "a newer connection uses the same producer id, or this connection has too many producers"
+            )
             return None
-        is_answered = request.body["acks"] != 0
+        expects_response = request.body["acks"] != 0
         limit_s = min(RESPONSE_S, max(request.body["timeout_ms"] / 2_000, RESPONSE_LEAST_S))
-        due_s = loop.time() + (limit_s if is_answered else UNANSWERED_S)
+        due_s = loop.time() + (limit_s if expects_response else NO_ACKS_S)
         problems = await self._open_producers(connection, response, due_s)
         await self._wait_for_capacity(response, due_s)
         for producer, batch in response.batches:
             if problem := problems.get(producer):
                 producer.refuse(batch, *problem)
-            elif not batch.is_answered and not self._take(producer, batch):
-                connection.cut("a newer connection uses its producer")
+            elif not batch.has_response and not self._take(producer, batch):
+                connection.disconnect("a newer connection uses the same producer id")
                 return None
-        if not is_answered:
+        if not expects_response:
             if problems or response.has_errors:
-                connection.cut("a batch was refused, and the client expects no answer that could say so")
+                connection.disconnect("a batch was rejected, and with acks=0 there is no response to report it in")
             return None
         if response.is_complete:
             return response.message
         later = response.later()
-        timer = loop.call_at(due_s, self._give_up, response)
+        timer = loop.call_at(due_s, self._time_out, response)
         later.add_done_callback(lambda _: timer.cancel())
         return later
 
@@ -185,7 +187,7 @@ class ProduceRequests:
                 producer = producers.get(topic["name"], index, header.producer_id)
                 if producer is None:
                     return False
-                batch = ProducedBatch(index, records, header, response.batch_answered)
+                batch = ProducedBatch(index, records, header, response.batch_completed)
                 partitions.append(batch.response)
                 response.add(producer, batch)
         return True
@@ -210,7 +212,7 @@ class ProduceRequests:
         closed = {
             producer: batch.header.producer_epoch
             for producer, batch in response.batches
-            if not batch.is_answered and not producer.is_open(batch.header.producer_epoch)
+            if not batch.has_response and not producer.is_open(batch.header.producer_epoch)
         }
         if not closed:
             return {}
@@ -315,10 +317,10 @@ class ProduceRequests:
     def _is_stalled(self, shard: ServedShard) -> bool:
         return self._stalled.get(shard) == shard.published_batches
 
-    def _give_up(self, response: PendingProduce) -> None:
+    def _time_out(self, response: PendingProduce) -> None:
         """Times out the unconfirmed batches. They stay in their logs' queues and may still be stored."""
         for producer, batch in response.batches:
-            if not batch.is_answered:
+            if not batch.has_response:
                 if producer.opening is not None:
                     shard = producer.opening.shard
                     self._stalled[shard] = shard.published_batches

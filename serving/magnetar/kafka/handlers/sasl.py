@@ -55,7 +55,7 @@ class SaslHandler:
         connection = request.connection
         exchange = self._exchanges.pop(connection, None)
         if exchange is None:
-            return _refused(ErrorCode.ILLEGAL_SASL_STATE, "name a mechanism first")
+            return _refused(ErrorCode.ILLEGAL_SASL_STATE, "no SASL mechanism was selected: send SaslHandshake first")
         message = request.body["auth_bytes"]
         try:
             if isinstance(exchange, tuple):
@@ -74,7 +74,7 @@ class SaslHandler:
         except RpcError as refused:
             if refused.reason == common_pb2.ERROR_REASON_UNAVAILABLE:
                 # Clients give up if their token is reported as invalid, but retry after a lost connection.
-                connection.cut(refused.message)
+                connection.disconnect(refused.message)
                 return None
             return _refused(ErrorCode.SASL_AUTHENTICATION_FAILED, refused.message)
 
@@ -82,7 +82,9 @@ class SaslHandler:
         """Looks up the token and responds to the client's first SCRAM message. Raises SaslError or RpcError."""
         token = await self._access.token(scram.token_id)
         if token is None:
-            raise SaslError("the user name is not the id of a token: it is the part mgt_... before the second _")
+            raise SaslError(
+                "the user name is not a token id: use the part of the token before its second underscore (mgt_...)"
+            )
         self._exchanges[connection] = (scram, token)
         keys = token.scram_sha_256 if scram.mechanism is Mechanism.SCRAM_SHA_256 else token.scram_sha_512
         return {"error_message": None, "auth_bytes": scram.first(keys)}

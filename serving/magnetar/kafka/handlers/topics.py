@@ -97,7 +97,7 @@ class TopicRequests:
         async def create(asked: Message) -> Message:
             if names[asked["name"]] > 1:
                 raise TopicProblem(
-                    ErrorCode.INVALID_REQUEST, "the request names the topic more than once: name it once"
+                    ErrorCode.INVALID_REQUEST, "the request lists the topic more than once: remove the duplicates"
                 )
             return await self._create(request, asked)
 
@@ -123,11 +123,11 @@ class TopicRequests:
             record, count = await self._visible(self._named(request, asked["name"])), asked["count"]
             now = len(partition_shards(record))
             if count <= now:
-                problem = f"the topic has {now} partitions already: ask for more, or for none"
+                problem = f"the topic already has {now} partitions, and the number cannot be reduced"
             else:
                 problem = (
-                    "a topic keeps its number of partitions, because keys and positions belong to them: create another "
-                    f"topic with {count} partitions, and publish there partitions=`{now}`"
+                    "partitions cannot be added because keys and offsets are tied to them: create another topic with "
+                    f"{count} partitions and publish to it (partitions=`{now}`)"
                 )
             raise TopicProblem(ErrorCode.INVALID_PARTITIONS, problem)
 
@@ -171,11 +171,16 @@ class TopicRequests:
         if kind == GROUP_RESOURCE:
             return []  # The members of a group supply their own settings.
         if kind != BROKER_RESOURCE:
-            raise TopicProblem(ErrorCode.INVALID_REQUEST, "only topics and brokers have settings: ask for theirs")
+            raise TopicProblem(
+                ErrorCode.INVALID_REQUEST, "only topics and brokers have settings: request one of those resource types"
+            )
         if not name:
             return []  # Clients cannot set any cluster-wide broker settings.
         if name != str(self._node):
-            problem = f"a broker knows only its own settings: ask that one node=`{self._node}`"
+            problem = (
+                "a broker can describe only its own settings: send the request to the broker that it names "
+                f"(node=`{self._node}`)"
+            )
             raise TopicProblem(ErrorCode.INVALID_REQUEST, problem)
         settings, broker = self._settings, self._broker
         return shown_broker(
@@ -193,7 +198,7 @@ class TopicRequests:
     async def _alter_configs(self, request: KafkaRequest) -> Response:
         async def alter(asked: Message) -> Message:
             if asked["resource_type"] != TOPIC_RESOURCE:
-                problem = "only settings of topics can be changed here: a broker has its own in broker.toml"
+                problem = "only topic settings can be changed: edit broker.toml to change a broker's settings"
                 raise TopicProblem(ErrorCode.INVALID_REQUEST, problem)
             record = await self._visible(self._named(request, asked["resource_name"]))
             change = with_changes if request.key == ApiKey.INCREMENTAL_ALTER_CONFIGS else with_settings
@@ -230,7 +235,7 @@ class TopicRequests:
 async def _each(
     request: KafkaRequest,
     asked: list[Message],
-    response: Callable[[Message], Awaitable[Message]],
+    respond: Callable[[Message], Awaitable[Message]],
     named: tuple[str, ...],
 ) -> list[Message]:
     """Returns the response for each topic of the request. An error affects only its own topic.
@@ -241,7 +246,7 @@ async def _each(
     async for one in in_slices(asked):
         try:
             async with asyncio.timeout_at(due_s):
-                outcome = await response(one)
+                outcome = await respond(one)
             if RULES[request.key] is Rule.ADMIN and not request.body.get("validate_only"):
                 request.changed(one)
         except Exception as error:
@@ -260,7 +265,10 @@ def _problem_of(error: Exception) -> TopicProblem | None:
     if isinstance(error, InvalidSetting):
         return TopicProblem(ErrorCode.INVALID_CONFIG, str(error))
     if isinstance(error, TimeoutError):
-        return TopicProblem(ErrorCode.REQUEST_TIMED_OUT, "it took too long, and may have been done: look, or try again")
+        return TopicProblem(
+            ErrorCode.REQUEST_TIMED_OUT,
+            "the request timed out and may have been applied: check the topic, or try again",
+        )
     refused = rpc_error_of(error)
     if refused is None:
         return None
@@ -272,10 +280,16 @@ def _partition_count(asked: Message, default: int) -> int:
     count, replicas, assigned = asked["num_partitions"], asked["replication_factor"], asked["assignments"]
     if assigned:
         if sorted(one["partition_index"] for one in assigned) != list(range(len(assigned))):
-            raise TopicProblem(ErrorCode.INVALID_REPLICA_ASSIGNMENT, "number the partitions from 0, without gaps")
+            raise TopicProblem(
+                ErrorCode.INVALID_REPLICA_ASSIGNMENT,
+                "the replica assignment is invalid: number the partitions from 0, without gaps",
+            )
         count = len(assigned)
     elif replicas != DEFAULT and replicas < 1:
-        raise TopicProblem(ErrorCode.INVALID_REPLICATION_FACTOR, "name 1 replica or more, or -1 for the default")
+        raise TopicProblem(
+            ErrorCode.INVALID_REPLICATION_FACTOR,
+            "the replication factor is invalid: use 1 or more, or -1 for the default",
+        )
     if count == DEFAULT:
         return default
     if not 1 <= count <= SHARDS_MAX:

@@ -5,7 +5,7 @@
 2. A response is sent once all earlier responses have been sent. While the client is not reading, no further requests
    are handled.
 3. A malformed request closes the connection, because the bytes after it cannot be interpreted.
-4. A client without permission for any topic (a "stranger" in the code) must authenticate within `STRANGER_S`, using
+4. A client without permission for any topic must authenticate within `LOGIN_S`, using
    only small requests. The broker responds to none of its other requests.
 """
 
@@ -39,7 +39,7 @@ from magnetar.wire.kafka.codec import MalformedMessage
 RESPONSES_WAITING_MAX = 100
 """The maximum number of requests per connection that have been started but have no response yet."""
 STOP_S = 0.5
-STRANGER_S = 10.0
+LOGIN_S = 10.0
 MAY_WAIT = frozenset({ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP})
 """APIs whose requests may wait on other parties. They bypass `long_requests`, so as not to block other clients."""
 LONG_REQUEST_S = 60.0
@@ -54,7 +54,7 @@ PART_BYTES = 256 << 10
 
 Data from a single write is not reported as buffered, so a client that does not read could keep requesting more.
 """
-FOR_STRANGERS = frozenset({ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE})
+BEFORE_LOGIN = frozenset({ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE})
 
 Written: TypeAlias = list[Any]
 """An encoded response, as a list of buffers."""
@@ -65,20 +65,20 @@ log = structlog.get_logger("magnetar.kafka")
 class ConnectionProtocol(asyncio.Protocol):
     """The asyncio protocol of one client connection.
 
-    `links` is the set of open connections, and `memory` is the budget that they share for large requests.
+    `connections` is the set of open connections, and `memory` is the budget that they share for large requests.
     """
 
     def __init__(
         self,
         handlers: Mapping[int, Handler],
-        links: set[ConnectionProtocol],
+        connections: set[ConnectionProtocol],
         memory: RequestMemory,
         metrics: KafkaMetrics,
         authorizer: Authorizer = OPEN,
         port: PortKind = PortKind.PLAIN,
     ) -> None:
         self._handlers = handlers
-        self._links = links
+        self._connections = connections
         self._memory = memory
         self._metrics = metrics
         self._authorizer = authorizer
@@ -89,27 +89,27 @@ class ConnectionProtocol(asyncio.Protocol):
         self._lost, self._handled = False, -1
         self._unread_bytes = 0
         """The bytes of responses that the client has not yet read."""
-        self._gives_up = False
+        self._aborts_request = False
         """Whether the task was cancelled only to abort the current request, and continues with the next request."""
         self._transport: asyncio.Transport
         self._request_queue: RequestQueue
         self._connection: KafkaConnection
         self._task: asyncio.Task[None]
-        self._stranger: asyncio.TimerHandle | None = None
+        self._login_deadline: asyncio.TimerHandle | None = None
 
     # --- called by the transport ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports are not subclasses of Transport
         peer, local = (_address(transport.get_extra_info(name)) for name in ("peername", "sockname"))
-        self._request_queue = RequestQueue(self._transport, self._memory, self.cut, _host(peer), self._is_slow)
-        self._connection = KafkaConnection(peer, local, self.cut, self._authorizer, self._port)
-        self._links.add(self)
+        self._request_queue = RequestQueue(self._transport, self._memory, self.disconnect, _host(peer), self._is_slow)
+        self._connection = KafkaConnection(peer, local, self.disconnect, self._authorizer, self._port)
+        self._connections.add(self)
         self._authorizer.streams.add(self)
-        if self._connection.is_stranger:
+        if self._connection.must_log_in:
             self._request_queue.frames.frame_bytes_max = SMALL_BYTES
             loop = asyncio.get_running_loop()
-            self._stranger = loop.call_later(STRANGER_S, self.cut, "it did not authenticate in time")
+            self._login_deadline = loop.call_later(LOGIN_S, self.disconnect, "the client did not authenticate in time")
         self._task = asyncio.create_task(self._run(), name=f"Kafka client {peer}")
 
     def _is_slow(self) -> bool:
@@ -120,7 +120,7 @@ class ConnectionProtocol(asyncio.Protocol):
         try:
             self._request_queue.received(data)
         except MalformedMessage as malformed:
-            self.cut(str(malformed))
+            self.disconnect(str(malformed))
 
     def pause_writing(self) -> None:
         self._writable.clear()
@@ -136,11 +136,11 @@ class ConnectionProtocol(asyncio.Protocol):
             event.set()
         self._count_unread()
         if self._handled not in (-1, ApiKey.PRODUCE):
-            self._gives_up = self._task.cancel()
+            self._aborts_request = self._task.cancel()
 
-    def cut(self, why: str) -> None:
+    def disconnect(self, why: str) -> None:
         self._metrics.cut.inc()
-        log.info("the connection of a Kafka client is closed", client=self._connection.peer, reason=why)
+        log.info("closed the connection of a Kafka client", client=self._connection.peer, reason=why)
         self._request_queue.close()
         self._transport.abort()
 
@@ -159,7 +159,7 @@ class ConnectionProtocol(asyncio.Protocol):
                     self._transport.close()
                 await self._closed.wait()
         self._transport.abort()
-        self._gives_up = False
+        self._aborts_request = False
         self._task.cancel()
         await asyncio.wait({self._task})
 
@@ -170,7 +170,7 @@ class ConnectionProtocol(asyncio.Protocol):
         return self._connection.caller
 
     def end(self, why: str) -> None:
-        self.cut(why)
+        self.disconnect(why)
 
     def check_permissions(self) -> None:
         """Rechecks the permissions of open producers. Other requests are authorized individually."""
@@ -185,9 +185,9 @@ class ConnectionProtocol(asyncio.Protocol):
                 try:
                     await self._handle(frame)
                 except asyncio.CancelledError:
-                    if not self._gives_up:
+                    if not self._aborts_request:
                         raise
-                    self._gives_up = False
+                    self._aborts_request = False
                     self._task.uncancel()
                 finally:
                     self._request_queue.handled(frame)
@@ -195,18 +195,18 @@ class ConnectionProtocol(asyncio.Protocol):
                     self._handled = -1
                     self._capacity.set()
         except MalformedMessage as malformed:
-            self.cut(str(malformed))
+            self.disconnect(str(malformed))
         except Exception:
             log.exception("a request of a Kafka client failed", client=self._connection.peer)
-            self.cut("the request failed")
+            self.disconnect("the request failed")
         finally:
             self._end()
 
     def _end(self) -> None:
-        if self._stranger is not None:
-            self._stranger.cancel()
+        if self._login_deadline is not None:
+            self._login_deadline.cancel()
         self._request_queue.close()
-        self._links.discard(self)
+        self._connections.discard(self)
         self._authorizer.streams.discard(self)
         self._connection.end()
         self._transport.abort()  # Without this task the client would wait for responses that never come.
@@ -230,17 +230,19 @@ class ConnectionProtocol(asyncio.Protocol):
         handler = self._handlers.get(header.key)
         if handler is None or not is_known(header.key, header.version):
             if header.key != ApiKey.API_VERSIONS:
-                raise MalformedMessage(f"there is no API {header.key} in version {header.version}")
+                raise MalformedMessage(f"the broker does not support version {header.version} of API {header.key}")
             self._transport.writelines(unsupported_version(header))
             return
         if frame.size_bytes > MAY_WAIT_BYTES_MAX and header.key in MAY_WAIT and header.key != ApiKey.PRODUCE:
             name = ApiKey(header.key).name.lower()
-            raise MalformedMessage(f"a request {name} has {frame.size_bytes} bytes, not up to {MAY_WAIT_BYTES_MAX}")
+            raise MalformedMessage(
+                f"the {name} request is too large (bytes=`{frame.size_bytes}` max=`{MAY_WAIT_BYTES_MAX}`)"
+            )
         if self._lost and header.key != ApiKey.PRODUCE:
             return
         self._admit()
-        if self._stranger is not None and header.key not in FOR_STRANGERS:
-            self.cut("it has no right to any topic: set its security.protocol and its token")
+        if self._login_deadline is not None and header.key not in BEFORE_LOGIN:
+            self.disconnect("the client has no permission for any topic: set its security.protocol and its token")
             return
         self._handled = header.key
         self._metrics.requests[header.key].inc()
@@ -264,7 +266,7 @@ class ConnectionProtocol(asyncio.Protocol):
             done.set_result(response)
             response = done
         self._responses.append((header, response))
-        response.add_done_callback(self._answered)
+        response.add_done_callback(self._send_completed)
 
     def _request(self, header: RequestHeader, body: Message, is_large: bool) -> KafkaRequest:
         return KafkaRequest(header.key, header.version, header.client_id, body, self._connection, is_large)
@@ -273,7 +275,7 @@ class ConnectionProtocol(asyncio.Protocol):
         """Handles a large request. It is decoded and its response encoded in a thread, so other clients are served."""
         caller = self._connection.caller
         client = f"{caller.principal} at {_host(caller.peer)}"
-        async with self._memory.long_requests.turn(client):
+        async with self._memory.long_requests.permit(client):
             body = await asyncio.to_thread(read_body, frame, header)
             try:
                 async with asyncio.timeout(LONG_REQUEST_S) as limit:
@@ -281,25 +283,27 @@ class ConnectionProtocol(asyncio.Protocol):
             except TimeoutError:
                 if not limit.expired():
                     raise
-                self.cut("a long request took too long: name fewer topics, partitions or groups at once")
+                self.disconnect("a large request timed out: request fewer topics, partitions or groups at once")
                 return []
             assert isinstance(response, dict)
             return await asyncio.to_thread(written_response, header, response)
 
     def _admit(self) -> None:
         """Lifts the limits for unauthenticated clients once the client has authenticated."""
-        if self._stranger is not None and not self._connection.is_stranger:
-            self._stranger.cancel()
-            self._stranger = None
+        if self._login_deadline is not None and not self._connection.must_log_in:
+            self._login_deadline.cancel()
+            self._login_deadline = None
             self._request_queue.frames.frame_bytes_max = FRAME_BYTES_MAX
 
-    def _answered(self, _response: asyncio.Future[Any]) -> None:
+    def _send_completed(self, _response: asyncio.Future[Any]) -> None:
         while self._responses and self._responses[0][1].done():
             header, response = self._responses.popleft()
             if response.cancelled() or response.exception() is not None:
                 self._responses.clear()
-                log.error("an answer to a Kafka client failed", client=self._connection.peer, cause=repr(response))
-                self.cut("the request failed")
+                log.error(
+                    "could not build the response to a Kafka client", client=self._connection.peer, cause=repr(response)
+                )
+                self.disconnect("the request failed")
                 return
             self._send(header, response.result())
         self._capacity.set()

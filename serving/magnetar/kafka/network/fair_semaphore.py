@@ -2,7 +2,7 @@
 
 1. A client gets another permit only while it holds fewer permits than remain free.
 2. Waiting clients get permits in round-robin order, regardless of how many each is waiting for. A client therefore
-   waits for at most one turn of each other client.
+   waits for at most one permit of each other client.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from contextlib import asynccontextmanager
 
 
 class FairSemaphore:
-    """Grants at most `turns_max` permits at a time, following the module's fairness rules."""
+    """Grants at most `permits_max` permits at a time, following the module's fairness rules."""
 
-    def __init__(self, turns_max: int) -> None:
-        self._free = turns_max
+    def __init__(self, permits_max: int) -> None:
+        self._free = permits_max
         self._held: Counter[str] = Counter()
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
         """The waiting requests by client, in the order in which the clients will be served."""
 
     @asynccontextmanager
-    async def turn(self, client: str) -> AsyncIterator[None]:
+    async def permit(self, client: str) -> AsyncIterator[None]:
         """Waits for a permit and holds it until the context exits."""
         begins = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(client, deque()).append(begins)
-        self._give()
+        self._grant()
         try:
             await begins
             yield
@@ -38,9 +38,9 @@ class FairSemaphore:
                 self._free += 1
                 self._held[client] -= 1
                 self._held += Counter()  # Drops the clients that hold no permit.
-                self._give()
+                self._grant()
 
-    def _give(self) -> None:
+    def _grant(self) -> None:
         while (client := self._next()) is not None:
             waiting = self._waiting.pop(client)
             begins = waiting.popleft()

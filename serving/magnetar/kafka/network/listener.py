@@ -44,20 +44,20 @@ class KafkaPort:
     """Accepts connections from Kafka clients. `number` is the bound port number.
 
     Args:
-        links: The open connections.
+        connections: The open connections.
         context: Returns the TLS context for each new connection. None disables TLS.
     """
 
     def __init__(
         self,
         listen: str,
-        links: set[ConnectionProtocol],
-        new_link: Callable[[PortKind], ConnectionProtocol],
+        connections: set[ConnectionProtocol],
+        new_connection: Callable[[PortKind], ConnectionProtocol],
         context: Callable[[], ssl.SSLContext] | None,
     ) -> None:
         """Binds the port. Connections are refused until `serve` is called. Raises ListenError."""
-        self._links = links
-        self._new_link = new_link
+        self._connections = connections
+        self._new_connection = new_connection
         self._context = context
         self._connecting = TaskSet()
         self._accepting: asyncio.Task[None] | None = None
@@ -72,8 +72,8 @@ class KafkaPort:
             self._socket.bind(address)
         except OSError as error:
             raise ListenError(
-                f"cannot listen for Kafka clients: choose another port kafka_listen=`{listen}` "
-                f"cause=`{(error.strerror or str(error)).lower()}`"
+                f"cannot listen for Kafka clients: choose another port (kafka_listen=`{listen}` "
+                f"cause=`{(error.strerror or str(error)).lower()}`)"
             ) from None
         self.number: int = self._socket.getsockname()[1]
 
@@ -99,11 +99,13 @@ class KafkaPort:
                 log.warning("a Kafka client could not connect", problem=str(error))
                 await asyncio.sleep(RETRY_S)
                 continue
-            if len(self._links) + len(self._connecting) >= connections_max:
-                log.warning("too many Kafka clients: another one is refused", connections=connections_max)
+            if len(self._connections) + len(self._connecting) >= connections_max:
+                log.warning(
+                    "rejected a Kafka client because the port has too many connections", connections=connections_max
+                )
                 client.close()
                 continue
-            self._connecting.spawn(self._connect(client), name="greet a Kafka client")
+            self._connecting.spawn(self._connect(client), name="set up a Kafka connection")
 
     async def _connect(self, client: socket.socket) -> None:
         try:
@@ -112,22 +114,25 @@ class KafkaPort:
             async with asyncio.timeout(FIRST_BYTE_S):
                 first = await _first_byte(client)
             if first != TLS_RECORD:
-                await self._link(client, PortKind.PLAIN, None)
+                await self._attach(client, PortKind.PLAIN, None)
             elif self._context is not None:
-                await self._link(client, PortKind.CLIENTS, self._context())
+                await self._attach(client, PortKind.CLIENTS, self._context())
             else:
-                log.warning("a Kafka client tries TLS, and this broker has no certificate: set tls_dir")
+                log.warning("a Kafka client requested TLS, but this broker has no certificate: set tls_dir")
                 client.close()
         except (OSError, TimeoutError) as error:
-            log.info("a Kafka client did not connect", problem=str(error) or "it sent nothing")
+            log.info("a Kafka client did not finish connecting", problem=str(error) or "the client sent nothing")
             client.close()
         except asyncio.CancelledError:
             client.close()
             raise
 
-    async def _link(self, client: socket.socket, kind: PortKind, context: ssl.SSLContext | None) -> None:
+    async def _attach(self, client: socket.socket, kind: PortKind, context: ssl.SSLContext | None) -> None:
         await asyncio.get_running_loop().connect_accepted_socket(
-            lambda: self._new_link(kind), client, ssl=context, ssl_handshake_timeout=HANDSHAKE_S if context else None
+            lambda: self._new_connection(kind),
+            client,
+            ssl=context,
+            ssl_handshake_timeout=HANDSHAKE_S if context else None,
         )
 
 

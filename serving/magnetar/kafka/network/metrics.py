@@ -20,6 +20,6 @@ class KafkaMetrics:
         self.requests = {int(key): requests.labels(key.name.lower()) for key in ApiKey}
         self.cut = Counter(
             "magnetar_kafka_cut_connections",
-            "Connections that the broker has closed, and not the client",
+            "Connections of Kafka clients that the broker closed",
             registry=registry,
         )

@@ -26,4 +26,7 @@ async def node_number(store: MetadataStore, keyspace: Keyspace, broker_id: str) 
         value = encode_counter(number)
         if (await store.txn([absent(key), is_next], [Put(key, value), Put(counter, value)])).succeeded:
             return number
-    raise MetadataError(f"too many brokers ask for a node number: start this one again broker=`{broker_id}`")
+    raise MetadataError(
+        "could not allocate a Kafka node id because too many brokers are starting: restart this broker "
+        f"(broker=`{broker_id}`)"
+    )

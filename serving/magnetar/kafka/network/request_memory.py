@@ -46,7 +46,7 @@ class RequestMemory:
         self._slow: dict[Disconnect, tuple[str, int]] = {}
         """The host of each connection, and the bytes of its slow requests."""
 
-    def keep_slowly(self, connection: Disconnect, host: str, size_bytes: int) -> None:
+    def count_slow(self, connection: Disconnect, host: str, size_bytes: int) -> None:
         """Records the current size of a connection's slow requests, and closes connections if the budget is
         exceeded."""
         _, before_bytes = self._slow.pop(connection, ("", 0))
@@ -56,7 +56,7 @@ class RequestMemory:
         while size_bytes > before_bytes and self.slow_bytes > self._slow_bytes_max:
             most = self._largest()
             self.slow_bytes -= self._slow.pop(most)[1]
-            most("its requests are slow, and others need their memory")
+            most("the client's slow requests hold memory that other clients need")
 
     def _largest(self) -> Disconnect:
         """Returns the largest connection of the host with the most bytes. Other hosts may have larger connections."""

@@ -24,7 +24,7 @@ class RequestQueue:
     """The queued requests of one connection. The `arrived` event is set while a request is queued.
 
     Args:
-        cut: Closes the connection.
+        disconnect: Closes the connection.
         host: The client's host.
         is_slow: Returns whether the client itself is preventing its requests from being handled.
     """
@@ -33,7 +33,7 @@ class RequestQueue:
         self,
         transport: asyncio.Transport,
         memory: RequestMemory,
-        cut: Disconnect,
+        disconnect: Disconnect,
         host: str,
         is_slow: Callable[[], bool],
     ) -> None:
@@ -42,7 +42,7 @@ class RequestQueue:
         self.arrived = asyncio.Event()
         self._transport = transport
         self._memory = memory
-        self._cut = cut
+        self._disconnect = disconnect
         self._host = host
         self._is_slow = is_slow
         self._loop = asyncio.get_running_loop()
@@ -50,12 +50,12 @@ class RequestQueue:
         """The bytes reserved for the request that is arriving, until that request is considered slow."""
         self._slow_from: asyncio.TimerHandle | None = None
         """The timer that marks the arriving request as slow. It is set while a large request is arriving."""
-        self._kept_bytes = 0
+        self._held_bytes = 0
         """The bytes of large requests that are queued or being handled."""
-        self._keeps_slowly = False
+        self._counts_as_slow = False
         self._handled_s = 0.0
         """The event loop time at which a request was last handled."""
-        self._looks: asyncio.TimerHandle | None = None
+        self._progress_check: asyncio.TimerHandle | None = None
         """While large requests are held, the timer that checks whether the connection is making progress."""
         self._capacity: asyncio.Task[None] | None = None
         self._paused = self._stopped = self._closed = False
@@ -66,7 +66,7 @@ class RequestQueue:
             return
         found = self.frames.feed(data)
         if found:
-            self._arriving_is_whole()
+            self._end_arrival()
             self.waiting.extend(found)
             self.arrived.set()
             if size_bytes := sum(map(_from_budget, found)):
@@ -90,7 +90,7 @@ class RequestQueue:
         return frame
 
     def handled(self, frame: Frame) -> None:
-        if self._kept_bytes:
+        if self._held_bytes:
             self._handled_s = self._loop.time()
             self._return(_from_budget(frame))
         self._read_or_pause()
@@ -104,51 +104,51 @@ class RequestQueue:
     def close(self) -> None:
         """Discards the queued requests and releases their memory."""
         self._closed = True
-        self._arriving_is_whole()
+        self._end_arrival()
         if self._capacity is not None:
             self._capacity.cancel()
-        if self._looks is not None:
-            self._looks.cancel()
-        self._return(self._kept_bytes)
+        if self._progress_check is not None:
+            self._progress_check.cancel()
+        self._return(self._held_bytes)
         self.waiting.clear()
         self.arrived.clear()
 
     # --- large requests that have fully arrived ---
 
     def _keep(self, size_bytes: int) -> None:
-        self._kept_bytes += size_bytes
-        if self._keeps_slowly:
+        self._held_bytes += size_bytes
+        if self._counts_as_slow:
             self._count_slow()
             return
         self._memory.prompt.take(size_bytes)
-        if self._looks is None:
+        if self._progress_check is None:
             self._handled_s = self._loop.time()
-            self._looks = self._loop.call_later(PROMPT_S, self._look)
+            self._progress_check = self._loop.call_later(PROMPT_S, self._check_progress)
 
-    def _look(self) -> None:
-        self._looks = None
-        if not self._kept_bytes or self._keeps_slowly:
+    def _check_progress(self) -> None:
+        self._progress_check = None
+        if not self._held_bytes or self._counts_as_slow:
             return
         if self._is_slow() and self._loop.time() - self._handled_s >= PROMPT_S:
-            self._memory.prompt.release(self._kept_bytes)
-            self._keeps_slowly = True
+            self._memory.prompt.release(self._held_bytes)
+            self._counts_as_slow = True
             self._count_slow()
         else:
-            self._looks = self._loop.call_later(PROMPT_S, self._look)
+            self._progress_check = self._loop.call_later(PROMPT_S, self._check_progress)
 
     def _return(self, size_bytes: int) -> None:
-        self._kept_bytes -= size_bytes
-        if self._keeps_slowly:
-            self._keeps_slowly = self._kept_bytes > 0
+        self._held_bytes -= size_bytes
+        if self._counts_as_slow:
+            self._counts_as_slow = self._held_bytes > 0
             self._count_slow()
         else:
             self._memory.prompt.release(size_bytes)
 
     def _count_slow(self) -> None:
-        size_bytes = self._kept_bytes if self._keeps_slowly else 0
+        size_bytes = self._held_bytes if self._counts_as_slow else 0
         if self._slow_from is not None and not self._taken_bytes:
             size_bytes += self.frames.arrived_bytes
-        self._memory.keep_slowly(self._cut, self._host, 0 if self._closed else size_bytes)
+        self._memory.count_slow(self._disconnect, self._host, 0 if self._closed else size_bytes)
 
     # --- a large request that is still arriving ---
 
@@ -165,7 +165,7 @@ class RequestQueue:
         self._memory.prompt.release(self._taken_bytes)
         self._taken_bytes = 0
 
-    def _arriving_is_whole(self) -> None:
+    def _end_arrival(self) -> None:
         if self._slow_from is not None:
             self._slow_from.cancel()
             self._slow_from = None

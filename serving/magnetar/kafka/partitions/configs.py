@@ -146,7 +146,10 @@ def altered(settings: Mapping[str, str], changes: Iterable[tuple[str, int, str |
             kept = [word for word in words if word not in given]
             after[name] = _checked(name, ",".join([*kept, *given] if kind == SettingChange.APPEND else kept))
         else:
-            raise InvalidSetting(f"{name} is not a list, or the change {kind} does not exist: set the whole value")
+            raise InvalidSetting(
+                f"cannot apply operation {kind} to {name} because the operation is unknown or the setting is not "
+                "a list: set the whole value"
+            )
     return after
 
 
@@ -162,15 +165,15 @@ def retention_of(settings: Mapping[str, str]) -> RetentionPolicy:
 
 
 def retention_after(
-    keeping: RetentionPolicy, before: Mapping[str, str], after: Mapping[str, str], changed: Collection[str]
+    policy: RetentionPolicy, before: Mapping[str, str], after: Mapping[str, str], changed: Collection[str]
 ) -> RetentionPolicy:
     """Returns the topic's policy after a client has changed these settings. Other fields keep their values."""
     was, wanted = retention_of(before), retention_of(after)
     if RETENTION_MS in changed or was.retention_us != wanted.retention_us:
-        keeping = replace(keeping, retention_us=wanted.retention_us)
+        policy = replace(policy, retention_us=wanted.retention_us)
     if RETENTION_BYTES in changed or was.retention_bytes != wanted.retention_bytes:
-        keeping = replace(keeping, retention_bytes=wanted.retention_bytes)
-    return keeping
+        policy = replace(policy, retention_bytes=wanted.retention_bytes)
+    return policy
 
 
 def _kept_us(kept_ms: int) -> int:
@@ -212,7 +215,7 @@ def is_compacted(settings: Mapping[str, str]) -> bool:
 def _known(name: str) -> TopicSetting:
     known = TOPIC_SETTINGS.get(name)
     if known is None:
-        raise InvalidSetting(f"a topic has no setting {name[:100]!r}: leave it out")
+        raise InvalidSetting(f"unknown topic setting {name[:100]!r}: remove it")
     return known
 
 

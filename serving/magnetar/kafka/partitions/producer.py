@@ -32,13 +32,13 @@ ResultT = TypeVar("ResultT")
 class ProducedBatch:
     """A record batch from a request, with its part of the response.
 
-    `answered` is called once, when that part is final.
+    `on_response` is called once, when that part is final.
     """
 
-    __slots__ = ("_answered", "header", "is_answered", "records", "response")
+    __slots__ = ("_on_response", "has_response", "header", "records", "response")
 
     def __init__(
-        self, index: int, records: memoryview | bytes, header: RecordsHeader, answered: Callable[[], None]
+        self, index: int, records: memoryview | bytes, header: RecordsHeader, on_response: Callable[[], None]
     ) -> None:
         self.records = records
         self.header = header
@@ -47,21 +47,21 @@ class ProducedBatch:
             "error_code": ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
             "base_offset": NO_OFFSET,
         }
-        self.is_answered = False
-        self._answered = answered
+        self.has_response = False
+        self._on_response = on_response
 
     def stored(self, first_offset: int) -> None:
-        if not self.is_answered:
+        if not self.has_response:
             self.response["base_offset"] = first_offset
             self.fail(ErrorCode.NONE)
 
     def fail(self, error: ErrorCode, why: str | None = None) -> None:
-        if not self.is_answered:
-            self.is_answered = True
+        if not self.has_response:
+            self.has_response = True
             self.records = b""  # Lets the request be freed before its other batches complete.
             self.response["error_code"] = error
             self.response["error_message"] = why
-            self._answered()
+            self._on_response()
 
 
 class KafkaOpening:
@@ -238,8 +238,8 @@ class PartitionProducer:
 
 def _too_large(batch: ProducedBatch, size_bytes_max: int) -> str:
     return (
-        "the batch is too large: send smaller ones, or raise the topic's max.message.bytes if that is the limit "
-        f"bytes=`{len(batch.records)}` max=`{size_bytes_max}` records=`{batch.header.count}`"
+        "the batch is too large: send smaller batches, or raise the topic's max.message.bytes if that is the limit "
+        f"(bytes=`{len(batch.records)}` max=`{size_bytes_max}` records=`{batch.header.count}`)"
     )
 
 

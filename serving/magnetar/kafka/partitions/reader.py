@@ -86,7 +86,7 @@ class PartitionRead:
             self.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER)
         except MalformedBatch as error:
             log.error(
-                "a batch cannot be converted for Kafka clients, which have to seek behind it",
+                "cannot convert a batch for Kafka clients: make the consumers seek past it",
                 topic=shard.topic, partition=self.number, offset=self.next_offset, cause=str(error),
             )  # fmt: skip
             self.fail(ErrorCode.UNKNOWN_SERVER_ERROR)

@@ -92,7 +92,7 @@ async def _as_is(_token: str, caller: Caller) -> Caller:
     return caller
 
 
-NEEDS_TOKEN = "this needs a token: set security.protocol, sasl.mechanism, sasl.username and sasl.password"
+NEEDS_TOKEN = "this operation requires a token: set security.protocol, sasl.mechanism, sasl.username and sasl.password"
 
 OPEN = Authorizer("", _as_is, lambda *_: None)
 """An authorizer that allows every client to do everything."""
@@ -111,7 +111,7 @@ class KafkaConnection:
         self,
         peer: str = "",
         local: str = "",
-        cut: Callable[[str], None] = lambda why: None,
+        disconnect: Callable[[str], None] = lambda why: None,
         authorizer: Authorizer = OPEN,
         port: PortKind = PortKind.PLAIN,
     ) -> None:
@@ -121,14 +121,14 @@ class KafkaConnection:
         self.caller = Caller(peer=peer, port=port, method="Kafka")
         self.ended = False
         self._authorizer = authorizer
-        self._cut = cut
+        self._disconnect = disconnect
         self._on_end: list[Callable[[], None]] = []
         self.on_permissions_changed: Callable[[], None] = lambda: None
         """Stops ongoing work for which the client may have lost permission."""
 
-    def cut(self, why: str) -> None:
+    def disconnect(self, why: str) -> None:
         """Closes the connection immediately. The client reconnects and retries the requests that got no response."""
-        self._cut(why)
+        self._disconnect(why)
 
     def on_end(self, callback: Callable[[], None]) -> None:
         """Registers a callback for when the connection has closed and none of its requests is being handled."""
@@ -141,7 +141,7 @@ class KafkaConnection:
             callback()
 
     @property
-    def is_stranger(self) -> bool:
+    def must_log_in(self) -> bool:
         """Whether the client has no permission for any topic, and so has to authenticate first."""
         return self._authorizer.authorize(self.caller, Rule.TOPIC, None) is not None
 

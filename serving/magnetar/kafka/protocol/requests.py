@@ -58,7 +58,10 @@ class Frames:
         while size - at >= 4:
             length = int.from_bytes(data[at : at + 4], "big", signed=True)
             if not HEADER_BYTES <= length <= self.frame_bytes_max:
-                raise MalformedMessage(f"a request has {length} bytes, not {HEADER_BYTES} to {self.frame_bytes_max}")
+                raise MalformedMessage(
+                    f"the request size is out of range (bytes=`{length}` min=`{HEADER_BYTES}` "
+                    f"max=`{self.frame_bytes_max}`)"
+                )
             if size - at < 4 + length:
                 self.missing = 4 + length - (size - at)
                 break
@@ -103,7 +106,9 @@ def _after_tags(data: bytes | bytearray, at: int, end: int) -> int:
     try:
         count, at = read_uvarint(data, at)
         if count > HEADER_TAGS_MAX:
-            raise MalformedMessage(f"the header of a request has {count} tagged fields, not 0 to {HEADER_TAGS_MAX}")
+            raise MalformedMessage(
+                f"the request header has too many tagged fields (count=`{count}` max=`{HEADER_TAGS_MAX}`)"
+            )
         while count > 0 and at <= end:
             _tag, at = read_uvarint(data, at)
             size, at = read_uvarint(data, at)

@@ -121,4 +121,4 @@ def _fields(mechanism: Mechanism, text: bytes) -> dict[str, str]:
 
 
 def _malformed(mechanism: Mechanism) -> SaslError:
-    return SaslError(f"this is not a message of {mechanism.value}: check the client's sasl.mechanism")
+    return SaslError(f"the message is not valid for {mechanism.value}: check the client's sasl.mechanism")
