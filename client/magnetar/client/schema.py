@@ -5,10 +5,13 @@ A payload with a schema starts with a zero byte and the 4-byte schema id, which 
 
 from __future__ import annotations
 
+import base64
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any, Protocol, Self, TypeAlias
+from dataclasses import dataclass, is_dataclass
+from importlib import import_module
+from types import UnionType
+from typing import Any, ClassVar, Protocol, Self, TypeAlias, TypeVar, Union, get_args, get_origin
 
 from magnetar.client.errors import InvalidArgument
 
@@ -30,6 +33,30 @@ class Model(Protocol):
 
 
 ModelClass: TypeAlias = type[Model]
+
+_T_co = TypeVar("_T_co", covariant=True)
+
+
+class Adapter(Protocol[_T_co]):
+    """A Pydantic `TypeAdapter`."""
+
+    def json_schema(self) -> dict[str, Any]: ...
+    def validate_json(self, data: bytes, /) -> _T_co: ...
+
+
+class Dataclass(Protocol):
+    """An instance of a dataclass."""
+
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+
+class ProtobufMessage(Protocol):
+    """An instance of a class that was generated from a `.proto` file."""
+
+    def SerializeToString(self) -> bytes: ...
+
+
+ModelLike: TypeAlias = type[Any] | UnionType | Adapter[Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +83,10 @@ class Schema:
 
     @classmethod
     def protobuf(cls, text: str) -> Schema:
-        """Returns a schema for the text of a `.proto` file. It can be registered, but not used to produce or
-        consume."""
+        """Returns a schema for the text of a `.proto` file.
+
+        It can only be registered. To produce or consume, pass a generated class as `schema=`.
+        """
         return cls("PROTOBUF", _checked(text))
 
     @classmethod
@@ -69,35 +98,97 @@ class Schema:
         return cls(ANY, "")
 
     @classmethod
-    def of(cls, model: ModelClass) -> Schema:
-        """Returns the JSON schema of a Pydantic model."""
-        return cls("JSON", json.dumps(model.model_json_schema(), ensure_ascii=False))
+    def of(cls, model: ModelLike) -> Schema:
+        """Returns the schema that a producer registers for a model.
+
+        Args:
+            model: A Pydantic model, a dataclass, a generated Protobuf class, a union of these, or a `TypeAdapter`.
+
+        Returns:
+            A Protobuf schema for Protobuf classes, and a JSON schema otherwise.
+
+        Raises:
+            InvalidArgument: The model is not supported, or it needs Pydantic, which is not installed.
+        """
+        if classes := protobuf_classes(model):
+            return protobuf_schema(classes[0].DESCRIPTOR.file)
+        source: Any = model
+        describe = source.model_json_schema if is_model(model) else adapter_of(model).json_schema
+        try:
+            return cls("JSON", json.dumps(describe(), ensure_ascii=False))
+        except Exception as error:  # Pydantic's errors have no common base class that can be named without it.
+            raise InvalidArgument(f"the model has no JSON schema: {_first_line(error)}") from None
 
 
-SchemaLike: TypeAlias = Schema | ModelClass
+SchemaLike: TypeAlias = Schema | ModelLike
 """The types that the `schema=` argument accepts."""
 
-Value: TypeAlias = bytes | Model | Mapping[str, Any]
+Value: TypeAlias = bytes | Model | Dataclass | ProtobufMessage | Mapping[str, Any]
 """A value to send: bytes or, with a schema, a model instance or a dict."""
+
+UNSUPPORTED = (
+    "schema= takes a Pydantic model, a dataclass, a Protobuf class, a union of these, a TypeAdapter, "
+    "Schema.avro(text) or Schema.json(text)"
+)
 
 
 def _checked(text: str) -> str:
     if not isinstance(text, str):
-        raise InvalidArgument(f"a schema is given as its text, a str: type=`{type(text).__name__}`")
+        raise InvalidArgument(f"a schema definition must be a str (type=`{type(text).__name__}`)")
     return text
+
+
+def _first_line(error: Exception) -> str:
+    return str(error).partition("\n")[0]
 
 
 def is_model(schema: object) -> bool:
     return isinstance(schema, type) and hasattr(schema, "model_json_schema") and hasattr(schema, "model_validate_json")
 
 
+def _classes(schema: Any) -> list[Any]:
+    """Returns the members of a union, or else the type itself, without annotations and type aliases."""
+    if type(schema).__name__ == "TypeAliasType":
+        return _classes(schema.__value__)
+    if hasattr(schema, "__metadata__"):
+        return _classes(schema.__origin__)
+    if get_origin(schema) in (Union, UnionType):
+        return [one for member in get_args(schema) for one in _classes(member)]
+    return [schema]
+
+
+def protobuf_classes(schema: object) -> list[Any]:
+    """Returns the Protobuf classes of a `schema=` argument, if it has any. Raises InvalidArgument for a bad union."""
+    members = _classes(schema)
+    found: list[Any] = [one for one in members if isinstance(one, type) and hasattr(one, "SerializeToString")]
+    if found and (len(found) < len(members) or len({one.DESCRIPTOR.file.name for one in found}) > 1):
+        raise InvalidArgument("all members of a union with a Protobuf class must come from the same .proto file")
+    return found
+
+
+def protobuf_schema(file: Any) -> Schema:
+    """Returns the schema for a file descriptor. Its text is the base64 form that Kafka's serialisers register."""
+    return Schema("PROTOBUF", base64.b64encode(file.serialized_pb).decode())
+
+
+def adapter_of(schema: Any) -> Any:
+    """Returns a `TypeAdapter` for a dataclass, a union or an adapter. Raises InvalidArgument for other types."""
+    if hasattr(schema, "validate_json") and hasattr(schema, "json_schema"):
+        return schema
+    classes = [get_origin(one) or one for one in _classes(schema)]
+    if not all(isinstance(one, type) and (is_model(one) or is_dataclass(one)) for one in classes):
+        raise InvalidArgument(UNSUPPORTED)
+    try:
+        return import_module("pydantic").TypeAdapter(schema)
+    except ImportError:
+        raise InvalidArgument("a dataclass as a schema needs Pydantic: pip install pydantic") from None
+    except Exception as error:
+        raise InvalidArgument(f"Pydantic does not support this type: {_first_line(error)}") from None
+
+
 def schema_of(schema: SchemaLike) -> Schema:
     """Converts a `schema=` argument to a Schema. Raises InvalidArgument for unsupported types."""
-    if isinstance(schema, Schema):
-        return schema
-    if not is_model(schema):
-        raise InvalidArgument("schema= takes a Pydantic model, Schema.avro(text) or Schema.json(text)")
-    return Schema.of(schema)
+    return schema if isinstance(schema, Schema) else Schema.of(schema)
 
 
 def prefix_of(schema_id: int) -> bytes:

@@ -7,6 +7,7 @@ import json
 import math
 import socket
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
@@ -34,6 +35,7 @@ from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.model.schema_records import Compatibility, SchemaType
 from magnetar.schema_registry.compatibility import canonical, problems
 from magnetar.schema_registry.schema_text import SchemaText
+from magnetar.v1.admin_pb2 import CreateSubscriptionRequest
 from testing.broker_world import KEYSPACE, Cluster, eventually
 
 
@@ -161,6 +163,29 @@ def test_wrong_protobuf_ends_no_consumer(data: str) -> None:
         values_of(Schema.any()).decoded(writer, bytes.fromhex(data))
 
 
+async def test_a_protobuf_class_is_registered_with_the_files_that_it_imports(client: Client) -> None:
+    assert any(one.name.startswith("magnetar/") for one in CreateSubscriptionRequest.DESCRIPTOR.file.dependencies)
+    sent = CreateSubscriptionRequest(topic="a", mark=b"\xff")
+    for _ in range(2):
+        async with client.producer("requests", schema=CreateSubscriptionRequest) as producer:
+            await producer.send(sent)
+    assert await read(client, "requests", CreateSubscriptionRequest) == [sent, sent]
+    assert (await read(client, "requests", Schema.any()))[0]["mark"] == b"\xff"
+    assert await client.admin.schemas.check("requests-value", CreateSubscriptionRequest) == []
+    assert {one.versions for one in await client.admin.schemas.list()} == {1}
+
+
+async def test_a_topic_can_get_another_type_of_event(client: Client) -> None:
+    @dataclass
+    class Refund:
+        reason: str
+
+    for schema, value in ((Order, Order(id=1)), (Order | Refund, Refund("late"))):
+        async with client.producer("orders", schema=schema) as producer:
+            await producer.send(value)
+    assert await read(client, "orders", Order | Refund) == [Order(id=1), Refund("late")]
+
+
 async def test_a_schema_that_does_not_fit_opens_no_producer(client: Client) -> None:
     class Changed(BaseModel):
         id: str
@@ -177,7 +202,7 @@ async def test_a_schema_that_does_not_fit_opens_no_producer(client: Client) -> N
     [
         (Order, {"id": "x"}, "id: Input should be a valid integer"),
         (Order, b"bytes", "neither Order nor a dict"),
-        (avro(id="long"), {"id": "x"}, "Order.id"),
+        (avro(id="long"), {"id": "x"}, "id: expected a 64-bit integer"),
         (Schema.json('{"properties": {"id": {"type": "integer"}}}'), {"id": "x"}, r"\$.id"),
         (Schema.json("{}"), {"id": float("nan")}, "JSON"),
     ],
@@ -201,8 +226,9 @@ async def test_payloads_without_a_known_schema_end_no_consumer(client: Client) -
             try:
                 found.append(message.value.id)
             except SchemaMismatch as mismatch:
-                found.append(str(mismatch).rpartition(": ")[2])
-    assert found[:3] == ["it has no schema's id", "it has no schema's id", "schema_id=`99`"]
+                found.append(str(mismatch))
+    assert found[:2] == ["the payload was written without a schema: use message.payload"] * 2
+    assert found[2] == "the payload's schema is unknown: use message.payload (schema_id=`99`)"
     assert found[4:] == [1, 2]
     with pytest.raises(InvalidArgument, match="schema="):
         await read(client, "orders", None)
@@ -324,7 +350,8 @@ def test_a_number_that_json_does_not_have_is_refused_if_consumers_could_not_read
 
     values = values_of(Point)
     assert values.encoded(Point(x=1)) == b'{"x":1.0,"y":null}'
-    assert values.encoded(Point(x=1, y=math.inf)) == b'{"x":1.0,"y":null}'
+    with pytest.raises(SchemaMismatch, match="y: inf would be read as None"):
+        values.encoded(Point(x=1, y=math.inf))
     with pytest.raises(SchemaMismatch, match="x: Input should be a valid number"):
         values.encoded(Point(x=math.nan))
 

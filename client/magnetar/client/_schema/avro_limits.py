@@ -49,12 +49,12 @@ def is_deep(schema: Any, named: Mapping[str, Any]) -> bool:
         ValueError: The schema has an array of zero-byte items, so a payload of any size could hold any number of items.
     """
     try:
-        return _Look(named).at(schema)[0] > DEPTH_MAX
+        return _Depths(named).at(schema)[0] > DEPTH_MAX
     except RecursionError:
         return True
 
 
-class _Look:
+class _Depths:
     def __init__(self, named: Mapping[str, Any]) -> None:
         self._named = named
         self._known: dict[str, tuple[float, bool]] = {}
@@ -69,7 +69,7 @@ class _Look:
         if kind == "array":
             depth, is_empty = self.at(schema["items"])
             if is_empty:
-                raise ValueError("its schema has an array of items without bytes, which could have any length")
+                raise ValueError("the schema has an array of zero-byte items, which could have any length")
             return 1 + depth, False
         if kind == "map":
             return 1 + self.at(schema["values"])[0], False

@@ -1,25 +1,38 @@
 """Encodes values as payloads and decodes them, for each type of schema.
 
-The Avro and JSON Schema libraries are imported only when a producer or consumer uses such a schema.
+An encoder accepts a value only if a consumer with the same schema reads it back unchanged. The Avro and JSON Schema
+libraries are imported only when a producer or consumer uses such a schema.
 """
 
 from __future__ import annotations
 
 import json
-import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from importlib import import_module
 from io import BytesIO
 from typing import Any
 
+from magnetar.client._schema.avro_encoder import AvroEncoder, zigzag_varint
 from magnetar.client._schema.avro_limits import is_deep, with_limits
+from magnetar.client._schema.differences import BadValue, check_unchanged, is_equal, shown
 from magnetar.client.errors import InvalidArgument, SchemaMismatch
 from magnetar.client.message import Message
-from magnetar.client.schema import ANY, Model, Schema, SchemaLike, schema_id_of, schema_of
+from magnetar.client.schema import (
+    ANY,
+    UNSUPPORTED,
+    Schema,
+    SchemaLike,
+    adapter_of,
+    is_model,
+    protobuf_classes,
+    schema_id_of,
+    schema_of,
+)
 
 REASON_CHARACTERS_MAX = 300
+FIELDS_SHOWN_MAX = 5
 
 
 class WriterSchema:
@@ -48,13 +61,13 @@ class WriterSchema:
             self._read = module.schemaless_reader
         return self._read(BytesIO(data), self._parsed, reader)
 
-    def read_protobuf(self, data: bytes) -> Any:
-        """Decodes Protobuf data. The protobuf library's exceptions propagate."""
+    def protobuf_reader(self) -> Any:
+        """Returns the ProtobufReader for a Protobuf schema. Raises ValueError if the schema is invalid."""
         if self._read is None:
             self._read = import_module("magnetar.client._schema.protobuf_values").ProtobufReader(
                 self._schema, self._named
             )
-        return self._read.read(data)
+        return self._read
 
 
 class Values(ABC):
@@ -75,7 +88,7 @@ class Values(ABC):
             return self._from_avro(writer, data)
         if writer.type == "PROTOBUF":
             return self._from_protobuf(writer, data)
-        raise SchemaMismatch(f"values with a schema of this type are not decoded here: type=`{writer.type}`")
+        raise SchemaMismatch(f"this client cannot decode this type of schema: upgrade it (type=`{writer.type}`)")
 
     def _from_json(self, data: bytes) -> Any:
         try:
@@ -92,123 +105,154 @@ class Values(ABC):
 
     def _from_protobuf(self, writer: WriterSchema, data: bytes) -> Any:
         try:
-            return writer.read_protobuf(data)
+            return writer.protobuf_reader().read(data)
         except Exception as error:
             raise _mismatch("a payload does not fit its Protobuf schema", error) from None
 
 
 class ModelValues(Values):
-    """Encodes and decodes instances of a Pydantic model."""
+    """Encodes and decodes Pydantic models, dataclasses, unions of these, and the values of a `TypeAdapter`.
 
-    def __init__(self, model: type[Model]) -> None:
-        super().__init__(schema_of(model))
-        self._model = model
-        self._has_numbers = '"number"' in self.schema.text
+    Aliases, validators and serializers can change a value in any way, so each encoded value is decoded and compared.
+    """
+
+    def __init__(self, model: Any) -> None:
+        self._model = model if is_model(model) else None
+        adapter: Any = None if self._model else adapter_of(model)
+        super().__init__(schema_of(self._model or adapter))
+        self._name = model.__name__ if isinstance(model, type) else "the schema"
+        self._classes = frozenset(json.loads(self.schema.text).get("$defs", ()))
+        self._validate = model.model_validate if self._model else adapter.validate_python
+        self._validate_json = model.model_validate_json if self._model else adapter.validate_json
+        self._adapter = adapter
 
     def encoded(self, value: Any) -> bytes:
-        if not isinstance(value, self._model):
+        if self._model is None:
+            value = self._validated(self._validate, value)
+        elif not isinstance(value, self._model):
             if not isinstance(value, Mapping):
-                raise SchemaMismatch(
-                    f"the value is neither {self._model.__name__} nor a dict: type=`{type(value).__name__}`"
-                )
-            value = self._validated(lambda: self._model.model_validate(value))
-        data = str(value.model_dump_json(by_alias=True)).encode()
-        if self._has_numbers and b"null" in data and _has_no_json(value):
-            self._from_json(data)  # NaN was encoded as null. Reject the value unless consumers can read it.
+                raise SchemaMismatch(f"the value is neither {self._name} nor a dict (type=`{type(value).__name__}`)")
+            value = self._validated(self._validate, value)
+        try:
+            data = self._dump(value)
+            received = self._from_json(data)
+            if not _is_plainly_equal(value, received):
+                check_unchanged(value, received, self._classes)
+        except SchemaMismatch:
+            raise
+        except BadValue as error:
+            raise _mismatch(f"a value does not fit {self._name}", error) from None
+        except Exception as error:  # A model's own serializers can raise any exception.
+            raise _mismatch(f"a value does not fit {self._name}", f"{self._failing_field(value)}{error}") from None
         return data
 
+    def _dump(self, value: Any, **options: Any) -> bytes:
+        if self._model is None:
+            return bytes(self._adapter.dump_json(value, by_alias=True, warnings=False, **options))
+        return str(value.model_dump_json(by_alias=True, warnings=False, **options)).encode()
+
+    def _failing_field(self, value: Any) -> str:
+        """Returns the name of the first field that cannot be serialized, followed by a colon, or an empty string."""
+        for name in getattr(type(value), "__pydantic_fields__", None) or getattr(value, "__dataclass_fields__", ()):
+            try:
+                self._dump(value, include={name})
+            except Exception:
+                return f"{name}: "
+        return ""
+
     def _from_json(self, data: bytes) -> Any:
-        return self._validated(lambda: self._model.model_validate_json(data))
+        return self._validated(self._validate_json, data)
 
     def _from_avro(self, writer: WriterSchema, data: bytes, reader: Any = None) -> Any:
-        value = super()._from_avro(writer, data)
-        return self._validated(lambda: self._model.model_validate(value))
+        return self._validated(self._validate, super()._from_avro(writer, data))
 
     def _from_protobuf(self, writer: WriterSchema, data: bytes) -> Any:
-        value = super()._from_protobuf(writer, data)
-        return self._validated(lambda: self._model.model_validate(value))
+        return self._validated(self._validate, super()._from_protobuf(writer, data))
 
-    def _validated(self, validate: Any) -> Any:
+    def _validated(self, validate: Callable[[Any], Any], value: Any) -> Any:
         try:
-            return validate()
+            return validate(value)
         except ValueError as error:
             found: Any = getattr(error, "errors", list)()
-            fields = [".".join(map(str, one["loc"])) + f": {one['msg']}" for one in found[:5]]
-            why = "; ".join(fields) or str(error)
-            raise _mismatch(f"a value does not fit {self._model.__name__}", why) from None
+            why = "; ".join(str(BadValue(one["msg"], *one["loc"])) for one in found[:FIELDS_SHOWN_MAX])
+            raise _mismatch(f"a value does not fit {self._name}", why or error) from None
 
 
-def _has_no_json(value: Any) -> bool:
-    """Returns whether the value is, or contains, NaN or infinity."""
-    kind = type(value)
-    if kind in _PLAIN:
+def _is_plainly_equal(sent: Any, received: Any) -> bool:
+    """Compares two objects quickly. Their own `__eq__` is not used, because it may ignore fields."""
+    if type(sent) is not type(received):
         return False
-    if kind is float:
-        return not math.isfinite(value)
-    if kind is dict:
-        return any(map(_has_no_json, value.values()))
-    if kind is list or kind is tuple:
-        return any(map(_has_no_json, value))
-    return hasattr(value, "model_dump_json") and any(map(_has_no_json, vars(value).values()))
-
-
-_PLAIN = frozenset({str, int, bool, bytes, type(None)})
+    if not hasattr(sent, "__dict__"):
+        return not hasattr(sent, "__dataclass_fields__") and is_equal(sent, received)
+    return is_equal(sent.__dict__, received.__dict__) and not getattr(sent, "__pydantic_extra__", None)
 
 
 class AvroValues(Values):
-    """Encodes and decodes dicts with an Avro schema."""
+    """Encodes and decodes dicts with an Avro schema.
 
-    def __init__(self, schema: Schema) -> None:
+    Args:
+        named: The schemas that `schema` references, in dependency order.
+        from_json: Whether the values to encode were parsed from JSON. See `AvroEncoder`.
+    """
+
+    def __init__(self, schema: Schema, named: Mapping[str, Schema] | None = None, *, from_json: bool = False) -> None:
         super().__init__(schema)
-        self._fastavro = fastavro = _library("fastavro")
+        fastavro, types, reader_types = _library("fastavro"), dict[str, Any](), dict[str, Any]()
         try:
-            self._parsed = fastavro.parse_schema(json.loads(schema.text))
-            # Parsed in the same way as a writer's schema, so that fastavro skips conversion when the two are equal.
-            self._reader = fastavro.parse_schema(with_limits(schema.text, fastavro.read.LOGICAL_READERS))
+            for used in (*(named or {}).values(), schema):
+                parsed = fastavro.parse_schema(json.loads(used.text), named_schemas=types)
+                # Parsed in the same way as a writer's schema, so that fastavro skips conversion if the two are equal.
+                limited = with_limits(used.text, fastavro.read.LOGICAL_READERS)
+                self._reader = fastavro.parse_schema(limited, named_schemas=reader_types)
+            self._encoder = AvroEncoder(parsed, types, fastavro, from_json=from_json)
         except Exception as error:  # The library has no common exception class for invalid schemas.
             raise InvalidArgument(f"this is not a valid Avro schema: {_short(error)}") from None
+        self._own = WriterSchema(schema, named or {})
+        try:
+            self._may_exceed_limits = is_deep(parsed, types)
+        except ValueError:
+            self._may_exceed_limits = True
 
     def encoded(self, value: Any) -> bytes:
-        written = BytesIO()
         try:
-            self._fastavro.schemaless_writer(written, self._parsed, value)
-        except Exception as error:  # The library raises ordinary Python exceptions for invalid values.
-            raise _mismatch("a value does not fit the schema", self._reason(value) or error) from None
-        return written.getvalue()
-
-    def _reason(self, value: Any) -> str:
-        """Returns a validation error text that names the invalid field."""
-        validation = import_module("fastavro.validation")
-        try:
-            validation.validate(value, self._parsed, raise_errors=True)
-        except Exception as error:
-            return "; ".join(map(str, getattr(error, "errors", ()))) or str(error)
-        return ""
+            data = self._encoder.encode(value)
+        except Exception as error:  # Besides BadValue, the value's own methods can raise any exception.
+            raise _mismatch("a value does not fit the schema", error) from None
+        if self._may_exceed_limits:
+            super()._from_avro(self._own, data)  # Reject what the limits of consumers would reject.
+        return data
 
     def _from_avro(self, writer: WriterSchema, data: bytes, reader: Any = None) -> Any:
         return super()._from_avro(writer, data, self._reader)
 
 
 class JsonValues(Values):
-    """Encodes and decodes dicts with a JSON Schema."""
+    """Encodes and decodes dicts with a JSON Schema. `named` holds the schemas that it references."""
 
-    def __init__(self, schema: Schema) -> None:
+    def __init__(self, schema: Schema, named: Mapping[str, Schema] | None = None) -> None:
         super().__init__(schema)
-        jsonschema = _library("jsonschema")
+        jsonschema, drafts = _library("jsonschema"), _library("referencing.jsonschema")
         try:
             parsed = json.loads(schema.text)
             kind = jsonschema.validators.validator_for(parsed, default=jsonschema.Draft202012Validator)
             kind.check_schema(parsed)
-        except (ValueError, jsonschema.SchemaError) as error:
+            used = [
+                (name, drafts.DRAFT202012.detect(found := json.loads(one.text)).create_resource(found))
+                for name, one in (named or {}).items()
+            ]
+        except (ValueError, TypeError, jsonschema.SchemaError) as error:
             raise InvalidArgument(f"this is not a valid JSON Schema: {_short(error)}") from None
-        # Pass an empty registry. By default the library would download the schemas that a schema references.
-        self._validator = kind(parsed, registry=_library("referencing").Registry())
+        # Always pass a registry. By default the library would download the schemas that a schema references.
+        self._validator = kind(parsed, registry=_library("referencing").Registry().with_resources(used))
 
     def encoded(self, value: Any) -> bytes:
         try:
-            found = next(self._validator.iter_errors(value), None)
-            text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
-            data = text.encode()
+            data = _json_bytes(value)
+            # Validate what consumers will get. The validator would not look inside a tuple, for example.
+            received = json.loads(data)
+            if not is_equal(value, received):
+                check_unchanged(value, received)
+            found = next(self._validator.iter_errors(received), None)
         except Exception as error:  # This includes unresolvable references.
             raise _mismatch("a value does not fit the schema", error) from None
         if found is not None:
@@ -216,25 +260,101 @@ class JsonValues(Values):
         return data
 
 
+_encode_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode
+
+
+def _json_bytes(value: Any) -> bytes:
+    """Returns a value as JSON. Raises BadValue for the first part that JSON cannot represent, or RecursionError."""
+    try:
+        return _encode_json(value).encode()
+    except (TypeError, ValueError):
+        pass
+    path, seen = [], set()
+    while isinstance(value, dict | list | tuple) and id(value) not in seen:
+        seen.add(id(value))
+        parts = value.items() if isinstance(value, dict) else enumerate(value)
+        if (found := next((part for part in parts if not _is_json(part[1])), None)) is None:
+            break
+        path.append(found[0])
+        value = found[1]
+    raise BadValue(f"JSON cannot represent {shown(value)}", *path)
+
+
+def _is_json(value: Any) -> bool:
+    try:
+        _encode_json(value).encode()
+    except (TypeError, ValueError):
+        return False
+    return True
+
+
+class ProtobufValues(Values):
+    """Encodes and decodes instances of generated Protobuf classes, which come from one file."""
+
+    def __init__(self, schema: Schema, classes: list[Any]) -> None:
+        super().__init__(schema)
+        self._classes = {one.DESCRIPTOR.full_name: one for one in classes}
+        self._prefixes = {one: _message_indexes(one.DESCRIPTOR) for one in classes}
+        self._names = " or ".join(self._classes)
+
+    def encoded(self, value: Any) -> bytes:
+        prefix = self._prefixes.get(type(value))
+        if prefix is None:
+            raise SchemaMismatch(f"the value is not a {self._names} (type=`{type(value).__name__}`)")
+        try:
+            data: bytes = value.SerializeToString()
+            value.FromString(data)  # The library writes messages that are nested more deeply than it can read.
+        except Exception as error:
+            raise _mismatch(f"a value does not fit {value.DESCRIPTOR.full_name}", error) from None
+        return prefix + data
+
+    def _from_protobuf(self, writer: WriterSchema, data: bytes) -> Any:
+        try:
+            written, start = writer.protobuf_reader().locate(data)
+            if written.full_name not in self._classes:
+                raise ValueError(f"it is a {written.full_name}")
+            return self._classes[written.full_name].FromString(data[start:])
+        except Exception as error:
+            raise _mismatch(f"a payload is not a {self._names}", error) from None
+
+    def decoded(self, writer: WriterSchema, data: bytes) -> Any:
+        if writer.type != "PROTOBUF":
+            raise SchemaMismatch(
+                f"a Protobuf class cannot read a payload of another format: use Schema.any() (type=`{writer.type}`)"
+            )
+        return self._from_protobuf(writer, data)
+
+
+def _message_indexes(descriptor: Any) -> bytes:
+    """Returns the path of a message type within its file, in the format that `protobuf_values.py` describes."""
+    path: list[int] = []
+    while descriptor is not None:
+        parent = descriptor.containing_type
+        siblings = descriptor.file.message_types_by_name.values() if parent is None else parent.nested_types
+        path.insert(0, [one.full_name for one in siblings].index(descriptor.full_name))
+        descriptor = parent
+    return b"\0" if path == [0] else b"".join(map(zigzag_varint, [len(path), *path]))
+
+
 class AnyValues(Values):
     """Decodes each payload to a dict, using its writer's schema."""
 
     def encoded(self, value: Any) -> bytes:
-        raise AssertionError("a producer refuses this schema")
+        raise AssertionError("producers reject Schema.any()")
 
 
 def values_of(schema: SchemaLike) -> Values:
     """Returns the codec for a schema. Raises InvalidArgument if the schema is invalid or unsupported."""
     if not isinstance(schema, Schema):
-        schema_of(schema)
-        return ModelValues(schema)
+        classes = protobuf_classes(schema)
+        return ProtobufValues(schema_of(schema), classes) if classes else ModelValues(schema)
     if schema.type == "AVRO":
         return AvroValues(schema)
     if schema.type == "JSON":
         return JsonValues(schema)
     if schema.type == ANY:
         return AnyValues(schema)
-    raise InvalidArgument("schema= takes a Pydantic model, Schema.avro(text) or Schema.json(text)")
+    raise InvalidArgument(UNSUPPORTED)
 
 
 def value_as_json(message: Message) -> bytes:
@@ -280,5 +400,5 @@ def _mismatch(what: str, why: object) -> SchemaMismatch:
 
 
 def _short(why: object) -> str:
-    text = " ".join(str(why).split())
+    text = " ".join(str(why).encode(errors="backslashreplace").decode().split())
     return text if len(text) <= REASON_CHARACTERS_MAX else f"{text[:REASON_CHARACTERS_MAX]}..."

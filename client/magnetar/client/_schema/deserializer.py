@@ -27,8 +27,9 @@ def _decoded(values: Values, writers: Mapping[int, WriterSchema | None], payload
     schema_id = schema_id_of(payload)
     writer = writers.get(schema_id)
     if writer is None:
-        why = f"there is no schema with its id: schema_id=`{schema_id}`" if schema_id else "it has no schema's id"
-        raise SchemaMismatch(f"the payload cannot be decoded, use message.payload: {why}")
+        if schema_id:
+            raise SchemaMismatch(f"the payload's schema is unknown: use message.payload (schema_id=`{schema_id}`)")
+        raise SchemaMismatch("the payload was written without a schema: use message.payload")
     return values.decoded(writer, payload[PREFIX_BYTES:])
 
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.rpc import SCHEMA_SERVICE
 from magnetar.client.errors import InvalidArgument
-from magnetar.client.schema import Schema, SchemaLike, schema_of
+from magnetar.client.schema import Schema, SchemaLike, protobuf_classes, protobuf_schema, schema_of
 from magnetar.v1 import schemas_pb2 as pb
 
 CompatibilityName: TypeAlias = Literal[
@@ -81,13 +81,33 @@ class Schemas(AdminCalls):
     async def register(self, subject: str, schema: SchemaLike, *, dry_run: bool = False) -> RegisteredSchema:
         """Registers a schema as the subject's newest version, unless it is already a version of the subject.
 
+        The files that a Protobuf class imports are registered first, each under its file name as the subject.
+
         Raises:
             SchemaMismatch: The schema is incompatible with earlier versions.
             InvalidArgument: The subject or the schema is invalid.
         """
-        request = pb.RegisterSchemaRequest(subject=subject, schema=_to_message(schema), dry_run=dry_run)
+        message = _to_message(schema)
+        message.references.extend(await self._register_imports(_file_of(schema), {}, dry_run=dry_run))
+        request = pb.RegisterSchemaRequest(subject=subject, schema=message, dry_run=dry_run)
         response = await self._call("RegisterSchema", request, pb.RegisterSchemaResponse)
         return RegisteredSchema(subject, response.version, response.schema_id)
+
+    async def _register_imports(
+        self, file: Any, done: dict[str, int], *, dry_run: bool
+    ) -> Sequence[pb.SchemaReference]:
+        """Registers the imports of a Protobuf file descriptor, if there is one, and returns references to them.
+
+        `done` holds the versions of the files that were already registered, because several files may import one.
+        """
+        imports = [one for one in (file.dependencies if file else ()) if not one.name.startswith("google/protobuf/")]
+        for one in imports:
+            if one.name not in done:
+                message = _to_message(protobuf_schema(one))
+                message.references.extend(await self._register_imports(one, done, dry_run=dry_run))
+                request = pb.RegisterSchemaRequest(subject=one.name, schema=message, dry_run=dry_run)
+                done[one.name] = (await self._call("RegisterSchema", request, pb.RegisterSchemaResponse)).version
+        return [pb.SchemaReference(name=one.name, subject=one.name, version=done[one.name]) for one in imports]
 
     async def check(self, subject: str, schema: SchemaLike) -> list[str]:
         """Returns the reasons why the schema is incompatible with earlier versions, or an empty list if it is
@@ -96,7 +116,9 @@ class Schemas(AdminCalls):
         Raises:
             InvalidArgument: The schema is invalid.
         """
-        request = pb.CheckSchemaRequest(subject=subject, schema=_to_message(schema))
+        message = _to_message(schema)
+        message.references.extend(await self._register_imports(_file_of(schema), {}, dry_run=True))
+        request = pb.CheckSchemaRequest(subject=subject, schema=message)
         return list((await self._ask("CheckSchema", request, pb.CheckSchemaResponse)).problems)
 
     async def list(self) -> list[SchemaSubject]:
@@ -201,6 +223,11 @@ def _named(schema: pb.Schema, found: Mapping[int, pb.Schema]) -> dict[str, Schem
 
     add(schema)
     return named
+
+
+def _file_of(schema: SchemaLike) -> Any:
+    """Returns the file descriptor of a Protobuf class, or None for other schemas."""
+    return next((one.DESCRIPTOR.file for one in protobuf_classes(schema)), None)
 
 
 def _to_message(schema: SchemaLike) -> pb.Schema:

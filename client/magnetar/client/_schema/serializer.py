@@ -23,13 +23,14 @@ class SchemaWriter:
         """Raises InvalidArgument if the schema is invalid or cannot be used by a producer."""
         self._values = values_of(schema)
         if self._values.schema.type == ANY:
-            raise InvalidArgument("a producer needs a schema of its own: Schema.any() is for consumers")
+            raise InvalidArgument("a producer needs a specific schema: Schema.any() is for consumers")
+        self._schema = schema
         self._schemas = schemas
         self._prefix = b""
 
     async def register(self, topic: str) -> None:
         """Registers the schema for the topic. Raises SchemaMismatch, InvalidArgument or RetriableError."""
-        registered = await self._schemas.register(f"{topic}{VALUE_SUFFIX}", self._values.schema)
+        registered = await self._schemas.register(f"{topic}{VALUE_SUFFIX}", self._schema)
         self._prefix = prefix_of(registered.id)
 
     def payload(self, value: Any) -> bytes:
