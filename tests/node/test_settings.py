@@ -235,4 +235,4 @@ def test_an_identity_provider_needs_its_keys_by_a_safe_way_and_an_audience() -> 
     assert "set jwt_keys and jwt_audience too" in refusal("broker", "id=b", "jwt_issuer=https://id.example")
     named = ("id=b", "jwt_issuer=https://id.example", "jwt_audience=production")
     assert "a file or by https://" in refusal("broker", *named, "jwt_keys=http://id.example/keys")
-    assert load("broker", *named, "jwt_keys=/etc/keys.json").settings.jwt_life_max_s == 86_400
+    assert load("broker", *named, "jwt_keys=/etc/keys.json").settings.jwt_life_max_s == 90_000

@@ -131,3 +131,16 @@ async def test_one_client_leaves_room_for_others(port: int) -> None:
         assert b"200" in await asyncio.to_thread(other.recv, 100)
     for connection in silent:
         connection.close()
+
+
+@pytest.mark.parametrize(
+    ("has_token", "is_enforced", "isolates", "shows_names"),
+    [(False, True, True, False), (True, True, True, True), (False, False, True, True), (False, True, False, True)],
+)
+def test_the_names_of_tenants_are_only_hidden_where_anyone_may_scrape(has_token, is_enforced, isolates, shows_names):
+    registry = CollectorRegistry()
+    Counter("delivered", "", ["topic"], registry=registry).labels("acme/shop/orders").inc()
+    Counter("adds", "", ["status"], registry=registry).labels("ok").inc()
+    scrapes = Scrapes(Path("token") if has_token else None, lambda: is_enforced, lambda: isolates)
+    text = scrapes.exposition(registry)
+    assert (b"acme" in text, b'adds_total{status="ok"} 1.0' in text) == (shows_names, True)

@@ -24,11 +24,13 @@ from magnetar.node import tokens_task
 from magnetar.node.authorization import Caller, TokenProblem
 from magnetar.node.certificates import new_authority
 from magnetar.node.rpc import RpcError
-from magnetar.node.tokens import JwtRules, read_keys
+from magnetar.node.settings import BrokerSettings
+from magnetar.node.tokens import JwtRules, claims_of, read_keys
 from magnetar.node.tokens_task import (
     FORGED_PER_S_OF_ADDRESS,
     SIGNATURES_PER_S_OF_ADDRESS,
     JwtTokens,
+    KeysAccess,
     KeysUnreadable,
 )
 from magnetar.v1 import common_pb2
@@ -242,9 +244,9 @@ async def test_the_metric_of_the_keys_changes_only_when_they_cannot_be_read(
     def is_current() -> float | None:
         return registry.get_sample_value("magnetar_jwt_keys_current")
 
-    def scraped_meanwhile(named: str) -> bytes:
+    def scraped_meanwhile(named: str, access: KeysAccess) -> bytes:
         seen.append(is_current())
-        return content(named)
+        return content(named, access)
 
     monkeypatch.setattr(tokens_task, "_content", scraped_meanwhile)
     for _ in range(2):
@@ -309,7 +311,11 @@ class Provider(BaseHTTPRequestHandler):
         if self.path == "/broken-off":
             self.wfile.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n64\r\n{")
             return
-        content = jwks(ec=EC) if self.path == "/keys" else b""
+        is_admitted = self.headers["Authorization"] == "Bearer account" and "urllib" not in self.headers["User-Agent"]
+        if self.path == "/private" and not is_admitted:
+            self.send_error(403)
+            return
+        content = jwks(ec=EC) if self.path in ("/keys", "/private") else b""
         self.send_response(200 if content else 302)
         self.send_header("Location", "/keys")
         self.send_header("Content-Length", str(len(content)))
@@ -359,3 +365,27 @@ async def test_keys_of_a_server_that_cannot_prove_who_it_is_are_not_used(
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "other.crt"))
     with pytest.raises(KeysUnreadable, match="certificate verify failed"):
         await JwtTokens(RULES, f"{address}/keys", CollectorRegistry(), lambda: 0).read()
+
+
+async def test_keys_come_from_a_server_with_a_private_ca_that_requires_a_token(address, monkeypatch, tmp_path):
+    """The Kubernetes API server is such a server."""
+    monkeypatch.delenv("SSL_CERT_FILE")
+    token = tmp_path / "token"
+    access = KeysAccess(str(tmp_path / "ca.crt"), str(token))
+    provider = JwtTokens(RULES, f"{address}/private", CollectorRegistry(), lambda: NOW_S * 10**6, access=access)
+    with pytest.raises(KeysUnreadable, match="cannot read the token file"):
+        await provider.read()
+    token.write_text("account\r\nX-Other: header")
+    with pytest.raises(KeysUnreadable, match="one token on one line"):
+        await provider.read()
+    token.write_text("expired\n")
+    with pytest.raises(KeysUnreadable, match="status=`403`"):
+        await provider.read()
+    token.write_text("account\n")
+    await provider.read()
+    assert (await provider.identified(signed(), CALLER)).principal == "user:ann"
+
+
+def test_a_backdated_token_that_lasts_a_day_is_accepted_by_default():
+    rules = JwtRules(RULES.issuer, RULES.audience, BrokerSettings(id="b").jwt_life_max_s)
+    assert claims_of(signed(iat=NOW_S - 300, exp=NOW_S + 86_400), rules, NOW_S).subject == "ann"

@@ -272,10 +272,17 @@ class BrokerSettings(Joining):
     kafka_auto_create: bool = Field(default=True, description="create topics that Kafka clients name")
     kafka_partitions: int = Field(default=1, ge=1, le=64, description="of a topic for which a client names no number")
     audit_file: Annotated[str, Field(description="log of refused calls and changes; empty: stderr")] = ""
+    isolate_tenants: Annotated[
+        bool | None,
+        BeforeValidator(lambda value: None if value == "" else value),
+        Field(description="Hide each tenant's names and schemas from others. If empty, true in new clusters."),
+    ] = None
     jwt_issuer: Annotated[str, Field(description="identity provider whose tokens are accepted; empty: none")] = ""
     jwt_keys: Annotated[str, Field(description="its public keys: a JWKS file, or an https:// address")] = ""
     jwt_audience: Annotated[str, Field(description="what its tokens for this cluster say")] = ""
-    jwt_life_max_s: float = Field(default=24 * 3600.0, gt=0, description="a token that is valid for longer is refused")
+    jwt_keys_ca_file: Annotated[str, Field(description="The CA of the server at jwt_keys, if it is private.")] = ""
+    jwt_keys_token_file: Annotated[str, Field(description="A file with the token that jwt_keys requires.")] = ""
+    jwt_life_max_s: float = Field(default=25 * 3600.0, gt=0, description="The maximum lifetime of a token.")
     ensemble_size: int = Field(default=3, ge=1, le=16)
     write_quorum: int = Field(default=3, ge=1, le=16)
     ack_quorum: int = Field(default=2, ge=1, le=16)

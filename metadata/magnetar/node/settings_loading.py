@@ -69,9 +69,17 @@ def load_settings(
     return Loaded(settings, {key: given[key].source if key in given else DEFAULT for key in known})
 
 
-def make_settings(model: type[SettingsT], role: str, values: Mapping[str, Any], source: str) -> SettingsT:
-    """Builds settings from the values that a command provides. Raises SettingsError."""
-    return _checked(model, role, {key: _Given(value, source) for key, value in values.items()})
+def make_settings(
+    model: type[SettingsT], role: str, values: Mapping[str, Any], source: str, assignments: Sequence[str] = ()
+) -> SettingsT:
+    """Builds settings from the values that a command provides, which `assignments` override. Raises SettingsError."""
+    given = {key: _Given(value, source) for key, value in values.items()}
+    return _checked(model, role, given | _read_assignments(assignments, list(model.model_fields)))
+
+
+def assigned_values(model: type[Settings], assignments: Sequence[str]) -> dict[str, str]:
+    """Returns the keys and values of `key=value` assignments. Raises SettingsError if a key is unknown."""
+    return {key: one.value for key, one in _read_assignments(assignments, list(model.model_fields)).items()}
 
 
 def _checked(model: type[SettingsT], role: str, given: Mapping[str, _Given]) -> SettingsT:

@@ -27,7 +27,6 @@ from prometheus_client import (
     PlatformCollector,
     ProcessCollector,
     disable_created_metrics,
-    generate_latest,
 )
 from prometheus_client.core import CounterMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -168,10 +167,10 @@ class HttpServer:
     ) -> tuple[int, str, bytes]:
         """Returns the status, content type and body for a path."""
         if path == "/metrics":
-            refused = self._scrapes.refusal(is_encrypted=is_encrypted, authorization=authorization)
+            refused = self._scrapes.rejection(is_encrypted=is_encrypted, authorization=authorization)
             if refused is not None:
                 return refused[0], "text/plain", f"{refused[1]}\n".encode()
-            return 200, CONTENT_TYPE_LATEST, generate_latest(self._registry)
+            return 200, CONTENT_TYPE_LATEST, self._scrapes.exposition(self._registry)
         if path == "/livez":
             silent_s = time.monotonic() - self._beat
             return _verdict([f"the event loop has been stuck for {silent_s:.0f} s"] if silent_s > STUCK_AFTER_S else [])

@@ -11,12 +11,13 @@ import asyncio
 import hashlib
 import http.client
 import math
+import ssl
 import time
 import urllib.error
 import urllib.request
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -26,6 +27,7 @@ from prometheus_client import CollectorRegistry, Gauge
 from magnetar.node.authorization import Caller, TokenProblem
 from magnetar.node.rpc import unavailable
 from magnetar.node.tokens import SKEW_S, JwtClaims, JwtRules, VerificationKey, check_signature, claims_of, read_keys
+from magnetar.rpc.version import VERSION
 
 READ_S = 600.0
 UNKNOWN_KEY_S = 30.0
@@ -52,6 +54,19 @@ class KeysUnreadable(Exception):
     """The provider's keys cannot be read. The message gives the cause and the remedy."""
 
 
+@dataclass(frozen=True, slots=True)
+class KeysAccess:
+    """What the broker needs to fetch the keys over HTTPS.
+
+    Attributes:
+        ca_file: The CA of the provider's server. If empty, the CAs of the operating system are trusted.
+        token_file: A file with the bearer token that the server requires. If empty, no token is sent.
+    """
+
+    ca_file: str = ""
+    token_file: str = ""
+
+
 class JwtTokens:
     """Verifies tokens against `rules` and the keys at `source`."""
 
@@ -62,7 +77,10 @@ class JwtTokens:
         registry: CollectorRegistry,
         now_us: Callable[[], int],
         clock: Callable[[], float] = time.monotonic,
+        *,
+        access: KeysAccess = KeysAccess(),
     ) -> None:
+        self._access = access
         self._rules = rules
         self._source = source
         self._now_us = now_us
@@ -162,7 +180,7 @@ class JwtTokens:
         self._is_read = False
         begun_s = self._now_us() / 1e6
         try:
-            self._keys = read_keys(await asyncio.to_thread(_content, self._source))
+            self._keys = read_keys(await asyncio.to_thread(_content, self._source, self._access))
             self._is_read, self._known_at_s = True, begun_s
         except ValueError as problem:
             raise KeysUnreadable(f"{problem} jwt_keys=`{self._source}`") from None
@@ -182,18 +200,42 @@ class _NoRedirect(urllib.request.HTTPRedirectHandler):
         return None
 
 
-def _opened(source: str) -> Any:
+def _opened(source: str, access: KeysAccess) -> Any:
     if not source.startswith("https://"):
         return Path(source).open("rb")
-    return urllib.request.build_opener(_NoRedirect).open(source, timeout=RESPONSE_S_MAX)
+    # Some CDNs reject urllib's own User-Agent.
+    headers = {"User-Agent": f"magnetar/{VERSION}", "Accept": "application/jwk-set+json, application/json"}
+    if access.token_file:
+        headers["Authorization"] = f"Bearer {_token_in(access.token_file)}"
+    try:
+        context = ssl.create_default_context(cafile=access.ca_file or None)
+    except OSError:
+        raise KeysUnreadable(
+            f"cannot read certificates from the CA file: name a PEM file (jwt_keys_ca_file=`{access.ca_file}`)"
+        ) from None
+    opener = urllib.request.build_opener(_NoRedirect, urllib.request.HTTPSHandler(context=context))
+    return opener.open(urllib.request.Request(source, headers=headers), timeout=RESPONSE_S_MAX)
 
 
-def _content(source: str) -> bytes:
+def _token_in(file: str) -> str:
+    """Reads the token for each request, because Kubernetes replaces it every hour. Raises KeysUnreadable."""
+    try:
+        with Path(file).open("rb") as opened:
+            token = opened.read(DOCUMENT_BYTES_MAX).strip().decode("latin-1")
+    except OSError as error:
+        reason = (error.strerror or str(error)).lower()
+        raise KeysUnreadable(f"cannot read the token file: {reason} (jwt_keys_token_file=`{file}`)") from None
+    if not (token and token.isascii() and token.isprintable()):
+        raise KeysUnreadable(f"the token file must contain one token on one line (jwt_keys_token_file=`{file}`)")
+    return token
+
+
+def _content(source: str, access: KeysAccess) -> bytes:
     """Raises KeysUnreadable."""
     deadline = time.monotonic() + RESPONSE_S_MAX
     content = b""
     try:
-        with _opened(source) as opened:
+        with _opened(source, access) as opened:
             while len(content) <= DOCUMENT_BYTES_MAX and (piece := opened.read1(DOCUMENT_BYTES_MAX)):
                 content += piece
                 if time.monotonic() > deadline:

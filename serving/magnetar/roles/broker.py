@@ -15,7 +15,7 @@ from magnetar.roles.connections import bookie_directory
 from magnetar.roles.identity_provider import identity_provider
 from magnetar.roles.kafka import kafka_server
 from magnetar.roles.own_certificate import own_certificate
-from magnetar.roles.process import Ready, join, run_role, start_http
+from magnetar.roles.process import Ready, join, run_role, start_http, with_cluster_defaults
 from magnetar.roles.schedule_target import LateScheduleTarget
 
 
@@ -45,9 +45,11 @@ async def _start(settings: BrokerSettings, parts: Stack) -> Ready:
         context,
         lambda: bool(started) and started[0].access.is_enforced,
         SchemaRest(lambda: started[0] if started else None),
+        isolates_tenants=lambda: bool(started and started[0].settings.isolate_tenants),
     )
     tls = None if certificate is None else certificate.channel_tls
     store, keyspace = await join(settings, parts, tls)
+    settings = await with_cluster_defaults(settings, store, keyspace)
     directory = await bookie_directory(
         settings.cluster, store, keyspace, parts, tls if settings.internal_listen else None
     )

@@ -24,10 +24,11 @@ async def identity_provider(settings: BrokerSettings, registry: CollectorRegistr
         return None
     # Imported here so that brokers without an identity provider need neither its libraries nor their memory.
     from magnetar.node.tokens import JwtRules
-    from magnetar.node.tokens_task import JwtTokens, KeysUnreadable
+    from magnetar.node.tokens_task import JwtTokens, KeysAccess, KeysUnreadable
 
     rules = JwtRules(settings.jwt_issuer, settings.jwt_audience, settings.jwt_life_max_s)
-    tokens = JwtTokens(rules, settings.jwt_keys, registry, wall_clock_us)
+    access = KeysAccess(settings.jwt_keys_ca_file, settings.jwt_keys_token_file)
+    tokens = JwtTokens(rules, settings.jwt_keys, registry, wall_clock_us, access=access)
     if "://" not in settings.jwt_keys:
         try:
             await tokens.read()

@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.backends.etcd_channel import NoMetadataStore
 from magnetar.metadata.cluster.access_mode import read_mode
-from magnetar.metadata.cluster.instance import join_cluster
+from magnetar.metadata.cluster.instance import isolates_tenants_by_default, join_cluster
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
@@ -168,6 +168,7 @@ def start_http(
     is_enforced: Callable[[], bool] = lambda: False,
     api: HttpApi | None = None,
     rollout_problems: Callable[[], list[str]] | None = None,
+    isolates_tenants: Callable[[], bool] = lambda: False,
 ) -> str:
     """Serves /metrics, /livez and /readyz, and returns the address to advertise. Raises ListenError.
 
@@ -176,9 +177,11 @@ def start_http(
         api: Handles additional paths.
         rollout_problems: Returns why the next process of a rolling restart must not be restarted yet. Defaults to
             `problems`.
+        isolates_tenants: Returns whether scrapes without a token must not see the names of topics.
     """
     token_file = Path(settings.metrics_token_file) if settings.metrics_token_file else None
-    http = HttpServer(registry, problems, tls, Scrapes(token_file, is_enforced), api, rollout_problems)
+    scrapes = Scrapes(token_file, is_enforced, isolates_tenants)
+    http = HttpServer(registry, problems, tls, scrapes, api, rollout_problems)
     port = http.start(settings.http_address)
     parts.push("http", http.stop)
     return http_for_others(settings, port)
@@ -217,3 +220,10 @@ async def join(
             f"cluster=`{settings.cluster}`"
         )
     return store, keyspace
+
+
+async def with_cluster_defaults(settings: BrokerSettings, store: MetadataStore, keyspace: Keyspace) -> BrokerSettings:
+    """Fills in `isolate_tenants`, whose default depends on the version that created the cluster."""
+    if settings.isolate_tenants is not None:
+        return settings
+    return settings.model_copy(update={"isolate_tenants": await isolates_tenants_by_default(store, keyspace)})

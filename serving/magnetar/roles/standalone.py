@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -27,22 +27,26 @@ from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.model.records import BookieRegistration
 from magnetar.metadata.store import MetadataError
 from magnetar.node import lifecycle
+from magnetar.node.audit import AuditFileError
 from magnetar.node.registration import IdInUse
 from magnetar.node.rpc import ListenError
 from magnetar.node.scrapes import Scrapes
 from magnetar.node.settings import MIB, BookieSettings, BrokerSettings, is_every_interface
-from magnetar.node.settings_loading import SettingsError, make_settings
+from magnetar.node.settings_loading import SettingsError, assigned_values, make_settings
 from magnetar.node.telemetry import HttpServer, configure_logging, new_registry
 from magnetar.node.wording import number_of
 from magnetar.roles.bookie import repair_workers
 from magnetar.roles.errors import StandaloneError
+from magnetar.roles.identity_provider import identity_provider
 from magnetar.roles.kafka import kafka_server
-from magnetar.roles.process import unless_stopped
+from magnetar.roles.own_certificate import own_certificate
+from magnetar.roles.process import RoleError, unless_stopped, with_cluster_defaults
 from magnetar.roles.schedule_target import LateScheduleTarget
 from magnetar.rpc.address import split_address
 from magnetar.rpc.version import VERSION
 
 if TYPE_CHECKING:
+    from magnetar.node.tls import ServerCertificate
     from magnetar.roles.standalone_security import StandaloneSecurity
 
 CLUSTER = "standalone"
@@ -56,7 +60,19 @@ PENDING_BYTES = 12 * MIB
 always fits into its queue and the bookie never rejects an add as BUSY.
 """
 
-REFUSALS = (BookieStartError, MetadataError, DamagedRecord, ListenError, IdInUse, SettingsError)
+FIXED_SETTINGS = ("cluster", "metadata", "metadata_wait_s", "new_cluster")
+"""The broker settings that select a metadata store and a cluster. A standalone server has its own."""
+
+START_ERRORS = (
+    BookieStartError,
+    MetadataError,
+    DamagedRecord,
+    ListenError,
+    IdInUse,
+    SettingsError,
+    RoleError,
+    AuditFileError,
+)
 """Errors with which a role refuses to start; each message is one line with cause and remedy."""
 
 log = structlog.get_logger("magnetar.roles")
@@ -73,6 +89,7 @@ class Standalone:
             interfaces, the address that each client connected to. Kafka clients use its host.
         kafka_port: The port for Kafka clients, or None to disable them.
         secure: Whether clients need TLS and a token. A data directory stays secure once it was started this way.
+        settings: Broker settings in the form `key=value`. They override the values derived from the other options.
     """
 
     data_dir: Path
@@ -84,6 +101,7 @@ class Standalone:
     advertise: str = ""
     kafka_port: int | None = None
     secure: bool = False
+    settings: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,8 +144,8 @@ def run_standalone(
                 broken = await unless_stopped(store.engine.until_broken(), stop)
                 if broken is not None:
                     raise StandaloneError(broken)
-        except REFUSALS as refusal:
-            raise StandaloneError(str(refusal)) from None
+        except START_ERRORS as error:
+            raise StandaloneError(str(error)) from None
         finally:
             await parts.close_in_time()
 
@@ -135,6 +153,12 @@ def run_standalone(
 
 
 async def _open_and_start(standalone: Standalone, parts: lifecycle.Stack) -> tuple[SqliteStore, ReadyStandalone]:
+    fixed = [key for key in assigned_values(BrokerSettings, standalone.settings) if key in FIXED_SETTINGS]
+    if fixed:
+        raise StandaloneError(
+            f"a standalone server has its own cluster and metadata store: remove --set {fixed[0]}, or run "
+            "`magnetar broker` to join another cluster"
+        )
     try:
         if standalone.secure or (standalone.data_dir / SECURITY_FOLDER).exists():
             keep_private(standalone.data_dir)
@@ -187,8 +211,8 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
     # Brokers of older versions cannot join: the metadata store is in this process.
     await raise_level(store, keyspace, NEWEST_LEVEL)
     security = await _security(standalone, store, keyspace, registry, parts)
-    settings = _broker_settings(standalone, count, security)
-    certificate = None if security is None else security.certificate
+    settings = await with_cluster_defaults(_broker_settings(standalone, count, security), store, keyspace)
+    certificate = security.certificate if security else await own_certificate("broker", settings, registry, parts)
     kafka = kafka_server(settings, store, keyspace, registry, certificate)
     broker = await Broker.start(
         settings,
@@ -199,6 +223,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
         schedule_target=LateScheduleTarget,
         encrypted=certificate,
         kafka=kafka,
+        identity_provider=await identity_provider(settings, registry, parts),
     )
     parts.push("broker", broker.stop)
     parts.stop_s = broker.stop_s
@@ -207,15 +232,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
         return [*broker.problems(), *(problem for bookie in bookies.values() for problem in bookie.problems())]
 
     port = broker.ports.tls_port or broker.port
-    scrapes = Scrapes(is_enforced=lambda: broker.access.is_enforced)
-    http = HttpServer(
-        registry, problems, None if certificate is None else certificate.context, scrapes, SchemaRest(lambda: broker)
-    )
-    http_port = standalone.http_port
-    if http_port is None:
-        http_port = port + 1 if standalone.port else 0
-    bound_port = http.start(f"{standalone.host}:{http_port}")
-    parts.push("http", http.stop)
+    bound_port = _start_http(standalone, broker, registry, problems, certificate, parts)
     here = _host_here(standalone.host)
     log.info("standalone is ready", version=VERSION, bookies=count)
     return ReadyStandalone(
@@ -226,6 +243,29 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
         kafka="" if kafka is None else f"{here}:{kafka.port}",
         context="" if security is None else str(security.write_context(standalone.advertise or f"{here}:{port}")),
     )
+
+
+def _start_http(
+    standalone: Standalone,
+    broker: Broker,
+    registry: CollectorRegistry,
+    problems: Callable[[], list[str]],
+    certificate: ServerCertificate | None,
+    parts: lifecycle.Stack,
+) -> int:
+    """Serves metrics, probes and the schema registry, and returns the port. Raises ListenError."""
+    settings = broker.settings
+    token_file = Path(settings.metrics_token_file) if settings.metrics_token_file else None
+    scrapes = Scrapes(token_file, lambda: broker.access.is_enforced, lambda: bool(settings.isolate_tenants))
+    http = HttpServer(
+        registry, problems, None if certificate is None else certificate.context, scrapes, SchemaRest(lambda: broker)
+    )
+    port = standalone.http_port
+    if port is None:
+        port = (broker.ports.tls_port or broker.port) + 1 if standalone.port else 0
+    bound_port = http.start(settings.http_listen or f"{standalone.host}:{port}")
+    parts.push("http", http.stop)
+    return bound_port
 
 
 async def _security(
@@ -268,7 +308,7 @@ def _broker_settings(standalone: Standalone, bookies: int, security: StandaloneS
             "tls_advertised_address": standalone.advertise,
             "internal_listen": "127.0.0.1:0",
         }
-    return make_settings(
+    settings = make_settings(
         BrokerSettings,
         "broker",
         {
@@ -283,7 +323,15 @@ def _broker_settings(standalone: Standalone, bookies: int, security: StandaloneS
             "lease_s": STANDALONE_LEASE_S,
         },
         "--host, --port, --kafka-port or --advertise",
+        standalone.settings,
     )
+    if settings.ensemble_size > bookies:
+        raise SettingsError(
+            f"ensemble_size is larger than the number of bookies: start with --bookies {settings.ensemble_size}"
+        )
+    if security is not None and settings.tls_dir != str(security.tls_dir):
+        raise SettingsError("a secure standalone server manages its own certificate: remove --set tls_dir")
+    return settings
 
 
 def _host_here(host: str) -> str:

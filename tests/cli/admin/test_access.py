@@ -98,6 +98,12 @@ def test_metrics_come_by_https_alone(cli: Any, folder: Path) -> None:
         urllib.request.urlopen(f"{cli.https.replace('https', 'http')}/metrics", timeout=10)
 
 
+def test_a_scrape_without_a_token_learns_no_names_in_a_new_cluster(cli, folder):
+    trusted = ssl.create_default_context(cafile=str(folder / "security/ca.crt"))
+    with urllib.request.urlopen(f"{cli.https}/metrics", context=trusted, timeout=10) as response:
+        assert response.read().startswith(b"# Series that name topics or subscriptions are omitted")
+
+
 def test_an_option_counts_before_the_context(cli: Any, folder: Path) -> None:
     wrong = folder / "wrong.token"
     wrong.write_text("mgt_0123_wrong")

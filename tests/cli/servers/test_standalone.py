@@ -22,6 +22,8 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.metrics import BookieMetrics
 from magnetar.cli.servers.role_process import announcing
+from magnetar.client import MessageTooLarge
+from magnetar.client.sync import connect
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.roles import standalone
@@ -293,3 +295,24 @@ def test_a_topic_that_only_kafka_clients_read_is_no_problem(start: Start, tmp_pa
     assert magnetar.call("why", "t", "--server", where["server"]).out == (
         "billing: a group of Kafka clients; `magnetar subscriptions describe t billing` shows its lag\n"
     )
+
+
+def test_set_reaches_the_settings_of_the_broker(magnetar, start, tmp_path):
+    _, where = start(tmp_path, "--set", "max_message_bytes=1KiB", "--set", "id=other")
+    ran = magnetar.call("brokers", "list", "--output", "json", "--server", where["server"])
+    assert '"other"' in ran.out
+    with connect(where["server"]) as client, client.producer("t") as producer, pytest.raises(MessageTooLarge):
+        producer.send(os.urandom(2 << 20))
+
+
+@pytest.mark.parametrize(
+    ("assignment", "words"),
+    [
+        ("segment_byte=1", "did you mean segment_bytes"),
+        ("cluster=other", "remove --set cluster"),
+        ("ensemble_size=3", "--bookies 3"),
+        ("audit_file=/proc/none/audit", "cannot write the audit log"),
+    ],
+)
+def test_set_is_rejected_with_a_remedy_if_it_cannot_work(magnetar, tmp_path, assignment, words):
+    assert refused(magnetar, tmp_path, words, options=("--set", assignment))

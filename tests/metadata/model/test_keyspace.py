@@ -69,6 +69,7 @@ def test_every_kind_of_key_is_in_this_test_and_has_a_builder() -> None:
         *KINDS,
         KeyKind.INSTANCE,
         KeyKind.LEVEL,
+        KeyKind.TENANT_ISOLATION,
         KeyKind.RESTORED,
         KeyKind.REPAIR,
         KeyKind.CLUSTER_POLICY,
@@ -83,6 +84,7 @@ def test_every_kind_of_key_is_in_this_test_and_has_a_builder() -> None:
     assert {name for name in public - builders - parsers if not name.endswith("_prefix")} == {
         "access_mode",
         "instance",
+        "tenant_isolation",
         "level",
         "parse",
         "restored",

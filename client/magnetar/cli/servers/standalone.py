@@ -85,6 +85,10 @@ def standalone(
             help=("Serve the web console on this machine. Default: yes, except in secure mode or with JSON output.")
         ),
     ] = None,
+    assignments: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="KEY=VALUE", help="A broker setting, such as kafka_partitions=4. Repeatable."),
+    ] = None,
     output: OutputOption = Output.table,
 ) -> None:
     """Runs a whole cluster in one process until Ctrl-C or SIGTERM. Its data is stored in --data-dir."""
@@ -110,7 +114,7 @@ def standalone(
             warn_of_exposure([host])
 
     settings = roles.Standalone(
-        data_dir, host, port, http_port, bookies, repair_bookie, advertise or "", kafka_port, secure
+        data_dir, host, port, http_port, bookies, repair_bookie, advertise or "", kafka_port, secure, assignments or ()
     )
     try:
         roles.run_standalone(settings, ready, embedded.stop)

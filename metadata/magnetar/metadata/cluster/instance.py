@@ -35,13 +35,13 @@ async def join_cluster(
         if held != keyspace.cluster:
             raise ForeignStore(
                 f"the metadata store belongs to another cluster: join that one with --set cluster={held}, "
-                f"or create this one beside it with --set new_cluster=true cluster=`{keyspace.cluster}`"
+                f"or create this one beside it with --set new_cluster=true (cluster=`{keyspace.cluster}`)"
             )
     return await cluster_instance(store, keyspace, is_secure=is_secure)
 
 
 async def cluster_instance(store: MetadataStore, keyspace: Keyspace, *, is_secure: bool = False) -> str:
-    """Returns the cluster's instance id. The first caller creates it, along with the feature level and access mode.
+    """Returns the cluster's instance id. The first caller creates it, along with the cluster's initial settings.
 
     Raises ClusterTooNew or MetadataError.
     """
@@ -56,9 +56,15 @@ async def cluster_instance(store: MetadataStore, keyspace: Keyspace, *, is_secur
         level = Put(keyspace.level(), encode_counter(NEWEST_LEVEL))
         mode = [Put(keyspace.access_mode(), encode_mode(AccessMode.ENFORCE))] if is_secure else []
         created = Put(key, encode_text(uuid.uuid4().hex))
-        await store.txn([absent(key), absent(keyspace.restored())], [created, level, *mode])
+        isolation = Put(keyspace.tenant_isolation(), b"")
+        await store.txn([absent(key), absent(keyspace.restored())], [created, level, isolation, *mode])
         found = await store.get(key)
     if found is None:
         raise MetadataError(f"the metadata store did not keep the cluster's instance id: check the store: key=`{key}`")
     await check_level(store, keyspace)
     return decode_text(found.value)
+
+
+async def isolates_tenants_by_default(store: MetadataStore, keyspace: Keyspace) -> bool:
+    """Returns whether the cluster was created by a version that isolates tenants. Raises MetadataUnavailable."""
+    return await store.get(keyspace.tenant_isolation()) is not None

@@ -10,6 +10,7 @@ key                                 record                      written by      
 instance                            instance id, text           first server of the cluster, CAS    never
 restored                            Restored                    a restore, before all others        by an operator
 level                               cluster's level, decimal    first server; any broker, CAS       never
+isolation                           empty; tenants are isolated first server of the cluster, CAS    never
 ids/<counter>                       next number, decimal text   a server that needs numbers, CAS    never
 topics/<t>/<n>/<topic>              TopicRecord                 a broker that changes it, CAS       deletion's last step
 subscriptions/<t>/<n>/<topic>/<s>   SubscriptionRecord          any broker, CAS                     with it or its topic
@@ -78,6 +79,7 @@ class KeyKind(Enum):
     INSTANCE = ("instance",)
     RESTORED = ("restored",)
     LEVEL = ("level",)
+    TENANT_ISOLATION = ("isolation",)
     COUNTER = ("ids", NAME)
     TOPIC = ("topics", NAME, NAME, NAME)
     SUBSCRIPTION = ("subscriptions", NAME, NAME, NAME, NAME)
@@ -223,6 +225,10 @@ class Keyspace:
     def restored(self) -> str:
         """Returns the key that exists while metadata restored from a backup may be unaware of some ledgers."""
         return self._key(KeyKind.RESTORED)
+
+    def tenant_isolation(self) -> str:
+        """Returns the key that exists in clusters whose brokers isolate tenants by default."""
+        return self._key(KeyKind.TENANT_ISOLATION)
 
     def level(self) -> str:
         return self._key(KeyKind.LEVEL)
