@@ -17,7 +17,9 @@ from typing import Any
 import pytest
 
 from magnetar.cli.input import source
-from magnetar.client import Client, producer
+from magnetar.client import Client, Schema, producer
+from magnetar.client.sync import connect
+from testing.released_version import released_environment
 
 START_TIMEOUT_S = 40.0
 
@@ -535,3 +537,122 @@ def test_an_operator_looks_at_messages_and_skips_some(cluster: Any) -> None:
     assert cluster.call(*skipped).err == "skipped 1 message of s\n"
     assert consumed(cluster, "letters", "--count", 1) == ["c"]
     assert cluster.call("subscriptions", "skip", "letters", "s").is_refused(2, "--count", "--until", "--id")
+
+
+AVRO_SALE = {
+    "type": "record",
+    "name": "Sale",
+    "fields": [
+        {"name": "id", "type": "long"},
+        {"name": "price", "type": {"type": "bytes", "logicalType": "decimal", "precision": 30, "scale": 2}},
+        {"name": "at", "type": ["null", {"type": "long", "logicalType": "timestamp-millis"}]},
+        {"name": "share", "type": "double"},
+        {"name": "picture", "type": "bytes"},
+    ],
+}
+SALE = {"id": 7, "price": "1234567890123456789.99", "at": "2030-01-31T12:00:00Z", "share": 0.1, "picture": "ff00"}
+
+
+@pytest.mark.parametrize(
+    ("suffix", "schema", "value"),
+    [
+        ("avsc", json.dumps(AVRO_SALE), SALE),
+        ("json", '{"properties": {"id": {"type": "integer"}}}', {"id": 7}),
+        ("proto", 'syntax = "proto3"; message Sale { int64 id = 1; }', {"id": 7}),
+    ],
+    ids=["avro", "json", "protobuf"],
+)
+def test_produce_writes_with_the_topics_schema_or_warns(cluster, tmp_path, suffix, schema, value):
+    topic, file = f"typed-{suffix}", tmp_path / f"sale.{suffix}"
+    line, wrong = json.dumps(value), json.dumps({**value, "id": 19.99})
+    assert cluster.call("produce", topic, "--schema", "-m", line).is_refused(1, "has no schema", "schemas register")
+    assert "schema" not in cluster.call("produce", f"un{topic}", "-m", line).err
+    file.write_text(schema)
+    assert cluster.call("schemas", "register", f"{topic}-value", file).code == 0
+    assert cluster.call("produce", topic, "--schema", "--dry-run", "-m", wrong).is_refused(1, "message 1", "id")
+    ran = cluster.call("produce", topic, "--schema", input=f"{line}\n{wrong}\n{line}\n".encode())
+    assert ran.code == 1
+    assert "stored 1 message before the error" in ran.err
+    assert "message 2: a value does not fit the schema" in ran.err
+    with connect(cluster.environment["MAGNETAR_SERVER"]) as client, client.reader(topic, schema=Schema.any()) as reader:
+        assert reader.receive(timeout=20).value["id"] == 7
+    assert json.loads(cluster.call("read", topic, "--output", "value").out) == value
+    assert "add --schema" in cluster.call("produce", topic, "-m", line).err
+
+
+def test_a_subscription_is_created_before_its_consumer_and_namespaces_are_listed(cluster):
+    topic = "shop/early/orders"
+    assert cluster.call("produce", topic, "-m", "first").code == 0
+    create = ("subscriptions", "create", topic, "s", "--from", "earliest", "--type", "queue")
+    assert [cluster.call(*create, *more).code for more in (["--dry-run"], [], ["--dry-run"], [])] == [0, 0, 1, 1]
+    [found] = json.loads(cluster.call("subscriptions", "list", topic, "--output", "json").out)
+    assert (found["type"], found["backlog_messages"]) == ("queue", 1)
+    namespaces = json.loads(cluster.call("namespaces", "list", "--output", "json").out)
+    assert {"namespace": "shop/early", "topics": 1} in namespaces
+
+
+def test_deleting_a_topic_with_messages_asks_for_its_name_only_on_a_terminal(cluster):
+    def is_deleted(typed, *options):
+        assert cluster.call("produce", "precious", "-m", "a").code == 0
+        keyboard, terminal = os.openpty()
+        try:
+            os.write(keyboard, typed)
+            started = cluster.start("topics", "delete", "precious", *options, stdin=terminal, stderr=terminal)
+            code = started.end(None).code
+        finally:
+            os.close(keyboard)
+            os.close(terminal)
+        assert (code == 0) == ("public/default/precious" not in cluster.call("topics", "list").out)
+        return code == 0
+
+    assert not is_deleted(b"y\n")
+    assert cluster.call("topics", "delete", "precious").code == 0
+    assert is_deleted(b"precious\n")
+    assert is_deleted(b"", "--yes")
+
+
+def test_help_and_read_work_without_the_modules_of_unix(cluster):
+    assert cluster.call("produce", "portable", "-m", "hello").code == 0
+    program = """
+import os, select, sys
+sys.modules.update(fcntl=None, termios=None, resource=None)
+del select.poll, os.O_NONBLOCK, os.sysconf
+from magnetar.cli.verbs import run_command_line
+sys.exit(run_command_line(["--help"]) or run_command_line(["read", "portable"]))
+"""
+    ran = subprocess.run([sys.executable, "-c", program], env=cluster.environment, capture_output=True, text=True)
+    assert (ran.returncode, ran.stderr) == (0, "")
+    assert ran.stdout.endswith("hello\n")
+
+
+def test_characters_that_the_locale_lacks_are_escaped_in_tables_and_kept_in_files(cluster, tmp_path):
+    def printed(*arguments):
+        environment = {**cluster.environment, "LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+        return subprocess.check_output([sys.executable, "-m", "magnetar", *arguments], env=environment).decode()
+
+    (tmp_path / "a.json").write_text('{"title": "prüfung"}', encoding="utf-8")
+    assert cluster.call("schemas", "register", "umlaut-value", tmp_path / "a.json").code == 0
+    assert json.loads(printed("schemas", "show", "umlaut-value")) == {"title": "prüfung"}
+    (tmp_path / "a.toml").write_text('id = "b"\naudit_file = "prüfung"', encoding="utf-8")
+    assert "pr\\xfcfung" in printed("broker", "--config", tmp_path / "a.toml", "--print-config")
+
+
+def test_help_shows_no_value_after_a_flag(magnetar):
+    shown = magnetar.call("topics", "delete", "--help").out
+    assert "--yes" in shown
+    assert "bool" not in shown
+
+
+@pytest.mark.system
+def test_a_cluster_of_the_first_release_can_be_checked_before_its_upgrade(magnetar, tmp_path):
+    (tmp_path / "released").mkdir()
+    environment = {**magnetar.environment, **released_environment(tmp_path / "released")}
+    options = ["--data-dir", tmp_path / "data", "--port", "0", "--http-port", "0", "--output", "json"]
+    command = [sys.executable, "-m", "magnetar.cli.main", "standalone", *options]
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as server:
+        try:
+            address = json.loads(server.stdout.readline())["server"]
+            assert magnetar.call("cluster", "level", "--server", address).code == 1
+            assert magnetar.call("cluster", "check-rollout", "--server", address).code == 0
+        finally:
+            server.terminate()

@@ -17,6 +17,7 @@ def main() -> None:
     """Runs the command line and exits with its exit code."""
     _open_closed_descriptors()
     _ignore_stderr_errors()
+    _escape_unencodable_output()
     _keep_libraries_quiet()
     try:
         # Imported here, so that Ctrl-C during the import is also handled.
@@ -62,6 +63,12 @@ def _ignore_stderr_errors() -> None:
     encoding = None if sys.stderr is None else sys.stderr.encoding
     file = io.BufferedWriter(_Lossy(2, "w", closefd=False))
     sys.stderr = io.TextIOWrapper(file, encoding, errors="backslashreplace", line_buffering=True)
+
+
+def _escape_unencodable_output() -> None:
+    """Makes stdout escape the characters that the locale's encoding lacks, instead of raising an error."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and (sys.stdout.errors == "strict" or sys.stdout.encoding != "utf-8"):
+        sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def _keep_libraries_quiet() -> None:

@@ -136,6 +136,7 @@ def run_command_line(arguments: list[str]) -> int:
 
 def _invoke(arguments: list[str]) -> None:
     command = typer.main.get_command(build_app(arguments[0] if arguments else _HELP[0]))
+    _hide_types_of_flags(command)
     if COMPLETION in os.environ:
         command.main(arguments, "magnetar")
     try:
@@ -150,6 +151,15 @@ def _invoke(arguments: list[str]) -> None:
         if not is_whole:
             usage = usage.replace("No such option:", "No such option before the subcommand:")
         fail(f"{_sentence(usage)}; see {subcommand} --help", EXIT_USAGE)
+
+
+def _hide_types_of_flags(command: Any) -> None:
+    """Removes `<bool>` from the help, where it suggests that a flag takes a value."""
+    for parameter in command.get_params(typer.Context(command, help_option_names=list(_HELP))):
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    for child in getattr(command, "commands", {}).values():
+        _hide_types_of_flags(child)
 
 
 def _recognized_command(command: Any, arguments: list[str]) -> tuple[str, bool]:

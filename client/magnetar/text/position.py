@@ -1,32 +1,40 @@
-"""Parses the topic positions that users type into form fields.
+"""Parses the topic positions that users type into options and form fields.
 
 Pure: this module does no I/O.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import UTC, datetime
 
 from magnetar.client import EARLIEST, LATEST, InvalidArgument, MessageId, Position
 
 HINT = "latest, earliest, a time in UTC such as 2026-12-20 13:00, or a message id such as 7:88123"
+_HINT_WITHOUT_IDS = "latest, earliest, or a time in UTC such as 2026-12-20 13:00"
 
 
-def parse_position(text: str) -> Position:
-    """Parses `latest`, `earliest`, a time or a message id. Raises ValueError."""
+def parse_position(text: str, *, message_ids: bool = True, note: Callable[[str], None] | None = None) -> Position:
+    """Parses `latest`, `earliest`, a time or, if `message_ids` is true, a message id. Raises ValueError.
+
+    `note` is passed to `parse_time`.
+    """
     text = text.strip()
     if text in ("latest", "earliest"):
         return LATEST if text == "latest" else EARLIEST
-    if (id := message_id(text)) is not None:
+    if message_ids and (id := message_id(text)) is not None:
         return id
-    time = parse_time(text)
+    time = parse_time(text, note=note)
     if time is None:
-        raise ValueError(f"{text!r} is not a position: use {HINT}")
+        raise ValueError(f"{text!r} is not a position: use {HINT if message_ids else _HINT_WITHOUT_IDS}")
     return time
 
 
-def parse_time(text: str) -> datetime | None:
-    """Parses an ISO 8601 time, which is in UTC unless it has an offset. Returns None if the text is not a time."""
+def parse_time(text: str, *, note: Callable[[str], None] | None = None) -> datetime | None:
+    """Parses an ISO 8601 time. Returns None if the text is not a time.
+
+    A time without an offset is in UTC, and `note` is called with a sentence that says so.
+    """
     text = text.strip()
     if text.isdecimal() and len(text) > len("20130131"):
         return None  # Python would parse some millisecond timestamps as a date in the year 1767.
@@ -34,7 +42,11 @@ def parse_time(text: str) -> datetime | None:
         time = datetime.fromisoformat(text)
     except ValueError:
         return None
-    return time if time.tzinfo else time.replace(tzinfo=UTC)
+    if time.tzinfo is None:
+        time = time.replace(tzinfo=UTC)
+        if note is not None:
+            note(f"{text} has no time zone, so it is read as {time.isoformat()}")
+    return time
 
 
 def message_id(text: str) -> MessageId | None:

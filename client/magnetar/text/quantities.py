@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import re
 
+from magnetar.runtime.durations import parse_seconds
+
 _UNITS = {
     "": 1, "b": 1,
     "kb": 10**3, "mb": 10**6, "gb": 10**9, "tb": 10**12,
     "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40,
 }  # fmt: skip
 BYTES_MAX = 1 << 60
-_SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 24 * 3600, "w": 7 * 24 * 3600}
 PERIOD_DAYS_MAX = 36_500
 """A hundred years. Python cannot represent times that are much later."""
 UNNAMED_RATE_MIN = 1000
@@ -47,15 +48,12 @@ def parse_size(text: str) -> int:
 
 def parse_period(text: str) -> float:
     """Parses a period into seconds. Raises ValueError."""
-    match = re.fullmatch(r"\s*(\d{1,9}(?:\.\d{1,9})?)\s*([a-z]*)\s*", text, flags=re.IGNORECASE | re.ASCII)
-    if match is not None and match[2].lower() in _SECONDS:
-        seconds = float(match[1]) * _SECONDS[match[2].lower()]
-        if seconds > PERIOD_DAYS_MAX * _SECONDS["d"]:
-            raise ValueError(f"{text!r} is too long: use at most {PERIOD_DAYS_MAX}d")
-        return seconds
-    if match is not None and not match[2] and float(match[1]) == 0:
-        return 0.0
-    raise ValueError(f"{text!r} is not a period: use one such as 90s, 30m, 36h or 7d")
+    seconds = parse_seconds(text)
+    if seconds is None:
+        raise ValueError(f"{text!r} is not a period: use one such as 90s, 30m, 36h or 7d")
+    if seconds > PERIOD_DAYS_MAX * 86_400:
+        raise ValueError(f"{text!r} is too long: use at most {PERIOD_DAYS_MAX}d")
+    return seconds
 
 
 def _parse(text: str, problem: str) -> int:

@@ -24,6 +24,8 @@ def test_plain_ports_are_named_of_servers_that_have_others() -> None:
     [line] = plain_ports([broker("b1"), broker("b2", "b2:7850")], [only_tls])
     assert line.startswith("plain ports of broker b2: remove listen")
     assert plain_ports([broker("b1")], [only_tls]) == []
+    [line] = plain_ports([broker("b1", "b1:7850"), broker("b2", "b2:7850")], [])
+    assert line.startswith("plain ports of brokers b1, b2: ")
 
 
 def test_a_cluster_in_one_process_has_no_connections_between_servers() -> None:

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from magnetar.cli.data.consume import PrintOptions, Type, Unprinted
+from magnetar.cli.data.consume import PrintOptions, Unprinted
 from magnetar.cli.data.printing import Shape
-from magnetar.cli.framework.command import CommandFailed
+from magnetar.cli.framework.command import CommandFailed, SubscriptionKind
 from magnetar.client import EARLIEST, ConsumerDescription, CursorDescription, MessageId, SubscriptionDescription
 
 ME = "host-1-a1b2"
@@ -47,7 +47,7 @@ def described(*cursors: CursorDescription, consumers: tuple[ConsumerDescription,
 
 def unprinted(
     description: SubscriptionDescription,
-    type: Type = Type.stream,
+    type: SubscriptionKind = SubscriptionKind.stream,
     timeout_s: float = 30.0,
     reported: Reported | None = None,
 ) -> Unprinted:
@@ -75,7 +75,7 @@ def test_each_shard_ends_with_the_last_message_of_the_beginning() -> None:
 
 
 def test_a_message_stored_later_ends_its_shard_too_so_that_a_steady_producer_does_not_prevent_the_end() -> None:
-    assert printed(unprinted(described(cursor(1, 0, 3)), Type.queue), (1, 7), (1, 8))
+    assert printed(unprinted(described(cursor(1, 0, 3)), SubscriptionKind.queue), (1, 7), (1, 8))
 
 
 def test_the_description_is_asked_for_when_brokers_have_nothing_more_or_the_timeout_is_over() -> None:
@@ -113,7 +113,7 @@ def test_a_shard_that_another_stream_consumer_reads_is_not_waited_for(capsys: py
 
 
 def test_a_queue_is_waited_for_while_messages_are_left_or_on_their_way_here() -> None:
-    waiting = unprinted(described(cursor(1, 0, 10)), Type.queue)
+    waiting = unprinted(described(cursor(1, 0, 10)), SubscriptionKind.queue)
     mine, others = consumer(ME, 1, unacked=4), consumer(OTHER, 1, unacked=6)
     waiting.check(described(cursor(1, 0, 10), consumers=(mine, others)))
     assert not waiting.is_empty

@@ -13,6 +13,7 @@ from magnetar.cli.framework.quantities import (
     parse_size,
     parse_traffic,
 )
+from magnetar.pipelines._model.durations import microseconds
 
 
 @pytest.mark.parametrize(
@@ -80,3 +81,9 @@ def test_no_traffic_to_split_above_is_refused_with_its_own_remedy() -> None:
     assert parse_traffic("16MB/s") == 16_000_000
     with pytest.raises(typer.BadParameter, match="above zero, or set auto to off"):
         parse_traffic("0MB/s")
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("1m", 60), ("1 minute", 60), ("1.5 hours", 5400), ("2w", 1_209_600)])
+def test_options_and_pipelines_accept_the_same_durations(text: str, seconds: int) -> None:
+    assert parse_period(text) == seconds
+    assert microseconds("every", text) == seconds * 1_000_000

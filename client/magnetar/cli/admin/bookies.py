@@ -43,10 +43,10 @@ add_list(
     app,
     "Lists all bookies, including lost ones. The copies column counts the ledger copies that are still to be made.",
     lambda client: client.admin.bookies.list(),
-    ["bookie", "address", "state", "rack", "ledgers", "copies", "bytes", "disk free", "full in"],
+    ["bookie", "address", "state", "rack", "ledgers", "copies", "bytes", "disk free", "full in", "version"],
     lambda one: (
         one.id, one.address, _state(one), one.rack, one.ledgers, one.copies, Size(one.bytes), Size(one.disk_free_bytes),
-        "" if one.disk_full_in_s is None else human_seconds(one.disk_full_in_s),
+        "" if one.disk_full_in_s is None else human_seconds(one.disk_full_in_s), one.version,
     ),
 )  # fmt: skip
 

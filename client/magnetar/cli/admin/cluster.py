@@ -135,7 +135,7 @@ def check_rollout(
 
     async def body(client: Client) -> list[str]:
         found = await client.admin.cluster.check_rollout(bookies=bookies)
-        return [*found, *level_blocker((await client.admin.cluster.level()).level)]
+        return [*found, *level_blocker(await _feature_level(client))]
 
     try:
         obstacles = run_with_client(server, timeout, body)
@@ -146,6 +146,19 @@ def check_rollout(
             emit_json({"allowed": not obstacles, "obstacles": obstacles})
         else:
             emit_facts([("allowed", not obstacles), *(("obstacle", obstacle) for obstacle in obstacles)])
+
+
+async def _feature_level(client: Client) -> int:
+    """Returns the cluster's feature level, also if the broker is too old to report it."""
+    from magnetar.client import MagnetarError
+
+    try:
+        return (await client.admin.cluster.level()).level
+    except MagnetarError as error:
+        # The first release lacks the call, and the level cannot be raised while one of its brokers is running.
+        if "status=`UNIMPLEMENTED`" in str(error):
+            return 1
+        raise
 
 
 @app.command()

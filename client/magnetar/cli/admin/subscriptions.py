@@ -11,11 +11,13 @@ from magnetar.cli.admin import backlog
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
+    CommandFailed,
     DryRunOption,
     Output,
     OutputOption,
     ServerOption,
     SubscriptionArgument,
+    SubscriptionKind,
     TimeoutOption,
     TopicArgument,
     run_with_client,
@@ -36,6 +38,37 @@ app = typer.Typer(no_args_is_help=True)
 app.command()(backlog.peek)
 app.command()(backlog.locate)
 app.command()(backlog.skip)
+
+
+@app.command()
+def create(
+    topic: TopicArgument,
+    subscription: SubscriptionArgument,
+    type: Annotated[SubscriptionKind | None, typer.Option(help="Default: the type of the first consumer.")] = None,
+    start: Annotated[str, typer.Option("--from", "-o", help="earliest, latest or an ISO 8601 time.")] = "latest",
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Creates a subscription, so that the topic retains messages for consumers that have not started yet."""
+    position = parse_position(start, message_ids=False)
+
+    async def body(client: Client) -> None:
+        from magnetar.client._core.names import checked_name
+
+        if not dry_run:
+            await client.admin.subscriptions.create(
+                topic, subscription, type=type.value if type else None, start=position
+            )
+        elif checked_name("subscription", subscription) in (await client.admin.topics.describe(topic)).subscriptions:
+            raise CommandFailed(f"subscription {subscription} of {topic} already exists")
+
+    run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({"topic": topic, "subscription": subscription, "type": type, "dry_run": dry_run})
+    else:
+        note(f"subscription {subscription} of {topic} {'would be' if dry_run else 'is'} created")
 
 
 @app.command("list")

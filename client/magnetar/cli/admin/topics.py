@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,6 +12,7 @@ from magnetar.cli.admin import policies, redrive, reshard
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
+    CommandFailed,
     DryRunOption,
     Output,
     OutputOption,
@@ -172,17 +174,20 @@ app.command()(redrive.redrive)
 @app.command()
 def delete(
     topic: TopicArgument,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Deletes a topic with all its messages and subscriptions."""
+    """Deletes a topic with all its messages and subscriptions. On a terminal, asks first if it has messages."""
 
-    async def body(client: Client) -> TopicDeletion:
-        return await client.admin.topics.delete(topic, dry_run=dry_run)
+    def run(*, dry_run: bool) -> TopicDeletion:
+        return run_with_client(server, timeout, lambda client: client.admin.topics.delete(topic, dry_run=dry_run))
 
-    deleted = run_with_client(server, timeout, body)
+    if not yes and not dry_run and sys.stdin.isatty() and sys.stderr.isatty():
+        _confirm_deletion(topic, run(dry_run=True))
+    deleted = run(dry_run=dry_run)
     if output is Output.json:
         emit_json({**plain(deleted), "dry_run": dry_run})
     else:
@@ -190,6 +195,14 @@ def delete(
             f"{deleted.topic} {'would be' if dry_run else 'is'} deleted: {_count(deleted.shards, 'shard')}, "
             f"{_count(deleted.messages, 'message')}, {human_bytes(deleted.bytes)}"
         )
+
+
+def _confirm_deletion(topic: str, planned: TopicDeletion) -> None:
+    """Asks the user to type the topic's name if it has messages. Raises CommandFailed for any other input."""
+    if planned.messages:
+        note(f"{planned.topic} has {_count(planned.messages, 'message')}; type the topic's name to delete it:")
+        if sys.stdin.readline().strip() not in (topic, planned.topic):
+            raise CommandFailed("the name does not match, so nothing was deleted")
 
 
 def _listed(shard_ids: Iterable[int]) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import tempfile
@@ -63,6 +62,8 @@ def _folder(data_dir: Path) -> Iterator[Path]:
 
     Unlocked directories were left by killed runs, and are deleted first.
     """
+    import fcntl  # Imported here, because `magnetar --help` loads this module on Windows too.
+
     try:
         check_disk(data_dir)
         for old in data_dir.glob(FOLDER_PREFIX + "*"):
@@ -82,6 +83,8 @@ def _folder(data_dir: Path) -> Iterator[Path]:
 
 
 def _remove_unless_used(folder: Path) -> None:
+    import fcntl
+
     lock = os.open(folder, os.O_RDONLY)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import platform
 from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
@@ -107,6 +108,9 @@ def _measure(
         else:
             note(f"would measure {load.verb} at {where}: " + ", ".join(f"{k}={v}" for k, v in settings.items()))
         return
+
+    if platform.system() != "Linux":
+        raise CommandFailed("benchmarks read the counters of the Linux kernel: run this command on Linux")
 
     async def main() -> dict[str, Any]:
         from magnetar.cli.bench.measuring import measured

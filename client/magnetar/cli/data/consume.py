@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 import re
 import time
 from collections.abc import Awaitable, Sequence
@@ -22,6 +21,7 @@ from magnetar.cli.framework.command import (
     CommandFailed,
     CountOption,
     ServerOption,
+    SubscriptionKind,
     TimeoutOption,
     run_with_client,
 )
@@ -53,18 +53,13 @@ WAIT_S = 0.5
 """How long no message must arrive before --no-wait checks whether any are still coming."""
 
 
-class Type(enum.StrEnum):
-    stream = "stream"
-    queue = "queue"
-
-
 @dataclass(frozen=True, slots=True)
 class PrintOptions:
     """What to print."""
 
     topic: str
     subscription: str
-    type: Type
+    type: SubscriptionKind
     start: Position
     count: int | None
     no_wait: bool
@@ -82,7 +77,9 @@ def consume(
     subscription: Annotated[
         str, typer.Option("--subscription", "-g", help="The subscription, which stores how far you have read.")
     ],
-    type: Annotated[Type, typer.Option(help="stream: in order. queue: each message to one consumer.")] = Type.stream,
+    type: Annotated[
+        SubscriptionKind, typer.Option(help="stream: in order. queue: each message to one consumer.")
+    ] = SubscriptionKind.stream,
     start: Annotated[
         str | None,
         typer.Option(
@@ -152,7 +149,7 @@ async def _consume(client: Client, options: PrintOptions) -> None:
         if options.no_wait:
             unprinted = [Unprinted(one, await _describe(client, one), part) for one, part in topics]
         left = options.count
-        batch_messages = BATCH_MESSAGES if options.type is Type.stream else QUEUE_BATCH_MESSAGES
+        batch_messages = BATCH_MESSAGES if options.type is SubscriptionKind.stream else QUEUE_BATCH_MESSAGES
         while left != 0 and not (options.no_wait and all(one.is_empty for one in unprinted)):
             most = batch_messages if left is None else min(left, batch_messages)
             messages = await consumer.receive_batch(
@@ -172,7 +169,7 @@ async def _consume(client: Client, options: PrintOptions) -> None:
 
 
 def _opened(client: Client, options: PrintOptions) -> Consumer:
-    opened = client.stream_consumer if options.type is Type.stream else client.queue_consumer
+    opened = client.stream_consumer if options.type is SubscriptionKind.stream else client.queue_consumer
     schema = schema_for(options.shape)
     return opened(options.topic, subscription=options.subscription, start=options.start, schema=schema)
 
@@ -181,9 +178,9 @@ async def _describe(client: Client, options: PrintOptions) -> SubscriptionDescri
     return await client.admin.subscriptions.describe(options.topic, options.subscription)
 
 
-def _ack(consumer: Consumer, type: Type, messages: Sequence[Message]) -> dict[int, Awaitable[None]]:
+def _ack(consumer: Consumer, type: SubscriptionKind, messages: Sequence[Message]) -> dict[int, Awaitable[None]]:
     """Queues the acknowledgements and returns the last for each shard. Closing the consumer sends what is queued."""
-    if type is Type.stream:
+    if type is SubscriptionKind.stream:
         # Acknowledgements are cumulative, so the last message of each shard covers the earlier messages.
         messages = list({message.id.shard: message for message in messages}.values())
     return {message.id.shard: consumer.ack(message) for message in messages}
@@ -263,7 +260,7 @@ class Unprinted:
         me = attached.pop(self._deliveries.consumer_name, None)
         if me is None:
             return False  # This consumer is being reattached.
-        if self.options.type is Type.stream:
+        if self.options.type is SubscriptionKind.stream:
             # One consumer of a shard is active and gets everything.
             return not me.active
         return cursor.backlog_messages <= sum(one.unacked_messages for one in attached.values())

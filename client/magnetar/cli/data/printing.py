@@ -6,21 +6,19 @@ READER_LIVES_S later, because a program that exits early has often read more tha
 messages count as read once they are written.
 
 Sockets are treated as pipes, because some programs, such as Node.js programs, give their child processes a socket as
-standard output.
+standard output. Windows cannot inspect pipes, so there they are treated as files.
 """
 
 from __future__ import annotations
 
 import asyncio
 import enum
-import fcntl
 import json
 import os
 import select
 import stat
 import struct
 import sys
-import termios
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -28,6 +26,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
 from magnetar.text.message_json import described
+
+try:
+    import fcntl
+    import termios
+except ImportError:
+    CAN_INSPECT_PIPES = False
+else:
+    CAN_INSPECT_PIPES = True
 
 if TYPE_CHECKING:
     from magnetar.client import Message, Schema
@@ -61,18 +67,20 @@ class Stdout:
     def __init__(self, descriptor: int | None = None) -> None:
         self._descriptor = sys.stdout.fileno() if descriptor is None else descriptor
         mode = os.fstat(self._descriptor).st_mode
-        self.is_pipe = stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
-        # A socket reports more than the number of waiting bytes, so consumed data may be noticed late, but never early.
-        self._count_waiting = termios.FIONREAD if stat.S_ISFIFO(mode) else termios.TIOCOUTQ
+        self.is_pipe = CAN_INSPECT_PIPES and (stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode))
+        self._is_socket = stat.S_ISSOCK(mode)
         self.written_bytes = 0
 
     def check(self) -> None:
         """Raises BrokenPipeError if nothing reads stdout any longer."""
-        self._poll(0)
+        if CAN_INSPECT_PIPES:
+            self._poll(0)
 
     def taken_bytes(self) -> int:
         """Returns how many of the written bytes have left the pipe."""
-        waiting = fcntl.ioctl(self._descriptor, self._count_waiting, struct.pack("i", 0))
+        # A socket reports more than the number of waiting bytes, so consumed data may be noticed late, but never early.
+        request = termios.TIOCOUTQ if self._is_socket else termios.FIONREAD
+        waiting = fcntl.ioctl(self._descriptor, request, struct.pack("i", 0))
         return self.written_bytes - int(struct.unpack("i", waiting)[0])
 
     async def write(self, data: bytes) -> None:

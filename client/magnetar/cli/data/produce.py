@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from magnetar.cli.data.topic_schema import warn_if_schema_is_unused, with_schema
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -53,6 +54,13 @@ CompressionOption = Annotated[
     Compression, typer.Option("--compression", "-z", help="Compress messages in transit and in storage.")
 ]
 
+FormatOption = Annotated[Format, typer.Option(help="Format of the input. The header of a csv file is not sent.")]
+SentAsOption = Annotated[
+    SentAs, typer.Option("--as", help="Send a csv row as its text, or as an object with the column names.")
+]
+SchemaOption = Annotated[
+    bool, typer.Option("--schema", help="Read each message as JSON, and write it with the topic's newest schema.")
+]
 AtOption = Annotated[
     str | None, typer.Option("--at", metavar="TIME", help="Deliver at this time, such as 2027-01-31T12:00:00Z.")
 ]
@@ -71,15 +79,12 @@ def produce(
     message: MessageOption = None,
     key: Annotated[str | None, typer.Option("--key", "-k", help="The key of --message.")] = None,
     key_column: Annotated[str | None, typer.Option(help="Column (csv) or field (jsonl) with the key.")] = None,
-    format: Annotated[
-        Format, typer.Option(help=("Format of the input. The header of a csv file is not sent."))
-    ] = Format.lines,
-    sent_as: Annotated[
-        SentAs, typer.Option("--as", help="Send a csv row as its text, or as an object with the column names.")
-    ] = SentAs.text,
-    encoding: Annotated[str | None, typer.Option(help="Encoding of the input: cp1252, latin-1, ...")] = None,
+    format: FormatOption = Format.lines,
+    sent_as: SentAsOption = SentAs.text,
+    encoding: Annotated[str | None, typer.Option(help="Encoding of the input, such as cp1252 or latin-1.")] = None,
     delimiter: Annotated[str | None, typer.Option(help="Character between csv columns.")] = None,
     header: Annotated[int | None, typer.Option(min=1, help="Number of the line with the csv column names.")] = None,
+    schema: SchemaOption = False,
     count: CountOption = None,
     at: AtOption = None,
     after: AfterOption = None,
@@ -93,6 +98,8 @@ def produce(
     """Sends each line, CSV row or JSON object as one message, and waits until all of them are stored."""
     due = _due_time(at, after)
     _check_usage(file, message, key, key_column, format, sent_as, delimiter, header)
+    if schema and format is Format.csv and sent_as is not SentAs.json:
+        raise CommandFailed("--schema needs JSON: add --as json", EXIT_USAGE)
     reading = Reading(format, key_column, sent_as, _codec(encoding), _separator(delimiter), header)
     stored = 0
 
@@ -109,23 +116,27 @@ def produce(
 
     async def send(client: Client) -> None:
         producer = client.producer(topic, compression=compression.value, max_pending_bytes=PENDING_BYTES_MAX)
-        groups = messages()
+        groups = with_schema(client, topic, messages()) if schema else messages()
         # Read before the producer is opened: input that cannot be read creates no topic.
         first = await anext(groups, None)
         if first is not None:
+            if not schema:
+                await warn_if_schema_is_unused(client, topic, first[0][0])
             async with producer:
                 await _send(producer, first, groups, on_stored, due)
 
-    async def check() -> None:
+    async def check(groups: AsyncIterator[Group]) -> None:
         _check_destination(topic, due)
-        async for payloads, _ in messages():
+        async for payloads, _ in groups:
             on_stored(len(payloads))
 
     try:
-        if dry_run:
-            run(check())
-        else:
+        if not dry_run:
             run_with_client(server, timeout, send)
+        elif schema:
+            run_with_client(server, timeout, lambda client: check(with_schema(client, topic, messages())))
+        else:
+            run(check(messages()))
     except InputFailed as failure:
         if stored and not dry_run:
             note(f"magnetar: stored {_messages(stored)} before the error, and nothing after it")

@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 import traceback
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -27,7 +28,7 @@ from magnetar.cli.framework.command import (
     TimeoutOption,
     run_with_client,
 )
-from magnetar.cli.framework.output import emit_json, emit_table, note, number_of, plain
+from magnetar.cli.framework.output import emit_json, emit_table, emit_text, note, number_of, plain
 from magnetar.cli.framework.position import parse_position
 
 if TYPE_CHECKING:
@@ -87,7 +88,8 @@ def run(
         if output is Output.json:
             emit_json([json.loads(row) for row in rows])
         else:
-            sys.stdout.write("".join(f"{row.decode()}\n" for row in rows))
+            for row in rows:
+                emit_text(row.decode())
         return
     if dry_run:
         _show_plan(pipeline, *run_with_client(server, timeout, lambda client: _plan(client, pipeline)), output)
@@ -143,7 +145,8 @@ def _end_on_signals(running: PipelineRun) -> None:
         running.stop()
 
     for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, signalled, number)
+        with suppress(NotImplementedError):  # Event loops on Windows have no signal handlers.
+            asyncio.get_running_loop().add_signal_handler(number, signalled, number)
 
 
 async def _sample(client: Client, pipeline: Pipeline, start: Position | None, count: int) -> list[bytes]:

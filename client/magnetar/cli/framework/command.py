@@ -57,6 +57,11 @@ class Output(enum.StrEnum):
     json = "json"
 
 
+class SubscriptionKind(enum.StrEnum):
+    stream = "stream"
+    queue = "queue"
+
+
 ServerOption = Annotated[
     str,
     typer.Option("--server", "-s", envvar=SERVER_VARIABLE, help="host:port of one or more brokers, comma-separated."),
@@ -127,7 +132,8 @@ def run(main: Coroutine[Any, Any, T]) -> T:
 async def _until_terminated(main: Coroutine[Any, Any, T]) -> T:
     task = asyncio.current_task()
     assert task is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    with suppress(NotImplementedError):  # Event loops on Windows have no signal handlers.
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     return await main
 
 

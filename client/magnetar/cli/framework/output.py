@@ -50,10 +50,17 @@ def emit_facts(facts: Iterable[tuple[str, object]]) -> None:
 
 
 def emit_text(text: str) -> None:
-    """Prints user-supplied text. On a terminal, control characters are escaped so that they are not interpreted."""
+    """Prints user-supplied text.
+
+    On a terminal, control characters are escaped so that they are not interpreted. Files and pipes get the exact text
+    as UTF-8, whatever the locale.
+    """
     if sys.stdout.isatty():
         text = "\n".join(printable(line.expandtabs()) for line in text.splitlines())
-    sys.stdout.write(f"{text}\n")
+        sys.stdout.write(f"{text}\n")
+    else:
+        sys.stdout.flush()
+        sys.stdout.buffer.write(f"{text}\n".encode())
 
 
 def drop_unwritten() -> None:

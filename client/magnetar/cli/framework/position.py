@@ -1,8 +1,8 @@
-"""Parses positions in a topic."""
+"""Parses the positions and times in options, and turns mistakes into usage errors."""
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 from magnetar.cli.framework.command import EXIT_USAGE, CommandFailed
@@ -14,41 +14,19 @@ if TYPE_CHECKING:
 
 def parse_position(text: str, *, message_ids: bool) -> Position:
     """Parses earliest, latest, a time (UTC unless it has an offset) or a message id. Raises CommandFailed."""
-    from magnetar.client.errors import InvalidArgument
-    from magnetar.client.message_id import MessageId
-    from magnetar.client.positions import EARLIEST, LATEST
+    from magnetar.text import position
 
-    if text in ("earliest", "latest"):
-        return EARLIEST if text == "earliest" else LATEST
-    if message_ids:
-        try:
-            return MessageId.parse(text)
-        except InvalidArgument:
-            pass
-    time = _time(text)
-    if time is None:
-        known = "earliest, latest, " + ("a message id such as 3:1200, " if message_ids else "")
-        raise CommandFailed(f"not a position: {text!r}; use {known}or a time such as 2013-01-31T12:00:00Z", EXIT_USAGE)
-    return time
+    try:
+        return position.parse_position(text, message_ids=message_ids, note=note)
+    except ValueError as error:
+        raise CommandFailed(str(error), EXIT_USAGE) from None
 
 
 def parse_time(text: str) -> datetime:
     """Parses a time, which is UTC unless it has an offset. Raises CommandFailed."""
-    time = _time(text)
+    from magnetar.text import position
+
+    time = position.parse_time(text, note=note)
     if time is None:
         raise CommandFailed(f"not a time: {text!r}; use one such as 2013-01-31T12:00:00Z", EXIT_USAGE)
-    return time
-
-
-def _time(text: str) -> datetime | None:
-    """Parses a time, or returns None if the text is not a time."""
-    if text.isdecimal() and len(text) > len("20130131"):
-        return None  # Milliseconds since 1970. Python would parse some of these as a date in the year 1767.
-    try:
-        time = datetime.fromisoformat(text)
-    except ValueError:
-        return None
-    if time.tzinfo is None:
-        time = time.replace(tzinfo=UTC)
-        note(f"{text} has no time zone, so it is read as {time.isoformat()}")
     return time

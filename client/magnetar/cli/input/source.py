@@ -16,6 +16,9 @@ from magnetar.cli.input.rows import Format, Group
 from magnetar.cli.input.text_input import Reading, TextInput
 
 STDIN = 0
+NON_BLOCKING: int = getattr(os, "O_NONBLOCK", 0)
+BINARY: int = getattr(os, "O_BINARY", 0)
+"""Windows lacks the first flag, and needs the second to read bytes unchanged."""
 READ_BYTES = 1 << 20
 TABLE_ENDINGS = (".csv", ".tsv", ".csv.gz", ".csv.zst")
 
@@ -76,12 +79,13 @@ def _opened(file: str) -> AbstractContextManager[int]:
         return nullcontext(STDIN)
     try:
         # Without O_NONBLOCK, opening a named pipe waits for a writer, and no signal could end the command.
-        descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK)
+        descriptor = os.open(file, os.O_RDONLY | NON_BLOCKING | BINARY)
     except OSError as error:
         raise CommandFailed(
             f"cannot read {file or 'a file without a name'}: {(error.strerror or '').lower()}"
         ) from None
-    os.set_blocking(descriptor, True)
+    if NON_BLOCKING:
+        os.set_blocking(descriptor, True)
     return _Descriptor(descriptor)
 
 
@@ -127,8 +131,8 @@ async def _read(descriptor: int) -> bytes:
     readable = asyncio.Event()
     try:
         loop.add_reader(descriptor, readable.set)
-    except OSError:
-        # This is a regular file, which is always ready, or something that cannot be read at all.
+    except (OSError, NotImplementedError):
+        # This is a regular file, which is always ready, something that cannot be read at all, or Windows.
         return await asyncio.to_thread(_read_now, descriptor)
     try:
         await readable.wait()

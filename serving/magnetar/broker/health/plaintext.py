@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from itertools import groupby
 
 from magnetar.metadata import listing
 from magnetar.metadata.model.codec import decode_bookie, decode_broker
@@ -53,4 +54,12 @@ def plain_ports(brokers: Iterable[BrokerRegistration], bookies: Iterable[BookieR
 
 def _named(servers: Sequence[str]) -> str:
     more = f" and {len(servers) - NAMED_MAX} more" if len(servers) > NAMED_MAX else ""
-    return ", ".join(servers[:NAMED_MAX]) + more
+    groups = [list(group) for _, group in groupby(servers[:NAMED_MAX], lambda server: server.partition(" ")[0])]
+    return ", ".join(map(_with_one_role, groups)) + more
+
+
+def _with_one_role(servers: Sequence[str]) -> str:
+    """Formats "bookie a" and "bookie b" as "bookies a, b"."""
+    if len(servers) == 1:
+        return servers[0]
+    return f"{servers[0].partition(' ')[0]}s " + ", ".join(server.partition(" ")[2] for server in servers)
