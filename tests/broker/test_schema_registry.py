@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import hashlib
 import json
 import threading
 import urllib.error
@@ -15,20 +16,32 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.auth.static_tokens import new_token
-from magnetar.http_api.schemas import SchemaRest, _schema
+from magnetar.http_api.formats import HttpRequest, parse_schema
+from magnetar.http_api.routes import _register
+from magnetar.http_api.schemas import SchemaRest
 from magnetar.metadata.cluster.feature_level import raise_level
 from magnetar.metadata.model.access_codec import encode_grant, encode_mode, encode_token
 from magnetar.metadata.model.access_records import AccessMode, Action, GrantRecord
+from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import NEWEST_LEVEL
-from magnetar.metadata.model.schema_records import Compatibility, SchemaRecord, SchemaReference, SchemaType
+from magnetar.metadata.model.schema_codec import encode_schema, encode_subject_version
+from magnetar.metadata.model.schema_records import (
+    Compatibility,
+    RegistryMode,
+    SchemaRecord,
+    SchemaReference,
+    SchemaType,
+    SubjectSettings,
+    SubjectVersion,
+)
 from magnetar.metadata.store import MetadataUnavailable, Put
 from magnetar.node.authorization import Caller, Resource, Rule
-from magnetar.node.http_api import HttpRequest
 from magnetar.node.rpc import Context, RpcError
 from magnetar.node.telemetry import HttpServer
+from magnetar.schema_registry.checker import CHECKS_MAX, REFERENCES_MAX
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
-from magnetar.schema_registry.registry import CHECKS_MAX, REFERENCES_MAX, SchemaRegistry
+from magnetar.schema_registry.registry import Registered, SchemaRegistry
 from magnetar.schema_registry.schema_text import SCHEMA_BYTES_MAX
 from testing.bookie_cluster import KEYSPACE as CLUSTER
 from testing.broker_world import Cluster
@@ -56,6 +69,10 @@ async def store() -> AsyncIterator[MemoryStore]:
 @pytest.fixture
 def registry(store: MemoryStore) -> SchemaRegistry:
     return SchemaRegistry(store, KEYSPACE, "public/default")
+
+
+async def configure(registry: SchemaRegistry, context: Context, subject: str, level: Compatibility | None) -> None:
+    await registry.configuration.update(context, subject, SubjectSettings(level), ["compatibility"])
 
 
 async def refused(work: object) -> RegistryCode:
@@ -86,7 +103,7 @@ async def test_an_id_can_be_read_after_its_subject_was_deleted(registry: SchemaR
     assert (again.schema_id, again.version) == (first.schema_id, 2)
     assert await refused(registry.delete(ANYONE, "orders-value", permanent=True)) is RegistryCode.SUBJECT_NOT_DELETED
     assert await registry.delete(ANYONE, "orders-value", 1, permanent=True) == [1]
-    assert await registry.versions(ANYONE, "orders-value", with_deleted=True) == [2]
+    assert list(await registry.versions(ANYONE, "orders-value", with_deleted=True)) == [2]
 
 
 async def test_a_deletion_is_reported_although_the_store_does_not_answer_in_time(store: MemoryStore) -> None:
@@ -105,17 +122,17 @@ async def test_a_late_deletion_spares_the_next_version(registry: SchemaRegistry)
     """Two administrators delete a subject for good, and a producer registers a schema in between."""
     await registry.register(ANYONE, "orders-value", schema("a"))
     await registry.delete(ANYONE, "orders-value")
-    read = registry._versions
+    read = registry._store.versions
 
     async def slowly(subject: str) -> object:
-        found, registry._versions = await read(subject), read
+        found, registry._store.versions = await read(subject), read
         await registry.delete(ANYONE, subject, permanent=True)
         await registry.register(ANYONE, subject, schema("b"))
         return found
 
-    registry._versions = slowly
+    registry._store.versions = slowly
     await registry.delete(ANYONE, "orders-value", permanent=True)
-    assert await registry.versions(ANYONE, "orders-value") == [1]
+    assert list(await registry.versions(ANYONE, "orders-value")) == [1]
 
 
 async def test_a_check_keeps_its_place_when_its_client_has_given_up(registry: SchemaRegistry) -> None:
@@ -129,15 +146,15 @@ async def test_a_check_keeps_its_place_when_its_client_has_given_up(registry: Sc
         assert may_end.wait(PATIENCE_S)
         running -= 1
 
-    checks = [asyncio.create_task(registry._in_thread(work)) for _ in range(CHECKS_MAX)]
+    checks = [asyncio.create_task(registry._checker._in_thread(work)) for _ in range(CHECKS_MAX)]
     for _ in checks:
         assert await asyncio.to_thread(begun.acquire, timeout=PATIENCE_S)
     for check in checks:
         check.cancel()
     await asyncio.gather(*checks, return_exceptions=True)
-    late = asyncio.create_task(registry._in_thread(work))
+    late = asyncio.create_task(registry._checker._in_thread(work))
     await asyncio.sleep(0)
-    assert registry._checks.locked()
+    assert registry._checker._slots.locked()
     may_end.set()
     await late
     assert most == CHECKS_MAX
@@ -147,25 +164,27 @@ async def test_the_compatibility_of_a_subject_comes_before_that_of_the_cluster(r
     await registry.register(ANYONE, "orders-value", schema("a"))
     changed = schema("a", type="string")
     assert await refused(registry.register(ANYONE, "orders-value", changed)) is RegistryCode.INCOMPATIBLE
-    await registry.configure(ANYONE, "", Compatibility.NONE)
-    await registry.configure(ANYONE, "orders-value", Compatibility.FULL)
+    await configure(registry, ANYONE, "", Compatibility.NONE)
+    await configure(registry, ANYONE, "orders-value", Compatibility.FULL)
     assert await refused(registry.register(ANYONE, "orders-value", changed)) is RegistryCode.INCOMPATIBLE
-    await registry.configure(ANYONE, "orders-value", None)
+    await configure(registry, ANYONE, "orders-value", None)
     assert (await registry.register(ANYONE, "orders-value", changed)).version == 2
 
 
 async def test_a_reference_keeps_its_meaning(registry: SchemaRegistry) -> None:
-    """What it refers to may be deleted and registered again."""
+    """A referenced version can be deleted only after its users, and its number may then get another schema."""
     part = SchemaRecord(SchemaType.JSON, '{"type": "string"}')
     whole = SchemaRecord(SchemaType.JSON, '{"$ref": "part"}', (SchemaReference("part", "part", 1),))
     assert await refused(registry.register(ANYONE, "whole", whole)) is RegistryCode.INVALID_SCHEMA
     await registry.register(ANYONE, "part", part)
     first = await registry.register(ANYONE, "whole", whole)
-    await registry.delete(ANYONE, "part")
-    await registry.delete(ANYONE, "part", permanent=True)
+    for permanent in (False, True):
+        assert await refused(registry.delete(ANYONE, "part", permanent=permanent)) is RegistryCode.REFERENCED
+        await registry.delete(ANYONE, "whole", permanent=permanent)
+        await registry.delete(ANYONE, "part", permanent=permanent)
     await registry.register(ANYONE, "part", SchemaRecord(SchemaType.JSON, '{"type": "integer"}'))
-    assert (await registry.text(first.schema_id)).named == (("part", '{"type":"string"}'),)
-    assert await refused(registry.register(ANYONE, "whole", whole)) is RegistryCode.INCOMPATIBLE
+    assert (await registry._checker.text(first.schema_id)).named == (("part", '{"type":"string"}'),)
+    assert (await registry.register(ANYONE, "whole", whole)).schema_id != first.schema_id
 
 
 async def test_a_version_names_the_schemas_that_refer_to_it(registry: SchemaRegistry) -> None:
@@ -187,7 +206,7 @@ async def test_a_schema_is_read_once_however_many_ways_lead_to_it(registry: Sche
         references = tuple(SchemaReference(name, f"s{level - 1}", 1) for name in (f"a{level}", f"b{level}"))
         text = json.dumps({"anyOf": [{"$ref": f"a{level}"}, {"$ref": f"b{level}"}]})
         last = await registry.register(ANYONE, f"s{level}", SchemaRecord(SchemaType.JSON, text, references))
-    assert len((await registry.text(last.schema_id)).named) == 80
+    assert len((await registry._checker.text(last.schema_id)).named) == 80
 
 
 async def test_older_versions_of_magnetar_never_meet_a_schema() -> None:
@@ -211,11 +230,11 @@ async def test_rights_are_those_on_the_topic_that_a_subject_names(registry: Sche
     for subject in ("orders-value", "orders-key", "acme/shop/orders-value", "public/default/orders"):
         found = await registry.register(producer, subject, schema("a"))
         assert found.subject == subject.removeprefix("public/default/")
-        await registry.configure(producer, subject, Compatibility.BACKWARD)
+        await configure(registry, producer, subject, Compatibility.BACKWARD)
         for refused_call in (
             registry.register(reader, subject, schema("a")),
             registry.delete(producer, subject),
-            registry.configure(producer, subject, Compatibility.NONE),
+            configure(registry, producer, subject, Compatibility.NONE),
             registry.register(admin, f"x{subject}", schema("a")),
         ):
             with pytest.raises(RpcError, match="no right"):
@@ -245,6 +264,95 @@ async def test_too_many_references_are_refused_before_any_is_read(registry: Sche
         await registry.register(ANYONE, "own", record)
 
 
+async def test_a_version_is_not_deleted_while_another_broker_starts_to_reference_it(store, registry) -> None:
+    await registry.register(ANYONE, "part", SchemaRecord(SchemaType.JSON, "{}"))
+    whole = SchemaRecord(SchemaType.JSON, '{"$ref": "part"}', (SchemaReference("part", "part", 1),))
+    delete = registry._store.delete
+
+    async def late(*arguments: object, permanent: bool) -> bool:
+        await SchemaRegistry(store, KEYSPACE, "public/default").register(ANYONE, "whole", whole)
+        return await delete(*arguments, permanent=permanent)
+
+    registry._store.delete = late
+    assert await refused(registry.delete(ANYONE, "part")) is RegistryCode.REFERENCED
+
+
+async def store_as_released(store: MemoryStore, schema_id: int, subject: str, record: SchemaRecord) -> None:
+    """Stores a schema as commit 9061e203 did: without a descriptor, and indexed by its text."""
+    digest = hashlib.sha256(json.dumps([record.type.value, record.text, []]).encode()).hexdigest()
+    writes = [
+        Put(KEYSPACE.schema(schema_id), encode_schema(record)),
+        Put(KEYSPACE.schema_hash(digest), encode_counter(schema_id)),
+        Put(KEYSPACE.schema_next(), encode_counter(schema_id + 1)),
+        Put(KEYSPACE.subject_version(subject, 1), encode_subject_version(SubjectVersion(schema_id))),
+    ]
+    await store.txn([], writes)
+
+
+async def test_schemas_of_the_last_release_keep_their_ids(store, registry) -> None:
+    avro = SchemaRecord(SchemaType.AVRO, '{"type":"array","items":"long"}')
+    proto = SchemaRecord(SchemaType.PROTOBUF, "option (own) = 1; message A { int32 a = 1; }")
+    await store_as_released(store, 1, "a", avro)
+    await store_as_released(store, 2, "p", proto)
+    reordered = replace(avro, text='{"items": {"type": "long"}, "type": "array"}')
+    assert (await registry.lookup(ANYONE, "a", reordered)).schema_id == 1
+    assert (await registry.register(ANYONE, "a", reordered)).schema_id == 1
+    assert (await registry.register(ANYONE, "other", avro)).schema_id == 1
+    assert (await registry.register(ANYONE, "p", replace(proto, text=f"// Note.\n{proto.text}"))).schema_id == 2
+
+
+async def test_an_import_never_changes_the_meaning_of_an_id_or_a_version(registry: SchemaRegistry) -> None:
+    async def imported(subject: str, version: int, schema_id: int, record: SchemaRecord, **options: bool) -> bool:
+        return (await registry.import_version(ANYONE, Registered(subject, version, schema_id, record), **options))[1]
+
+    await registry.register(ANYONE, "old", schema("old"))
+    assert await imported("x", 5, 900, schema("a"), dry_run=True)
+    assert await imported("x", 5, 900, schema("a"))
+    assert not await imported("x", 5, 900, schema("a"))
+    assert await imported("x", 2, 40, schema("a", type="string"))
+    assert await imported("y", 1, 41, schema("a"))
+    for conflict in (("z", 1, 1), ("z", 1, 900), ("x", 5, 901)):
+        for dry_run in (True, False):
+            assert await refused(imported(*conflict, schema("b"), dry_run=dry_run)) is RegistryCode.NOT_PERMITTED
+    assert (await registry.register(ANYONE, "y", schema("a"))).schema_id == 41
+    new = await registry.register(ANYONE, "x", schema("a", "b"))
+    assert (new.version, new.schema_id) == (6, 901)
+
+
+async def test_only_operators_import(registry: SchemaRegistry) -> None:
+    admin = Context(Caller(), lambda _caller, rule, _resource: "no right" if rule is Rule.OPERATE else None)
+    with pytest.raises(RpcError, match="no right"):
+        await registry.import_version(admin, Registered("x", 1, 5, schema("a")))
+    with pytest.raises(RpcError, match="no right"):
+        await registry.configuration.set_mode(admin, "x", RegistryMode.IMPORT)
+
+
+async def test_new_records_wait_for_the_feature_level() -> None:
+    async with MemoryStore() as store:
+        await raise_level(store, KEYSPACE, 6)
+        registry = SchemaRegistry(store, KEYSPACE, "public/default")
+        await registry.register(ANYONE, "orders-value", schema("a"))
+        for call in (
+            registry.register(ANYONE, "urn:order", schema("a")),
+            registry.import_version(ANYONE, Registered("x", 1, 5, schema("a"))),
+            registry.configuration.set_mode(ANYONE, "", RegistryMode.READONLY),
+        ):
+            with pytest.raises(RpcError, match="magnetar cluster level --raise"):
+                await call
+
+
+async def test_an_isolated_tenant_reads_only_its_own_schemas_by_id(store, registry) -> None:
+    part = SchemaRecord(SchemaType.JSON, "{}")
+    await registry.register(ANYONE, "b/x/part", part)
+    await registry.register(ANYONE, "b/x/secret", schema("secret"))
+    await registry.register(ANYONE, "a/x/deleted", schema("a"))
+    await registry.delete(ANYONE, "a/x/deleted")
+    await registry.register(ANYONE, "a/y/own", replace(part, references=(SchemaReference("p", "b/x/part", 1),)))
+    isolated = SchemaRegistry(store, KEYSPACE, "public/default", lambda _caller: ["a"])
+    assert (await isolated.schemas(ANYONE, range(9))).keys() == {1, 3, 4}
+    assert await refused(isolated.schema(ANYONE, 2)) is await refused(isolated.schema(ANYONE, 9))
+
+
 # --- by HTTP ---
 
 
@@ -264,7 +372,7 @@ def ask(url: str, method: str, body: bytes | None = None) -> tuple[int, object]:
 )
 def test_a_reference_that_cannot_be_stored_is_refused(reference: bytes) -> None:
     with pytest.raises(SchemaProblem, match="each of `references`"):
-        _schema(b'{"schema": "\\"string\\"", "references": [' + reference + b"]}")
+        parse_schema({"schema": '"string"', "references": [json.loads(reference)]})
 
 
 async def test_a_schema_that_is_too_large_is_refused(registry: SchemaRegistry) -> None:
@@ -272,13 +380,13 @@ async def test_a_schema_that_is_too_large_is_refused(registry: SchemaRegistry) -
     large = replace(schema("b"), references=(SchemaReference("x" * SCHEMA_BYTES_MAX, "part", 1),))
     decimal = {"type": "fixed", "name": "F", "size": 10**400, "logicalType": "decimal", "precision": 4}
     huge = SchemaRecord(SchemaType.AVRO, json.dumps(decimal))
-    for record in (large, huge):
-        assert await refused(registry.register(ANYONE, "own", record)) is RegistryCode.INVALID_SCHEMA
+    assert await refused(registry.register(ANYONE, "own", large)) is RegistryCode.TOO_LARGE
+    assert await refused(registry.register(ANYONE, "own", huge)) is RegistryCode.INVALID_SCHEMA
 
 
 async def test_the_compatibility_of_the_cluster_needs_a_right(registry: SchemaRegistry) -> None:
     with pytest.raises(RpcError, match="no right"):
-        await registry.compatibility(Context(Caller(), lambda *_: "no right"), "")
+        await registry.configuration.effective(Context(Caller(), lambda *_: "no right"), "")
 
 
 async def test_a_form_of_another_web_site_registers_nothing() -> None:
@@ -315,7 +423,7 @@ async def test_requests_before_the_broker_has_started_are_answered() -> None:
     )
     status, response = await asyncio.to_thread(ask, f"{url}/subjects/a/versions", "POST", bytes(BODY_BYTES))
     assert status == 413
-    assert f"has {BODY_BYTES}" in response["message"]
+    assert "at most" in response["message"]
     await http.stop()
 
 
@@ -335,9 +443,11 @@ async def test_serialisers_send_their_token_as_a_password(cluster: Cluster) -> N
     rest = SchemaRest(lambda: broker)
 
     async def code(authorization: str, subject: str = "orders-value", *, is_encrypted: bool = True) -> int:
-        path, body = ("subjects", subject, "versions"), b'{"schema": "\\"string\\""}'
-        request = HttpRequest("POST", path, {}, body, authorization, "127.0.0.1:1", is_encrypted)
-        status, _, response = await rest.response(request)
+        path, body = f"subjects/{subject}/versions", b'{"schema": "\\"string\\""}'
+        request = HttpRequest(
+            "POST", path, {"subject": subject}, {}, {}, body, authorization, "127.0.0.1:1", is_encrypted
+        )
+        status, response = await rest.respond(_register, request)
         return json.loads(response).get("error_code", status)
 
     basic = f"Basic {base64.b64encode(f'token:{secret}'.encode()).decode()}"

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import base64
 import json
+from functools import cache
 
 import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 from magnetar.metadata.model.schema_records import Compatibility, SchemaType
 from magnetar.schema_registry.compatibility import canonical, compared_versions, problems
 from magnetar.schema_registry.schema_text import InvalidSchema, SchemaText
 from magnetar.v1 import common_pb2
+from magnetar.wire.protobuf.compiler import CompilerUnavailable, compile_text
 
 AVRO, JSON, PROTOBUF = SchemaType
 BACKWARD, FORWARD, FULL = Compatibility.BACKWARD, Compatibility.FORWARD, Compatibility.FULL
@@ -27,7 +30,7 @@ def record(**fields: object) -> SchemaText:
 
 def test_an_error_with_many_problems_is_short_enough_to_be_sent() -> None:
     number, text = (
-        SchemaText(PROTOBUF, f"message A {{ {' '.join(f'optional {type} f{n} = {n};' for n in range(1, 300))} }}")
+        compiled(f"message A {{ {' '.join(f'optional {type} f{n} = {n};' for n in range(1, 300))} }}")
         for type in ("int32", "string")
     )
     long = "x" * 20_000
@@ -81,6 +84,11 @@ def message(fields: str) -> SchemaText:
     return SchemaText(PROTOBUF, f'syntax = "proto3"; message Order {{ {fields} }}')
 
 
+@cache
+def compiled(text: str) -> SchemaText:
+    return SchemaText(PROTOBUF, base64.b64encode(compile_text(text, []).SerializeToString()).decode())
+
+
 def beside_type(id: object) -> SchemaText:
     """An alternative that is the same text, beside another keyword, and refers to an object with this field."""
     one = {"properties": {"id": id}}
@@ -121,11 +129,16 @@ TREE = {"$defs": {"Tree": {"type": "object", "properties": {"kids": {"items": {"
         (message("int32 a = 1; int32 b = 2;"), message("oneof x { int32 a = 1; int32 b = 2; }"), "a, b exclude", ""),
         (message("optional int32 a = 1; optional int32 b = 2;"), message(ONEOF), "a, b exclude", ""),
         (message("oneof x { int32 a = 1; } int32 b = 2;"), message(ONEOF), "a, b exclude", ""),
-        (message(ONEOF), message("oneof x { int32 a = 1; int32 b = 2; int32 c = 3; }"), "", ""),
+        (message(ONEOF), message("oneof x { int32 a = 1; int32 b = 2; int32 c = 3; }"), "", "removed from oneof x"),
+        (message(ONEOF), message("oneof x { int32 a = 1; }"), "removed from oneof x", ""),
+        (message("string a = 1;"), message("repeated string a = 1;"), "", ""),
+        (message("message In { int32 a = 1; }"), message("message In { string a = 1; }"), "In.a", "In.a"),
         (record(id="long"), model(id=INTEGER), "the schema was AVRO", "the schema was AVRO"),
     ],
 )
 def test_a_change_is_judged_by_who_reads_what(old: SchemaText, new: SchemaText, backward: str, forward: str) -> None:
+    if new.type is PROTOBUF:
+        old, new = compiled(old.text), compiled(new.text)
     for compatibility, expected in ((BACKWARD, backward), (FORWARD, forward), (FULL, backward or forward)):
         found = "; ".join(problems(compatibility, new, old))
         assert (expected in found) if expected else not found
@@ -142,7 +155,7 @@ def test_a_schema_that_contains_itself_is_compared() -> None:
 def test_references_to_the_network_are_never_followed() -> None:
     """The names do not exist: a program that asked for them would fail."""
     here, there = (SchemaText(JSON, json.dumps({"$ref": f"http://{name}.invalid/schema.json"})) for name in "ab")
-    assert canonical(here)[0] == '{"$ref":"http://a.invalid/schema.json"}'
+    assert canonical(here).text == '{"$ref":"http://a.invalid/schema.json"}'
     assert problems(BACKWARD, here, here) == []
     assert "cannot tell" in problems(BACKWARD, here, there)[0]
     imported = SchemaText(PROTOBUF, 'import "http://a.invalid/a.proto"; message A {}')
@@ -157,7 +170,7 @@ def test_schemas_use_others_by_name() -> None:
     assert problems(BACKWARD, SchemaText(JSON, '{"type": "string"}'), other) == []
     part = ("part.proto", 'syntax = "proto3"; package p; message Part { int32 id = 1; }')
     whole = 'syntax = "proto3"; import "part.proto"; message Whole { repeated p.Part parts = 1; }'
-    assert ".p.Part parts = 1" in canonical(SchemaText(PROTOBUF, whole, (part,)))[1]
+    assert ".p.Part parts = 1" in canonical(SchemaText(PROTOBUF, whole, (part,))).identity
 
 
 @pytest.mark.parametrize(
@@ -167,15 +180,17 @@ def test_schemas_use_others_by_name() -> None:
         (AVRO, '{"type": "strng"}', "Undefined type: strng"),
         (AVRO, "[" * 100_000, "nested too deeply"),
         (AVRO, f"[{','.join(['0'] * 1_000)}]", "at most 250 types"),
-        (JSON, '{"type": "strng"}', "`type` has a value that it cannot have"),
+        (JSON, '{"type": "strng"}', "`type` has an invalid value"),
         (JSON, '{"properties": {"a": {"items": 3}}}', "`/properties/a/items`"),
         (JSON, '{"minimum": 1e999}', "too large"),
         (JSON, '"\\ud800"', "an object or a boolean"),
         (JSON, '{"title": "\\ud800"}', "surrogate"),
         (PROTOBUF, "message A { B b = 1; }", "B"),
         (PROTOBUF, "message A { int32 a = 1;\n int32 b 2; }", "line=`2`"),
-        (PROTOBUF, "message A {" * 20_000, "nested too deeply"),
-        (PROTOBUF, "", "no message"),
+        (PROTOBUF, "message A {" * 20_000, "recursion limit"),
+        (PROTOBUF, 'import "/etc/passwd";', "not found"),
+        (PROTOBUF, 'import "../imports";', "not found"),
+        (PROTOBUF, "message A { optional int32 a = 1 [(a) = {", "line=`1`"),
     ],
 )
 def test_a_broken_schema_is_refused_in_one_line(type: SchemaType, text: str, why: str) -> None:
@@ -188,10 +203,10 @@ def test_a_broken_schema_is_refused_in_one_line(type: SchemaType, text: str, why
 
 def test_a_descriptor_and_its_text_are_one_schema() -> None:
     descriptor = base64.b64encode(common_pb2.DESCRIPTOR.serialized_pb).decode()
-    text, same = canonical(SchemaText(PROTOBUF, descriptor))
-    assert canonical(SchemaText(PROTOBUF, text)) == (text, same)
-    commented = f"// A comment.\n{text}"
-    assert canonical(SchemaText(PROTOBUF, commented)) == (commented, same)
+    first = canonical(SchemaText(PROTOBUF, descriptor))
+    commented = f"// A comment.\n{first.text}"
+    second = canonical(SchemaText(PROTOBUF, commented))
+    assert (second.text, second.identity) == (commented, first.identity)
 
 
 PROTO = """\
@@ -201,6 +216,9 @@ import "google/protobuf/timestamp.proto";
 option java_package = "shop";
 option (own) = { a : 1 };
 message Order {
+  message Line {
+    repeated .shop.v1.Order.Kind kinds = 1 [packed = true];
+  }
   required int64 id = 1;
   optional string coupon = 2 [default = "none", deprecated = true];
   map<string, .shop.v1.Order.Line> lines = 3;
@@ -208,9 +226,6 @@ message Order {
   oneof payment {
     string card = 5;
     bytes cash = 6;
-  }
-  message Line {
-    repeated .shop.v1.Order.Kind kinds = 1 [packed = true];
   }
   enum Kind {
     option allow_alias = true;
@@ -231,7 +246,74 @@ service Orders {
 
 
 def test_all_that_a_proto_file_can_have_is_kept() -> None:
-    assert canonical(SchemaText(PROTOBUF, PROTO)) == (PROTO, PROTO)
+    found = canonical(SchemaText(PROTOBUF, PROTO))
+    assert found.text == PROTO
+    assert found.identity == PROTO.replace("option (own) = { a : 1 };\n", "") + "\n( own ) = { a : 1 }"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "text",
+    [
+        '\ufeffsyntax = "proto3"; enum Status { NEW = 0; }',
+        'edition = "2023"; message A { int32 a = 1 [features.field_presence = IMPLICIT]; repeated bytes b = 2; }',
+        'message A {\tint32 a = 1 [(x) = "é]", default = 3, (y).z = { b: [1, 2] }]; bytes b = 2 [default = "\\001"]; }',
+        """syntax = "proto3";
+        import "confluent/meta.proto"; import "confluent/type/decimal.proto"; import "google/type/money.proto";
+        message A {
+          option (confluent.message_meta) = { doc: "a; b" };
+          confluent.type.Decimal a = 1 [(confluent.field_meta).tags = "PII"];
+          google.type.Money b = 2 [targets = TARGET_TYPE_FIELD];
+        }""",
+    ],
+)
+def test_text_that_other_registries_accept_compiles_and_is_printed_as_valid_text(text: str) -> None:
+    printed = canonical(
+        SchemaText(PROTOBUF, base64.b64encode(canonical(SchemaText(PROTOBUF, text)).descriptor).decode())
+    )
+    assert canonical(SchemaText(PROTOBUF, printed.text)).identity == printed.identity
+
+
+def nested_names(schema: str) -> list[str]:
+    file = FileDescriptorProto.FromString(canonical(SchemaText(PROTOBUF, schema)).descriptor)
+    return [nested.name for nested in file.message_type[0].nested_type]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("body", "names"),
+    [
+        ("message Paid {} map<string, string> tags = 1;", ["Paid", "TagsEntry"]),
+        ("map<string, string> tags = 1; message Paid {}", ["TagsEntry", "Paid"]),
+    ],
+)
+def test_nested_types_keep_the_indexes_of_their_writer(body: str, names: list[str]) -> None:
+    """Python's serialisers count the entry types in their descriptor, and Java's do not count a `map<>` in text."""
+    descriptor = base64.b64encode(compile_text(message(body).text, []).SerializeToString()).decode()
+    printed = canonical(SchemaText(PROTOBUF, descriptor)).text
+    assert nested_names(descriptor) == nested_names(printed) == names
+    assert [one.name for one in compile_text(printed, []).message_type[0].nested_type] == names
+    assert nested_names(message(body).text) == ["Paid", "TagsEntry"]
+
+
+def test_protoc_is_stopped_at_its_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("magnetar.wire.protobuf.compiler.TIMEOUT_S", 0.001)
+    with pytest.raises(CompilerUnavailable, match="timed out"):
+        compile_text("message A {}", [])
+
+
+def test_avro_identity_ignores_spelling_but_not_defaults() -> None:
+    def identity(**schema: object) -> str:
+        return canonical(SchemaText(AVRO, json.dumps(schema))).identity
+
+    short = identity(type="record", name="A", namespace="n", fields=[{"name": "a", "type": ["long", "A"]}])
+    assert short == identity(fields=[{"type": [{"type": "long"}, "n.A"], "name": "a"}], name="n.A", type="record")
+    assert short != identity(type="record", name="n.A", fields=[{"name": "a", "type": ["long", "A"], "default": 0}])
+
+
+def test_a_new_avro_field_needs_a_default_of_its_type() -> None:
+    new = json.dumps({"type": "record", "name": "Order", "fields": [{"name": "a", "type": "string", "default": None}]})
+    assert "field a: its default is not a valid string" in problems(BACKWARD, SchemaText(AVRO, new), record())[0]
 
 
 def test_transitive_modes_compare_with_all_versions() -> None:

@@ -1,6 +1,6 @@
 """The telemetry of a server process: structured logs on stderr, and /metrics, /livez and /readyz over HTTP.
 
-A role may serve additional paths on the same port (see `http_api.py`).
+A role may serve additional paths on the same port (see `HttpApi`).
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ import sys
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+from typing import Any, Protocol
+from urllib.parse import parse_qsl
 
 import structlog
 import structlog.tracebacks
@@ -31,7 +32,6 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from magnetar.node.http_api import HttpApi, HttpRequest, HttpRequestError, discard, read_body, respond_in, split_target
 from magnetar.node.rpc import ListenError, frames
 from magnetar.node.scrapes import Scrapes
 
@@ -112,6 +112,13 @@ class _FrameCollector(Collector):
         yield family
 
 
+class HttpApi(Protocol):
+    """A role's own HTTP server, which serves the probes beside its other paths."""
+
+    def serve(self, listener: socket.socket, probes: HttpServer) -> Callable[[], Awaitable[None]]:
+        """Takes over a listening socket, and returns the function that stops the server."""
+
+
 class HttpServer:
     """Serves /metrics, /livez and /readyz from its own thread, so that it responds while the event loop is busy.
 
@@ -121,8 +128,6 @@ class HttpServer:
         scrapes: Decides who may read /metrics.
         api: Serves additional paths.
     """
-
-    loop: asyncio.AbstractEventLoop
 
     def __init__(
         self,
@@ -141,23 +146,29 @@ class HttpServer:
         self._problems = problems
         self._beat = time.monotonic()
         self._server: ThreadingHTTPServer | None = None
+        self._stop_api: Callable[[], Awaitable[None]] | None = None
         self._heart: asyncio.Task[None] | None = None
 
     def start(self, listen: str) -> int:
         """Listens on `host:port` and returns the bound port. Call this on the event loop. Raises ListenError."""
-        self.loop = asyncio.get_running_loop()
         host, _, port = listen.rpartition(":")
         try:
-            self._server = _Server((host.strip("[]"), int(port)), self)
+            server = _Server((host.strip("[]"), int(port)), self)
         except OSError as error:
             raise ListenError(f"cannot listen on {listen} for HTTP: {error.strerror}; choose another address") from None
-        threading.Thread(target=self._server.serve_forever, name="http", daemon=True).start()
+        if self.api is None:
+            self._server = server
+            threading.Thread(target=server.serve_forever, name="http", daemon=True).start()
+        else:
+            self._stop_api = self.api.serve(server.socket, self)
         self._heart = asyncio.create_task(self._keep_beating(), name="heartbeat")
-        return int(self._server.server_address[1])
+        return int(server.server_address[1])
 
     async def stop(self) -> None:
         if self._heart is not None:
             self._heart.cancel()
+        if self._stop_api is not None:
+            await self._stop_api()
         if self._server is not None:
             await asyncio.to_thread(self._server.shutdown)
             self._server.server_close()
@@ -281,41 +292,20 @@ class _Handler(BaseHTTPRequestHandler):
     server: _Server
 
     def do_GET(self) -> None:
-        path, query = split_target(self.path)
-        api = self.server.owner.api
-        if api is not None and path and path[0] in api.words:
-            self._ask(api, path, query)
-        elif self.command == "GET":
-            self._send(
-                *self.server.owner.response(
-                    self.path.partition("?")[0],
-                    purpose=query.get("for", ""),
-                    is_encrypted=isinstance(self.request, ssl.SSLSocket),
-                    authorization=self.headers.get("Authorization", ""),
-                )
+        path, _, query = self.path.partition("?")
+        self._send(
+            *self.server.owner.response(
+                path,
+                purpose=dict(parse_qsl(query)).get("for", ""),
+                is_encrypted=isinstance(self.request, ssl.SSLSocket),
+                authorization=self.headers.get("Authorization", ""),
             )
-        else:
-            self._send(405, "text/plain", b"this path can only be read\n")
-
-    do_POST = do_PUT = do_DELETE = do_GET
-
-    def _ask(self, api: HttpApi, path: tuple[str, ...], query: dict[str, str]) -> None:
-        try:
-            body = read_body(self.headers, self.rfile, api.body_bytes_max)
-        except HttpRequestError as refused:
-            self._send(*refused.response)
-            discard(self.rfile, refused.unread)
-            return
-        request = HttpRequest(
-            self.command,
-            path,
-            query,
-            body,
-            self.headers.get("Authorization", ""),
-            f"{self.client_address[0]}:{self.client_address[1]}",
-            isinstance(self.request, ssl.SSLSocket),
         )
-        self._send(*respond_in(self.server.owner.loop, api, request))
+
+    def do_POST(self) -> None:
+        self._send(405, "text/plain", b"this path can only be read\n")
+
+    do_PUT = do_DELETE = do_POST
 
     def _send(self, status: int, content_type: str, body: bytes) -> None:
         self.send_response(status)

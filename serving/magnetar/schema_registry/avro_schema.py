@@ -23,6 +23,7 @@ _READ_AS = {
     "bytes": ("string",),
 }
 """Maps each writer type to the other reader types that can read it."""
+_PRIMITIVES = ("null", "boolean", "int", "long", "float", "double", "bytes", "string")
 _NAMED = ("record", "enum", "fixed")
 UNION_MAX = 250
 """Maximum number of types in a union. The library compares each type with all the others."""
@@ -36,12 +37,58 @@ def canonical_avro(schema: SchemaText) -> str:
     return compact_json(SchemaType.AVRO, parsed_json(SchemaType.AVRO, schema.text))
 
 
+def avro_identity(text: str) -> str:
+    """Returns a form of a valid schema that ignores key order and the spelling of names and of primitive types.
+
+    Unlike Avro's Parsing Canonical Form, it keeps defaults, aliases, documentation and logical types.
+    """
+    try:
+        return compact_json(SchemaType.AVRO, _expand(parsed_json(SchemaType.AVRO, text), ""), sort_keys=True)
+    except RecursionError:
+        raise invalid(SchemaType.AVRO, "it is nested too deeply") from None
+
+
+def _expand(schema: Any, namespace: str) -> Any:
+    """Returns the schema with full names. `namespace` is that of the enclosing named type."""
+    if isinstance(schema, str):
+        return schema if schema in _PRIMITIVES else _full_name(schema, namespace)
+    if isinstance(schema, list):
+        return [_expand(branch, namespace) for branch in schema]
+    if not isinstance(schema, dict):
+        return schema
+    if schema.keys() == {"type"}:
+        return _expand(schema["type"], namespace)
+    result, kind = dict(schema), schema.get("type")
+    if kind in (*_NAMED, "error"):
+        result["name"] = _full_name(schema["name"], result.pop("namespace", namespace) or "")
+        namespace = result["name"].rpartition(".")[0]
+        if isinstance(aliases := result.pop("aliases", None), list) and aliases:
+            result["aliases"] = sorted(_full_name(str(alias), namespace) for alias in aliases)
+    if kind in ("record", "error"):
+        result["fields"] = [_expand_field(field, namespace) for field in schema["fields"]]
+    elif kind in ("array", "map"):
+        part = "items" if kind == "array" else "values"
+        result[part] = _expand(schema.get(part), namespace)
+    return result
+
+
+def _expand_field(field: dict[str, Any], namespace: str) -> dict[str, Any]:
+    implied: tuple[object, ...] = (("order", "ascending"), ("aliases", []), ("doc", None))
+    return {name: value for name, value in field.items() if (name, value) not in implied} | {
+        "type": _expand(field.get("type"), namespace)
+    }
+
+
+def _full_name(name: str, namespace: str) -> str:
+    return name if "." in name or not namespace else f"{namespace}.{name}"
+
+
 def avro_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
     """Returns why the reader's schema cannot read everything written with the writer's, or an empty list."""
     try:
         found = list(_Resolution().problems(_parsed(reader), _parsed(writer), ""))
     except RecursionError:
-        return ["the schemas are nested too deeply to compare them"]
+        return ["the schemas are nested too deeply to compare"]
     return list(dict.fromkeys(found))[:PROBLEMS_MAX]
 
 
@@ -69,7 +116,7 @@ def _check_unions(schema: Any) -> None:
     """Raises InvalidSchema."""
     if isinstance(schema, list):
         if len(schema) > UNION_MAX:
-            raise invalid(SchemaType.AVRO, f"a union has at most {UNION_MAX} types: types=`{len(schema)}`")
+            raise invalid(SchemaType.AVRO, f"a union may have at most {UNION_MAX} types (types=`{len(schema)}`)")
         for branch in schema:
             _check_unions(branch)
     elif isinstance(schema, dict):
@@ -133,7 +180,36 @@ class _Resolution:
             if before is not None:
                 yield from self.problems(one.type, before.type, inner)
             elif not one.has_default:
-                yield _at(inner, "it has no default, and what was written before lacks it")
+                yield _at(inner, "it has no default, and earlier messages lack it")
+            elif not _is_valid_default(one.type, one.default):
+                yield _at(inner, f"its default is not a valid {_name(one.type)}, and earlier messages lack it")
+
+
+def _is_valid_default(schema: Any, value: Any) -> bool:
+    """Returns whether the JSON value of a default has the schema's type."""
+    match schema.type:
+        case "union":
+            return any(_is_valid_default(branch, value) for branch in schema.schemas)
+        case "array":
+            return isinstance(value, list) and all(_is_valid_default(schema.items, item) for item in value)
+        case "map":
+            return isinstance(value, dict) and all(_is_valid_default(schema.values, item) for item in value.values())
+        case "record" | "error":
+            return isinstance(value, dict) and all(
+                _is_valid_default(one.type, value[one.name]) if one.name in value else one.has_default
+                for one in schema.fields
+            )
+        case "enum":
+            return value in schema.symbols
+        case "int" | "long":
+            return type(value) in (int, float) and value == int(value)
+        case "float" | "double":
+            return type(value) in (int, float) or value in ("NaN", "Infinity", "-Infinity")
+        case "boolean":
+            return isinstance(value, bool)
+        case "null":
+            return value is None
+    return isinstance(value, str)
 
 
 def _branch_for(branches: Iterable[Any], writer: Any) -> Any:

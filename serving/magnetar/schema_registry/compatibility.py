@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from magnetar.metadata.model.schema_records import Compatibility, SchemaType
-from magnetar.schema_registry.avro_schema import avro_problems, canonical_avro
+from magnetar.schema_registry.avro_schema import avro_identity, avro_problems, canonical_avro
 from magnetar.schema_registry.json_schema import canonical_json_schema, json_schema_problems
-from magnetar.schema_registry.schema_text import SchemaText, one_line
+from magnetar.schema_registry.schema_text import Canonical, SchemaText, compact_json, one_line, parsed_json
 
 DEFAULT = Compatibility.BACKWARD
 
@@ -20,15 +20,28 @@ _TRANSITIVE = frozenset(
 )
 
 
-def canonical(schema: SchemaText) -> tuple[str, str]:
-    """Returns the text to store, and a normalized text that ignores formatting. Raises InvalidSchema."""
+def canonical(schema: SchemaText) -> Canonical:
+    """Validates a new schema. Raises InvalidSchema or CompilerUnavailable."""
     if schema.type is SchemaType.PROTOBUF:
         # Imported here to save memory in brokers that have no Protobuf schemas.
         from magnetar.schema_registry.protobuf_schema import canonical_protobuf
 
         return canonical_protobuf(schema)
     text = canonical_avro(schema) if schema.type is SchemaType.AVRO else canonical_json_schema(schema)
-    return text, text
+    return stored(SchemaText(schema.type, text), b"")
+
+
+def stored(schema: SchemaText, descriptor: bytes) -> Canonical:
+    """Describes a schema that is known to be valid. Raises InvalidSchema or CompilerUnavailable for Protobuf."""
+    if schema.type is SchemaType.PROTOBUF:
+        from magnetar.schema_registry.protobuf_schema import stored_protobuf
+
+        return stored_protobuf(schema, descriptor)
+    if schema.type is SchemaType.AVRO:
+        identity = avro_identity(schema.text)
+        return Canonical(schema.text, identity, identity)
+    normalized = compact_json(schema.type, parsed_json(schema.type, schema.text), sort_keys=True)
+    return Canonical(schema.text, schema.text, normalized)
 
 
 def compared_versions(compatibility: Compatibility, versions: Sequence[int]) -> Sequence[int]:
@@ -47,7 +60,7 @@ def problems(compatibility: Compatibility, new: SchemaText, old: SchemaText) -> 
     if name.startswith(("BACKWARD", "FULL")):
         found += _unreadable(new, old)
     if name.startswith(("FORWARD", "FULL")):
-        found += [f"for readers that have the earlier schema: {problem}" for problem in _unreadable(old, new)]
+        found += [f"for readers with the earlier schema: {problem}" for problem in _unreadable(old, new)]
     return [one_line(problem, PROBLEM_CHARACTERS_MAX) for problem in found[:PROBLEMS_MAX]]
 
 

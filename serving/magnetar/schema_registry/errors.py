@@ -12,10 +12,16 @@ class RegistryCode(IntEnum):
     """A registry error code. Its first three digits are the HTTP status of the response."""
 
     NO_PATH = 404
+    NO_METHOD = 405
+    BODY_TOO_LARGE = 413
+    UNSUPPORTED_BODY = 415
+    WRONG_HOST = 421
     NO_SUBJECT = 40401
     NO_VERSION = 40402
     NO_SCHEMA = 40403
+    SUBJECT_DELETED = 40404
     SUBJECT_NOT_DELETED = 40405
+    VERSION_DELETED = 40406
     VERSION_NOT_DELETED = 40407
     NO_SETTINGS = 40408
     INCOMPATIBLE = 409
@@ -23,7 +29,10 @@ class RegistryCode(IntEnum):
     INVALID_VERSION = 42202
     INVALID_COMPATIBILITY = 42203
     INVALID_MODE = 42204
+    NOT_PERMITTED = 42205
+    REFERENCED = 42206
     INVALID_SUBJECT = 42208
+    TOO_LARGE = 42209
     STORE = 50001
     NOT_READY = 50301
 
@@ -39,3 +48,7 @@ class SchemaProblem(Exception):
         super().__init__(message)
         self.code = code
         self.message = message
+
+
+def no_schema(schema_id: int) -> SchemaProblem:
+    return SchemaProblem(RegistryCode.NO_SCHEMA, f"there is no schema with this id (schema_id=`{schema_id}`)")

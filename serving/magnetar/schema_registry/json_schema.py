@@ -72,7 +72,7 @@ def json_schema_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
     try:
         found = _Comparison(reader, writer).problems(Node(reading, reading), Node(writing, writing), "")
     except (_TooComplex, RecursionError):
-        return ["the schemas are too complex to compare them"]
+        return ["the schemas are too complex to compare"]
     return list(dict.fromkeys(found))[:PROBLEMS_MAX]
 
 
@@ -88,7 +88,7 @@ def _check(schema: Any, place: str) -> None:
     for keyword, value in schema.items():
         is_valid = _SHAPES.get(keyword)
         if is_valid is not None and not is_valid(value):
-            raise invalid(SchemaType.JSON, f"`{keyword}` has a value that it cannot have at `{place or '/'}`")
+            raise invalid(SchemaType.JSON, f"`{keyword}` has an invalid value at `{place or '/'}`")
         for name, part in _parts(keyword, value):
             _check(part, f"{place}/{keyword}{name}")
 
@@ -166,7 +166,7 @@ class _Comparison:
         try:
             reader, writer = self._resolved(reader, 0), self._resolved(writer, 1)
         except LookupError as unknown:
-            return [_at(field, f"cannot tell: the reference {unknown.args[0]} is in no registered schema")]
+            return [_at(field, f"cannot tell: the reference {unknown.args[0]} is not in any registered schema")]
         pair = id(reader.schema), id(writer.schema)
         if pair in self._open or writer.schema is False or reader.schema is True:
             return []
@@ -264,7 +264,7 @@ class _Comparison:
         new, old = reading.get("properties", {}), writing.get("properties", {})
         always_there = set(writing.get("required", ()))
         found = [
-            _at(_inner(field, name), "it is required, but what was written before may lack it")
+            _at(_inner(field, name), "it is required, but earlier messages may lack it")
             for name in reading.get("required", ())
             if name not in always_there
         ]
@@ -339,15 +339,15 @@ def _limit_problems(reader: Mapping[str, Any], writer: Mapping[str, Any]) -> lis
         if new is None or (new == 0 and keyword in _LOWEST and keyword not in _NUMBERS):
             continue  # No limit.
         if old is None or (new > old if keyword in _LOWEST else new < old):
-            found.append(f"{keyword} allows less than before")
+            found.append(f"{keyword} is stricter than before")
     for keyword in _SAME:
         if reader.get(keyword) in (None, False):
             continue
         if reader[keyword] != writer.get(keyword) or "$ref" in _short(reader[keyword], len_max=None):
-            found.append(f"cannot tell whether {keyword} allows all that was allowed")
+            found.append(f"cannot tell whether {keyword} still allows all earlier values")
     for keyword in ("anyOf", "oneOf"):
         if keyword in reader and reader[keyword] != writer.get(keyword):
-            found.append(f"cannot tell what {keyword} allows beside other keywords")
+            found.append(f"cannot tell what {keyword} allows in combination with other keywords")
     return found
 
 

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-import base64
+from collections.abc import Iterable
 from typing import Any
 
-from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
+from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
 
 from magnetar.metadata.model.schema_records import SchemaType
 from magnetar.schema_registry.protobuf_text import proto_text
-from magnetar.schema_registry.schema_text import SchemaText, invalid
+from magnetar.schema_registry.schema_text import Canonical, SchemaText, invalid
+from magnetar.wire.protobuf.compiler import ProtoSyntaxError
 from magnetar.wire.protobuf.files import decoded_file, file_of
-from magnetar.wire.protobuf.parser import ProtoSyntaxError
+from magnetar.wire.protobuf.source import adapt_source
 
 _F = FieldDescriptorProto
 _KINDS = {
     **dict.fromkeys(
-        (_F.TYPE_INT32, _F.TYPE_INT64, _F.TYPE_UINT32, _F.TYPE_UINT64, _F.TYPE_BOOL, _F.TYPE_ENUM), "a plain number"
+        (_F.TYPE_INT32, _F.TYPE_INT64, _F.TYPE_UINT32, _F.TYPE_UINT64, _F.TYPE_BOOL, _F.TYPE_ENUM), "a varint"
     ),
     **dict.fromkeys((_F.TYPE_SINT32, _F.TYPE_SINT64), "sint"),
     **dict.fromkeys((_F.TYPE_FIXED32, _F.TYPE_SFIXED32), "fixed32"),
@@ -28,17 +29,47 @@ _KINDS = {
     _F.TYPE_GROUP: "group",
 }
 """Groups the field types that are wire-compatible with each other."""
+_LENGTH_DELIMITED = (_F.TYPE_STRING, _F.TYPE_BYTES, _F.TYPE_MESSAGE)
+"""The types whose singular and repeated fields have the same encoding."""
 
 
-def canonical_protobuf(schema: SchemaText) -> tuple[str, str]:
-    """Returns the text to store, and a normalized text shared by equivalent schemas. Raises InvalidSchema."""
-    same = proto_text(_descriptor(schema)[0])
-    return (same if decoded_file(schema.text) is not None else schema.text), same
+def canonical_protobuf(schema: SchemaText) -> Canonical:
+    """Compiles a new schema. Raises InvalidSchema or CompilerUnavailable.
+
+    A descriptor keeps the order of its nested types. Text is numbered as Java's serialisers number it, which do not
+    count the entry types of `map<>` fields.
+    """
+    file = _descriptor(schema)[0]
+    if decoded_file(schema.text) is not None:
+        return _canonical(file, proto_text(file))
+    if not adapt_source(schema.text).has_map_entries:
+        _move_map_entries_last(file.message_type)
+    return _canonical(file, schema.text)
 
 
-def serialized_protobuf(schema: SchemaText) -> str:
-    """Returns the schema as a base64-encoded descriptor. Raises InvalidSchema."""
-    return base64.b64encode(_descriptor(schema)[0].SerializeToString()).decode()
+def stored_protobuf(schema: SchemaText, descriptor: bytes) -> Canonical:
+    """Describes a stored schema, and compiles it if it has no descriptor. Raises InvalidSchema or
+    CompilerUnavailable."""
+    return _canonical(FileDescriptorProto.FromString(descriptor) if descriptor else _descriptor(schema)[0], schema.text)
+
+
+def _canonical(file: FileDescriptorProto, text: str) -> Canonical:
+    file.name = "schema.proto"
+    file.ClearField("source_code_info")
+    descriptor = file.SerializeToString(deterministic=True)
+    options = adapt_source(text).custom_options
+    identity = "\n".join([proto_text(file), *options])
+    if not file.public_dependency and not file.weak_dependency:  # These hold positions in the list of imports.
+        file.dependency.sort()
+    normalized = "\n".join([proto_text(file), *sorted(options)])
+    _move_map_entries_last(file.message_type)
+    return Canonical(text, identity, normalized, descriptor, "\n".join([proto_text(file), *sorted(options)]))
+
+
+def _move_map_entries_last(messages: Iterable[DescriptorProto]) -> None:
+    for message in messages:
+        message.nested_type.sort(key=lambda nested: nested.options.map_entry)
+        _move_map_entries_last(message.nested_type)
 
 
 def protobuf_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
@@ -48,11 +79,18 @@ def protobuf_problems(reader: SchemaText, writer: SchemaText) -> list[str]:
     if reading.package != writing.package:
         return [f"the package was `{writing.package}`, and is `{reading.package}` now"]
     compared: set[tuple[str, str]] = set()
-    for name, message in writing.message_types_by_name.items():
-        if name not in reading.message_types_by_name:
+    return found + _type_problems(reading.message_types_by_name, writing.message_types_by_name, compared)
+
+
+def _type_problems(readers: Any, writers: Any, compared: set[tuple[str, str]]) -> list[str]:
+    """Compares the message types of a file or a message by name, since any of them may be a payload's type."""
+    found: list[str] = []
+    for name, writer in writers.items():
+        if name in readers:
+            found += _message_problems(readers[name], writer, compared)
+            found += _type_problems(readers[name].nested_types_by_name, writer.nested_types_by_name, compared)
+        elif writer.containing_type is None:
             found.append(f"message {name} was removed")
-        else:
-            found += _message_problems(reading.message_types_by_name[name], message, compared)
     return found
 
 
@@ -65,12 +103,12 @@ def _message_problems(reader: Any, writer: Any, compared: set[tuple[str, str]]) 
         name = f"field {reader.name}.{field.name}"
         before = writer.fields_by_number.get(number)
         if field.is_required and (before is None or not before.is_required):
-            found.append(f"{name}: it is required, but what was written before may lack it")
+            found.append(f"{name}: it is required, but earlier messages may lack it")
         if before is None:
             continue
         if _KINDS[field.type] != _KINDS[before.type]:
             found.append(f"{name}: number {number} was {_KINDS[before.type]}, and is {_KINDS[field.type]} now")
-        elif field.is_repeated != before.is_repeated:
+        elif field.is_repeated != before.is_repeated and field.type not in _LENGTH_DELIMITED:
             found.append(f"{name}: it was {'' if before.is_repeated else 'not '}repeated before")
         elif field.message_type is not None:
             found += _message_problems(field.message_type, before.message_type, compared)
@@ -80,11 +118,15 @@ def _message_problems(reader: Any, writer: Any, compared: set[tuple[str, str]]) 
         if len({(field.containing_oneof or field).full_name for field in known}) > 1:
             names = ", ".join(field.name for field in known)
             found.append(f"fields {names} exclude each other now, in {reader.name}.{oneof.name}")
+    for oneof in writer.oneofs:
+        if oneof.name in reader.oneofs_by_name:
+            removed = [field.name for field in oneof.fields if field.number not in reader.fields_by_number]
+            found += [f"field {writer.name}.{name}: it was removed from oneof {oneof.name}" for name in removed]
     return found
 
 
 def _descriptor(schema: SchemaText) -> tuple[FileDescriptorProto, Any]:
-    """Parses the schema into a descriptor with fully qualified type names. Raises InvalidSchema."""
+    """Compiles the schema into a descriptor with fully qualified type names. Raises InvalidSchema."""
     try:
         found = file_of(schema.text, schema.named)
     except ProtoSyntaxError as error:

@@ -8,11 +8,11 @@ from typing import Any
 
 from google.protobuf.descriptor_pb2 import (
     DescriptorProto,
+    Edition,
     EnumDescriptorProto,
     FieldDescriptorProto,
     FileDescriptorProto,
     ServiceDescriptorProto,
-    UninterpretedOption,
 )
 
 INDENT = "  "
@@ -24,7 +24,10 @@ def proto_text(file: FileDescriptorProto) -> str:
 
 
 def _file(file: FileDescriptorProto) -> Iterator[str]:
-    yield f'syntax = "{file.syntax or "proto2"}";'
+    if file.syntax == "editions":
+        yield f'edition = "{Edition.Name(file.edition).removeprefix("EDITION_")}";'
+    else:
+        yield f'syntax = "{file.syntax or "proto2"}";'
     if file.package:
         yield f"package {file.package};"
     for index, name in enumerate(file.dependency):
@@ -52,8 +55,17 @@ def _message(message: DescriptorProto, syntax: str) -> Iterator[str]:
 
 
 def _in_message(message: DescriptorProto, syntax: str) -> Iterator[str]:
-    entries = {nested.name: nested for nested in message.nested_type if nested.options.map_entry}
-    yield from _option_lines(message.options, without=("map_entry",))
+    """Yields a message's body, in an order that keeps the index of each nested type.
+
+    Payloads name their type by these indexes. protoc counts the entry type of a `map<>` field where the field stands,
+    and Java does not count it. Both agree if the maps come last. Otherwise the entry types are written as messages.
+    """
+    is_entry = [nested.options.map_entry for nested in message.nested_type]
+    has_maps_last = is_entry == sorted(is_entry)
+    entries = {nested.name: nested for nested in message.nested_type if has_maps_last and nested.options.map_entry}
+    nested_types = [line for one in message.nested_type if one.name not in entries for line in _message(one, syntax)]
+    yield from _option_lines(message.options)
+    yield from nested_types if entries else ()
     written: set[int] = set()
     for field in message.field:
         if not field.HasField("oneof_index") or field.proto3_optional:
@@ -64,9 +76,7 @@ def _in_message(message: DescriptorProto, syntax: str) -> Iterator[str]:
             members = [one for one in message.field if _is_in(one, field.oneof_index)]
             lines = [*_option_lines(oneof.options), *(_field(one, entries) for one in members)]
             yield from _block(f"oneof {oneof.name}", lines)
-    for nested in message.nested_type:
-        if nested.name not in entries:
-            yield from _message(nested, syntax)
+    yield from () if entries else nested_types
     for enum in message.enum_type:
         yield from _enum(enum)
     for extension_range in message.extension_range:
@@ -80,7 +90,8 @@ def _is_in(field: FieldDescriptorProto, oneof: int) -> bool:
 
 
 def _label(field: FieldDescriptorProto, entries: Mapping[str, DescriptorProto], syntax: str) -> str:
-    if _entry(field, entries) is not None or (syntax == "proto3" and not field.proto3_optional and not _is_list(field)):
+    is_implicit = syntax in ("proto3", "editions") and not field.proto3_optional and not _is_list(field)
+    if is_implicit or _entry(field, entries) is not None:
         return ""
     return f"{field.Label.Name(field.label).removeprefix('LABEL_').lower()} "
 
@@ -99,11 +110,16 @@ def _field(field: FieldDescriptorProto, entries: Mapping[str, DescriptorProto]) 
     kind = _type(field) if entry is None else f"map<{_type(entry.field[0])}, {_type(entry.field[1])}>"
     options = [f"{name} = {value}" for name, value in _options(field.options)]
     if field.HasField("default_value"):
-        is_text = field.type in (field.TYPE_STRING, field.TYPE_BYTES)
-        options.insert(0, f"default = {_quoted(field.default_value) if is_text else field.default_value}")
+        options.insert(0, f"default = {_default(field)}")
     if field.json_name and field.json_name != _json_name(field.name):
         options.append(f"json_name = {_quoted(field.json_name)}")
     return f"{kind} {field.name} = {field.number}{_in_brackets(options)};"
+
+
+def _default(field: FieldDescriptorProto) -> str:
+    if field.type == field.TYPE_BYTES:  # The descriptor already has this value with C escapes.
+        return '"' + field.default_value.replace("\n", "\\n") + '"'
+    return _quoted(field.default_value) if field.type == field.TYPE_STRING else field.default_value
 
 
 def _in_brackets(options: Sequence[str]) -> str:
@@ -128,10 +144,10 @@ def _enum(enum: EnumDescriptorProto) -> Iterator[str]:
     return _block(f"enum {enum.name}", [*lines, *_reserved(enum, 0)])
 
 
-def _reserved(owner: DescriptorProto | EnumDescriptorProto, beyond: int) -> Iterator[str]:
+def _reserved(owner: DescriptorProto | EnumDescriptorProto, end_offset: int) -> Iterator[str]:
     ranges: Sequence[Any] = owner.reserved_range
     for one in ranges:
-        yield f"reserved {one.start} to {one.end - beyond};"
+        yield f"reserved {one.start} to {one.end - end_offset};"
     for name in owner.reserved_name:
         yield f"reserved {_quoted(name)};"
 
@@ -144,9 +160,9 @@ def _extensions(fields: Iterable[FieldDescriptorProto], syntax: str) -> Iterator
 def _service(service: ServiceDescriptorProto) -> Iterator[str]:
     lines = [*_option_lines(service.options)]
     for method in service.method:
-        asked = f"{'stream ' * method.client_streaming}{method.input_type}"
-        answered = f"{'stream ' * method.server_streaming}{method.output_type}"
-        head = f"rpc {method.name}({asked}) returns ({answered})"
+        request = f"{'stream ' * method.client_streaming}{method.input_type}"
+        response = f"{'stream ' * method.server_streaming}{method.output_type}"
+        head = f"rpc {method.name}({request}) returns ({response})"
         options = [*_option_lines(method.options)]
         lines += _block(head, options) if options else [f"{head};"]
     return _block(f"service {service.name}", lines)
@@ -155,36 +171,23 @@ def _service(service: ServiceDescriptorProto) -> Iterator[str]:
 # --- options ---
 
 
-def _option_lines(options: Any, without: Sequence[str] = ()) -> Iterator[str]:
-    return (f"option {name} = {value};" for name, value in _options(options) if name not in without)
+def _option_lines(options: Any) -> Iterator[str]:
+    return (f"option {name} = {value};" for name, value in _options(options))
 
 
 def _options(options: Any) -> Iterator[tuple[str, str]]:
-    """Yields option names and values. Options defined in other files are omitted unless they came as text."""
+    """Yields option names and values. Custom options are omitted."""
     for field, value in options.ListFields():
-        if field.name == "uninterpreted_option":
-            for option in value:
-                yield _option_name(option), _option_value(option)
-        elif field.enum_type is not None and not isinstance(value, int):
+        if field.is_extension or (field.enum_type is not None and not isinstance(value, int)):
             continue
+        if field.name == "features":
+            yield from ((f"features.{name}", setting) for name, setting in _options(value))
         elif field.enum_type is not None:
             yield field.name, field.enum_type.values_by_number[value].name
         elif isinstance(value, bool):
             yield field.name, str(value).lower()
         elif isinstance(value, str):
             yield field.name, _quoted(value)
-
-
-def _option_name(option: UninterpretedOption) -> str:
-    return ".".join(f"({part.name_part})" if part.is_extension else part.name_part for part in option.name)
-
-
-def _option_value(option: UninterpretedOption) -> str:
-    if option.HasField("string_value"):
-        return _quoted(option.string_value.decode(errors="replace"))
-    if option.HasField("aggregate_value"):
-        return f"{{ {option.aggregate_value} }}"
-    return option.identifier_value or f"{option.double_value:.17g}"
 
 
 def _quoted(text: str) -> str:

@@ -1,72 +1,52 @@
-"""Stores schemas in the metadata store, and checks who may read and change them.
+"""Registers, imports, reads and deletes schemas on behalf of a caller.
 
-1. A schema has one id, regardless of its subjects. The transaction that stores it compares its hash, the id counter and
-   the subject's next version. Two brokers therefore never store the same schema twice, and a new version is always
-   checked against its actual predecessor.
-2. A schema can always be read by id, because messages that use it may be retained for years. Deletion removes only
-   versions of a subject.
+1. Registering a schema again, under any subject, returns its first id. The transaction that stores a schema compares
+   the id counter and the subject's next version. Two brokers therefore never store the same schema twice, and a new
+   version is always checked against its actual predecessor.
+2. An id never changes its meaning and stays readable, because messages that use it may be retained for years. Deletion
+   removes only versions of a subject. An import takes only unused ids, and moves the counter past them.
+3. A version cannot be deleted while another subject references it.
 """
 
 from __future__ import annotations
 
-import asyncio
-import hashlib
-import json
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+import uuid
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
 
-from magnetar.catalog.errors import operation_refused, too_many_changes
+from magnetar.catalog.errors import too_many_changes
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
-from magnetar.metadata import listing
-from magnetar.metadata.cluster.feature_level import feature_blocker
-from magnetar.metadata.model.codec import decode_counter, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import SCHEMAS
-from magnetar.metadata.model.schema_codec import (
-    decode_schema,
-    decode_subject_settings,
-    decode_subject_version,
-    encode_schema,
-    encode_subject_settings,
-    encode_subject_version,
-)
+from magnetar.metadata.model.levels import SCHEMA_MODES, SCHEMAS
 from magnetar.metadata.model.schema_records import (
     SCHEMA_ID_MAX,
-    Compatibility,
+    RegistryMode,
     SchemaRecord,
     SchemaReference,
     SubjectSettings,
     SubjectVersion,
 )
-from magnetar.metadata.store import (
-    Compare,
-    Delete,
-    MetadataStore,
-    MetadataUnavailable,
-    Operation,
-    Put,
-    absent,
-    unchanged,
-)
+from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context
-from magnetar.schema_registry.compatibility import DEFAULT, canonical, compared_versions, problems
-from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
-from magnetar.schema_registry.schema_text import SCHEMA_BYTES_MAX, InvalidSchema, SchemaText
-from magnetar.schema_registry.subjects import checked_subject, from_key, to_key
-from magnetar.wire.names import InvalidName
+from magnetar.schema_registry.checker import SchemaChecker, check_size
+from magnetar.schema_registry.configuration import CONFIG, Configuration, check_writable
+from magnetar.schema_registry.errors import RegistryCode, SchemaProblem, no_schema
+from magnetar.schema_registry.identity import CheckedSchema, Match, guid_digest, guid_of, id_in_guid
+from magnetar.schema_registry.permissions import SubjectPermissions, TenantsOf
+from magnetar.schema_registry.store import SchemaStore
+from magnetar.schema_registry.subjects import is_topic_name
+from magnetar.schema_registry.versions import (
+    active,
+    check_capacity,
+    next_version,
+    select_for_deletion,
+    select_version,
+    visible,
+)
 
-T = TypeVar("T")
-
-VERSIONS_MAX = 1_000
-"""Maximum number of versions of a subject, including deleted versions."""
-REFERENCES_MAX = 100
-"""Maximum number of schemas that a schema references, directly or indirectly."""
-REFERENCED_CHARACTERS_MAX = 2 << 20
-"""Maximum total number of characters in the referenced schemas."""
-CHECKS_MAX = 2
-"""Maximum number of schemas parsed or compared concurrently. This runs in threads, since large schemas are slow."""
+DELETIONS_MAX = 90
+"""Maximum number of versions deleted in one transaction, which the metadata store limits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,255 +57,242 @@ class Registered:
     version: int
     schema_id: int
     schema: SchemaRecord
-
-
-@dataclass(frozen=True, slots=True)
-class CheckedSchema:
-    """A validated schema: the record to store, its text with references resolved, and its hash."""
-
-    record: SchemaRecord
-    text: SchemaText
-    digest: str
+    deleted: bool = False
 
 
 class SchemaRegistry:
-    """The schema registry. `namespace` is the namespace that Kafka clients use.
+    """The schema registry. Methods raise SchemaProblem, RpcError or MetadataUnavailable.
 
-    Methods raise SchemaProblem, RpcError or MetadataUnavailable.
+    A `version` of 0 selects the latest version. `namespace` is the namespace that Kafka clients use.
     """
 
-    def __init__(self, store: MetadataStore, keyspace: Keyspace, namespace: str) -> None:
-        self._store = store
-        self._keyspace = keyspace
+    def __init__(
+        self, store: MetadataStore, keyspace: Keyspace, namespace: str, tenants_of: TenantsOf = lambda _: None
+    ) -> None:
+        self._store = SchemaStore(store, keyspace)
         self._namespace = namespace
-        self._checks = asyncio.Semaphore(CHECKS_MAX)
-        self._is_allowed = False
+        self._checker = SchemaChecker(self._store)
+        self._permissions = SubjectPermissions(self._store, namespace, tenants_of)
+        self.configuration = Configuration(self._store, self._permissions)
 
     # --- registering ---
 
     async def register(
-        self, context: Context, subject: str, schema: SchemaRecord, *, dry_run: bool = False
+        self,
+        context: Context,
+        subject: str,
+        schema: SchemaRecord,
+        *,
+        normalize: bool = False,
+        version: int = 0,
+        dry_run: bool = False,
     ) -> Registered:
-        """Durably registers a schema. If the subject already has this schema, returns the existing version."""
-        subject = self._subject(context, Rule.PRODUCE, subject)
-        prepared = await self._prepared(context, schema)
-        await self._check_level()
+        """Durably registers a schema. If the subject already has this schema, returns the existing version.
+
+        An existing version is also returned in the other modes, so that producers can still start. If `version` is
+        given, a new version must get that number.
+        """
+        subject = self._permissions.check(context, Rule.PRODUCE, subject)
+        await self._require_level(subject)
         for _ in range(CAS_ATTEMPTS):
-            versions = await self._versions(subject)
-            schema_id, still = await self._id_of(prepared)
-            for version, known in versions.items():
-                if known.schema_id == schema_id and not known.deleted:
-                    return Registered(subject, version, schema_id, prepared.record)
-            if found := await self._problems(subject, prepared, versions):
-                raise SchemaProblem(RegistryCode.INCOMPATIBLE, incompatible(subject, found))
-            version = max(versions, default=0) + 1
-            if version > VERSIONS_MAX:
+            change = await self._store.begin()
+            checked = await self._checked(context, replace(schema, guid=""))
+            versions, settings = await self._store.versions(subject), await self._store.effective_settings(subject)
+            match = Match.NORMALIZED if normalize or settings.normalize else Match.EXACT
+            current = active(versions)
+            if number := await self._checker.find_version(checked, current, match):
+                return await self.with_schema(subject, number, current[number])
+            check_writable(subject, settings)
+            if settings.mode is RegistryMode.IMPORT:
                 raise SchemaProblem(
-                    RegistryCode.INVALID_VERSION,
-                    f"a subject has at most {VERSIONS_MAX} versions: use another subject subject=`{subject}`",
+                    RegistryCode.NOT_PERMITTED,
+                    f"the mode is IMPORT: send the schema's id, or set the mode to READWRITE (subject=`{subject}`)",
                 )
+            if found := await self._checker.problems(checked, current, settings.compatibility):
+                raise _incompatible(subject, found)
+            number = next_version(subject, versions, version)
+            if current and not checked.record.metadata:
+                inherited = (await self._store.record(current[max(current)].schema_id)).metadata
+                checked = replace(checked, record=replace(checked.record, metadata=inherited))
+                check_size(checked.record)
+            schema_id = await self._store.id_of(checked.digests(match))
             if dry_run:
-                return Registered(subject, version, schema_id, prepared.record)
-            new_id = schema_id or await self._next_id(still)
-            writes: list[Operation] = [
-                Put(
-                    self._keyspace.subject_version(to_key(subject), version),
-                    encode_subject_version(SubjectVersion(new_id)),
-                )
-            ]
+                return Registered(subject, number, schema_id, checked.record)
             if not schema_id:
-                writes += [
-                    Put(self._keyspace.schema(new_id), encode_schema(prepared.record)),
-                    Put(self._keyspace.schema_hash(prepared.digest), encode_counter(new_id)),
-                    Put(self._keyspace.schema_next(), encode_counter(new_id + 1)),
-                ]
-            still.append(absent(self._keyspace.subject_version(to_key(subject), version)))
-            if (await self._store.txn(still, writes)).succeeded:
-                return Registered(subject, version, new_id, prepared.record)
+                schema_id = change.next_id
+                await self._store.add_schema(change, schema_id, checked.record, checked.digests(Match.NORMALIZED))
+            change.is_fenced |= bool(schema.references)
+            self._store.add_version(change, subject, number, SubjectVersion(schema_id))
+            if await self._store.commit(change):
+                return await self.with_schema(subject, number, SubjectVersion(schema_id))
         raise too_many_changes("subject", subject)
+
+    async def import_version(
+        self, context: Context, wanted: Registered, *, dry_run: bool = False
+    ) -> tuple[Registered, bool]:
+        """Stores a schema under a given id, without a compatibility check, and returns whether its version is new.
+
+        A version of 0 selects the next number. Importing the same version again changes nothing. A dry run accepts
+        missing references, since an earlier item of the same import may provide them.
+        """
+        context.check(Rule.OPERATE, Resource())  # All tenants share the ids.
+        subject = self._permissions.check(context, Rule.DESCRIBE, wanted.subject)
+        schema_id = wanted.schema_id
+        if not 0 < schema_id < SCHEMA_ID_MAX or wanted.version > SCHEMA_ID_MAX:
+            raise SchemaProblem(RegistryCode.INVALID_SCHEMA, f"ids and versions must be from 1 to {SCHEMA_ID_MAX - 1}")
+        await self._store.require(SCHEMA_MODES, "schemas cannot be imported")
+        check_writable(subject, await self._store.effective_settings(subject))
+        for _ in range(CAS_ATTEMPTS):
+            change, versions = await self._store.begin(), await self._store.versions(subject)
+            with_id = (number for number, known in active(versions).items() if known.schema_id == schema_id)
+            number = wanted.version or max(with_id, default=0) or next_version(subject, versions, 0)
+            if number in versions and versions[number].schema_id != schema_id:
+                raise SchemaProblem(
+                    RegistryCode.NOT_PERMITTED,
+                    f"the version already has another schema id (subject=`{subject}` version=`{number}`)",
+                )
+            checked = await self._checked_import(context, wanted, dry_run=dry_run)
+            result = replace(wanted, subject=subject, version=number)
+            if number not in versions:
+                check_capacity(subject, versions)
+            if checked is None or dry_run or number in versions:
+                return result, number not in versions
+            if await self._store.find(schema_id) is None:
+                guids = [guid_digest(checked.record.guid)] if checked.record.guid else []
+                await self._store.add_schema(
+                    change, schema_id, checked.record, checked.digests(Match.NORMALIZED) + guids
+                )
+            change.is_fenced = True
+            self._store.add_version(change, subject, number, SubjectVersion(schema_id, wanted.deleted))
+            if await self._store.commit(change):
+                return result, True
+        raise too_many_changes("subject", subject)
+
+    async def _checked_import(self, context: Context, wanted: Registered, *, dry_run: bool) -> CheckedSchema | None:
+        """Validates an imported schema against the current use of its id. Returns None if a dry run lacks
+        references."""
+        existing = await self._store.find(wanted.schema_id)
+        try:
+            checked = await self._checked(context, wanted.schema, with_deleted=True)
+        except _UnknownReference:
+            if not dry_run:
+                raise
+            checked = None
+        if existing is not None and not (
+            checked and await self._checker.is_same(checked, wanted.schema_id, Match.NORMALIZED)
+        ):
+            raise SchemaProblem(
+                RegistryCode.NOT_PERMITTED,
+                "the id already belongs to another schema: import into a cluster that does not use it "
+                f"(schema_id=`{wanted.schema_id}`)",
+            )
+        return checked
 
     async def check(
         self, context: Context, subject: str, schema: SchemaRecord, version: int | None = None
     ) -> list[str]:
-        """Returns the reasons why the schema could not be registered.
-
-        If `version` is given, checks compatibility with only that version, where 0 means the latest.
-        """
-        subject = self._subject(context, Rule.PRODUCE, subject)
-        prepared = await self._prepared(context, schema)
-        versions = await self._versions(subject)
-        if version is not None:
-            number = _chosen(subject, versions, version)
+        """Returns why the schema is incompatible with the subject, or with one `version` of it if that is given."""
+        subject = self._permissions.check(context, Rule.PRODUCE, subject)
+        checked = await self._checked(context, schema)
+        versions = active(await self._store.versions(subject))
+        if version is not None and (version or versions):
+            number = select_version(subject, versions, version, no_subject=RegistryCode.NO_VERSION)
             versions = {number: versions[number]}
-        return await self._problems(subject, prepared, versions)
+        settings = await self._store.effective_settings(subject)
+        return await self._checker.problems(checked, versions, settings.compatibility)
 
     async def lookup(
-        self, context: Context, subject: str, schema: SchemaRecord, *, with_deleted: bool = False
+        self,
+        context: Context,
+        subject: str,
+        schema: SchemaRecord,
+        *,
+        normalize: bool = False,
+        with_deleted: bool = False,
     ) -> Registered:
-        """The version of the subject that has this schema."""
-        subject = self._subject(context, Rule.DESCRIBE, subject)
-        versions = await self._versions(subject)
-        if all(known.deleted and not with_deleted for known in versions.values()):
-            raise no_subject(subject)
-        prepared = await self._prepared(context, schema)
-        schema_id, _ = await self._id_of(prepared)
-        for version, known in versions.items():
-            if known.schema_id == schema_id and (with_deleted or not known.deleted):
-                return Registered(subject, version, schema_id, prepared.record)
-        raise SchemaProblem(RegistryCode.NO_SCHEMA, f"no version of the subject has this schema subject=`{subject}`")
+        """Returns the version of the subject that has this schema."""
+        subject = self._permissions.check(context, Rule.DESCRIBE, subject)
+        versions = visible(subject, await self._store.versions(subject), with_deleted=with_deleted)
+        checked = await self._checked(context, schema, with_deleted=with_deleted)
+        normalize = normalize or (await self._store.effective_settings(subject)).normalize
+        # Serialisers send a descriptor for a schema that was registered as text, which numbers its maps differently.
+        others = [Match.LOOKUP] if checked.forms.descriptor else [Match.NORMALIZED] * normalize
+        for match in (Match.EXACT, *others):
+            if number := await self._checker.find_version(checked, versions, match):
+                return await self.with_schema(subject, number, versions[number])
+        raise SchemaProblem(RegistryCode.NO_SCHEMA, f"no version of the subject has this schema (subject=`{subject}`)")
 
-    async def _check_level(self) -> None:
-        """Checks the feature level, since older brokers do not know these records. The level never decreases."""
-        if not self._is_allowed:
-            if obstacle := await feature_blocker(self._store, self._keyspace, SCHEMAS):
-                raise operation_refused(f"schemas cannot be registered yet: {obstacle}")
-            self._is_allowed = True
+    async def _require_level(self, subject: str) -> None:
+        await self._store.require(SCHEMAS, "schemas cannot be registered")
+        if not is_topic_name(subject, self._namespace):
+            await self._store.require(SCHEMA_MODES, "a subject that is not named after a topic cannot be used")
 
-    async def _id_of(self, prepared: CheckedSchema) -> tuple[int, list[Compare]]:
-        """Returns the schema's id, or 0 if it has none, and the comparisons that must hold to assign one."""
-        key = self._keyspace.schema_hash(prepared.digest)
-        found = await self._store.get(key)
-        return (0, [absent(key)]) if found is None else (decode_counter(found.value), [])
+    async def _checked(self, context: Context, schema: SchemaRecord, *, with_deleted: bool = False) -> CheckedSchema:
+        check_size(schema)
+        references = [await self._resolve(context, one, with_deleted=with_deleted) for one in schema.references]
+        return await self._checker.checked(replace(schema, references=tuple(references)))
 
-    async def _next_id(self, still: list[Compare]) -> int:
-        key = self._keyspace.schema_next()
-        found = await self._store.get(key)
-        still.append(unchanged(key, 0 if found is None else found.mod_revision))
-        number = 1 if found is None else decode_counter(found.value)
-        if number > SCHEMA_ID_MAX:
-            raise SchemaProblem(RegistryCode.STORE, "there are no more ids for schemas")
-        return number
-
-    async def _prepared(self, context: Context, schema: SchemaRecord) -> CheckedSchema:
-        stored_texts = schema.text, *(reference.name for reference in schema.references)
-        if sum(len(text.encode(errors="replace")) for text in stored_texts) > SCHEMA_BYTES_MAX:
-            raise SchemaProblem(
-                RegistryCode.INVALID_SCHEMA,
-                f"a schema has at most {SCHEMA_BYTES_MAX} bytes: divide it, and use references",
-            )
-        if len(schema.references) > REFERENCES_MAX:
-            raise _too_many_references()
-        references = tuple([await self._found(context, reference) for reference in schema.references])
-        named = await self._named(references)
-        try:
-            stored, same = await self._in_thread(canonical, SchemaText(schema.type, schema.text, named))
-        except InvalidSchema as error:
-            raise SchemaProblem(RegistryCode.INVALID_SCHEMA, str(error)) from None
-        used = [(one.name, one.subject, one.version, one.schema_id) for one in references]
-        digest = hashlib.sha256(json.dumps([schema.type.value, same, used]).encode()).hexdigest()
-        return CheckedSchema(
-            SchemaRecord(schema.type, stored, references), SchemaText(schema.type, stored, named), digest
-        )
-
-    async def _found(self, context: Context, reference: SchemaReference) -> SchemaReference:
+    async def _resolve(self, context: Context, reference: SchemaReference, *, with_deleted: bool) -> SchemaReference:
         """Resolves a reference. This reveals whether its subject exists, so the caller needs access to that topic."""
         try:
-            subject = self._subject(context, Rule.DESCRIBE, reference.subject)
-            versions = await self._versions(subject)
-            version = _chosen(subject, versions, reference.version)
+            subject = self._permissions.check(context, Rule.DESCRIBE, reference.subject)
+            versions = await self._store.versions(subject)
+            number = select_version(subject, versions, reference.version, with_deleted=with_deleted)
         except SchemaProblem as error:
-            raise SchemaProblem(RegistryCode.INVALID_SCHEMA, f"a reference is unknown: {error}") from None
-        return replace(reference, subject=subject, version=version, schema_id=versions[version].schema_id)
-
-    async def _named(self, references: Sequence[SchemaReference]) -> tuple[tuple[str, str], ...]:
-        """Returns the names and texts of the references, each preceded by the schemas that it references in turn.
-
-        Each schema is read only once. In a chain where every schema references the next one twice, the number of paths
-        to the last schema is exponential.
-        """
-        found: dict[str, str] = {}
-        records: dict[int, SchemaRecord] = {}
-
-        async def add(references: Sequence[SchemaReference]) -> None:
-            for reference in references:
-                record = records.get(reference.schema_id)
-                if record is None:
-                    if len(records) == REFERENCES_MAX:
-                        raise _too_many_references()
-                    record = records[reference.schema_id] = await self._record(reference.schema_id)
-                    if sum(len(known.text) for known in records.values()) > REFERENCED_CHARACTERS_MAX:
-                        raise _too_many_references()
-                    await add(record.references)
-                found.setdefault(reference.name, record.text)
-
-        await add(references)
-        return tuple(found.items())
-
-    async def _problems(
-        self, subject: str, prepared: CheckedSchema, versions: Mapping[int, SubjectVersion]
-    ) -> list[str]:
-        compatibility = await self._compatibility(subject)
-        living = [version for version, known in versions.items() if not known.deleted]
-        for version in reversed(compared_versions(compatibility, living)):
-            record = await self._record(versions[version].schema_id)
-            old = SchemaText(record.type, record.text, await self._named(record.references))
-            found = await self._in_thread(problems, compatibility, prepared.text, old)
-            if found:
-                return [*found, f"compared with version {version} ({compatibility.value.lower()})"]
-        return []
-
-    async def _in_thread(self, work: Callable[..., T], *values: object) -> T:
-        """Runs the work in a thread. Threads cannot be stopped, so it holds its slot even if the client gives up."""
-        await self._checks.acquire()
-        running = asyncio.create_task(asyncio.to_thread(work, *values))
-        running.add_done_callback(self._ended)
-        return await asyncio.shield(running)
-
-    def _ended(self, running: asyncio.Task[Any]) -> None:
-        self._checks.release()
-        if not running.cancelled():
-            running.exception()  # Mark the exception as retrieved, since the caller may be gone.
+            raise _UnknownReference(RegistryCode.INVALID_SCHEMA, f"a reference is unknown: {error}") from None
+        return replace(reference, subject=subject, version=number, schema_id=versions[number].schema_id)
 
     # --- reading ---
 
+    async def schemas(self, context: Context, ids: Collection[int]) -> dict[int, SchemaRecord]:
+        """Returns schemas by id, omitting those that do not exist or that the caller may not read."""
+        found = {one: await self._store.find(one) for one in await self._permissions.readable(context, ids)}
+        return {schema_id: record for schema_id, record in found.items() if record is not None}
+
     async def schema(self, context: Context, schema_id: int) -> SchemaRecord:
-        context.check(Rule.DESCRIBE, Resource())
-        return await self._record(schema_id)
+        record = (await self.schemas(context, [schema_id])).get(schema_id)
+        if record is None:
+            raise no_schema(schema_id)
+        return record
 
-    async def text(self, schema_id: int) -> SchemaText:
-        """Returns a schema's text together with all schemas that it references."""
-        record = await self._record(schema_id)
-        return SchemaText(record.type, record.text, await self._named(record.references))
+    async def schema_by_guid(self, context: Context, guid: uuid.UUID) -> tuple[int, SchemaRecord]:
+        schema_id = await self._store.id_of([guid_digest(guid)]) or id_in_guid(guid)
+        record = (await self.schemas(context, [schema_id])).get(schema_id)
+        if record is None or guid_of(schema_id, record) != str(guid):
+            raise SchemaProblem(RegistryCode.NO_SCHEMA, f"there is no schema with this GUID (guid=`{guid}`)")
+        return schema_id, record
 
-    async def _record(self, schema_id: int) -> SchemaRecord:
-        found = await self._store.get(self._keyspace.schema(schema_id)) if 0 < schema_id <= SCHEMA_ID_MAX else None
-        if found is None:
-            raise SchemaProblem(RegistryCode.NO_SCHEMA, f"there is no schema with this id schema_id=`{schema_id}`")
-        return decode_schema(found.value)
+    async def descriptor(self, schema_id: int) -> bytes:
+        """Returns the descriptor of a Protobuf schema that the caller has already read."""
+        return (await self._store.record(schema_id)).descriptor or (await self._checker.forms(schema_id)).descriptor
 
     async def version(self, context: Context, subject: str, version: int, *, with_deleted: bool = False) -> Registered:
-        """Returns a version of the subject, where 0 means the latest."""
-        subject = self._subject(context, Rule.DESCRIBE, subject)
-        versions = await self._versions(subject)
-        number = _chosen(subject, versions, version, with_deleted=with_deleted)
-        schema_id = versions[number].schema_id
-        return Registered(subject, number, schema_id, await self._record(schema_id))
+        subject = self._permissions.check(context, Rule.DESCRIBE, subject)
+        versions = await self._store.versions(subject)
+        number = select_version(subject, versions, version, with_deleted=with_deleted)
+        return await self.with_schema(subject, number, versions[number])
 
-    async def versions(self, context: Context, subject: str, *, with_deleted: bool = False) -> list[int]:
-        subject = self._subject(context, Rule.DESCRIBE, subject)
-        return _living(subject, await self._versions(subject), with_deleted=with_deleted)
+    async def versions(
+        self, context: Context, subject: str, *, with_deleted: bool = False
+    ) -> dict[int, SubjectVersion]:
+        subject = self._permissions.check(context, Rule.DESCRIBE, subject)
+        return visible(subject, await self._store.versions(subject), with_deleted=with_deleted)
 
     async def subjects(
         self, context: Context, *, after: str = "", with_deleted: bool = False
     ) -> AsyncIterator[tuple[str, Mapping[int, SubjectVersion]]]:
         """Yields the subjects after `after` that the caller may see, with their versions."""
-        name, versions = "", dict[int, SubjectVersion]()
-        prefix = self._keyspace.subject_versions_prefix()
-        begin = f"{self._keyspace.subject_versions_prefix(to_key(after))}~" if after else ""
-        async for item in listing.items(self._store, prefix, after=begin):
-            part, version = self._keyspace.parse_subject_version(item.key)
-            if from_key(part) != name:
-                if versions:
-                    yield name, versions
-                name, versions = from_key(part), {}
-            found = decode_subject_version(item.value)
-            if (with_deleted or not found.deleted) and self._allows(context, Rule.DESCRIBE, name):
-                versions[version] = found
-        if versions:
-            yield name, versions
+        async for subject, versions in self._store.subjects(after=after, with_deleted=with_deleted):
+            if self._permissions.allows(context, Rule.DESCRIBE, subject):
+                yield subject, versions
+
+    async def with_schema(self, subject: str, number: int, version: SubjectVersion) -> Registered:
+        """Returns a version that the caller obtained from `subjects` or `versions`, with its schema."""
+        record = await self._store.record(version.schema_id)
+        return Registered(subject, number, version.schema_id, record, version.deleted)
 
     async def uses(self, context: Context, schema_id: int, *, with_deleted: bool = False) -> list[tuple[str, int]]:
-        """The subjects and versions that have a schema."""
+        """Returns the subjects and versions that have a schema."""
         await self.schema(context, schema_id)
         return [
             (subject, version)
@@ -335,23 +302,12 @@ class SchemaRegistry:
         ]
 
     async def referenced_by(self, context: Context, subject: str, version: int) -> list[int]:
-        """Returns the ids of the schemas that reference a version, where 0 means the latest.
-
-        Only schemas of subjects that the caller may see are included.
-        """
-        subject = self._subject(context, Rule.DESCRIBE, subject)
-        number = _chosen(subject, await self._versions(subject), version)
-        ids = {known.schema_id async for _, versions in self.subjects(context) for known in versions.values()}
-        used = {schema_id: (await self._record(schema_id)).references for schema_id in sorted(ids)}
-        return [id for id, some in used.items() if any((one.subject, one.version) == (subject, number) for one in some)]
-
-    async def _versions(self, subject: str) -> dict[int, SubjectVersion]:
-        """Returns the subject's versions in ascending order, including deleted versions."""
-        prefix = self._keyspace.subject_versions_prefix(to_key(subject))
-        return {
-            self._keyspace.parse_subject_version(item.key)[1]: decode_subject_version(item.value)
-            async for item in listing.items(self._store, prefix)
-        }
+        """Returns the ids of the schemas that reference a version, in the subjects that the caller may see."""
+        found = await self.version(context, subject, version)
+        referrers = self._store.referrers(
+            found.subject, {found.version: SubjectVersion(found.schema_id)}, with_deleted=False
+        )
+        return sorted({one async for name, one in referrers if self._permissions.allows(context, Rule.DESCRIBE, name)})
 
     # --- deleting ---
 
@@ -364,126 +320,48 @@ class SchemaRegistry:
         permanent: bool = False,
         dry_run: bool = False,
     ) -> list[int]:
-        """Deletes one version of a subject (0 means the latest) or all versions, and returns their numbers.
+        """Deletes one version of a subject or all versions, and returns their numbers.
 
-        With `permanent`, permanently removes versions that were already soft-deleted.
+        With `permanent`, removes versions that are already soft-deleted. Removing a whole subject also removes its
+        settings.
         """
-        subject = self._subject(context, Rule.SCHEMAS, subject)
-        versions = await self._versions(subject)
-        if version is not None:
-            chosen = [_chosen(subject, versions, version, with_deleted=permanent)]
-        else:
-            chosen = _living(subject, versions, with_deleted=permanent)
-        if permanent and not all(versions[number].deleted for number in chosen):
-            code = RegistryCode.SUBJECT_NOT_DELETED if version is None else RegistryCode.VERSION_NOT_DELETED
-            raise SchemaProblem(code, f"delete it without `permanent` first subject=`{subject}`")
-        for number in () if dry_run else chosen:
-            key = self._keyspace.subject_version(to_key(subject), number)
-            deleted = encode_subject_version(replace(versions[number], deleted=True))
-            found = await self._store.get(key)
-            if found is None or decode_subject_version(found.value) != versions[number]:
-                continue  # Another deletion came first; the number may belong to a new version.
-            change = Delete(key) if permanent else Put(key, deleted)
-            try:
-                await self._store.txn([unchanged(key, found.mod_revision)], [change])
-            except MetadataUnavailable:
-                if await self._store.get(key) == found:
-                    raise  # Otherwise it took effect, and a retry by the caller would find no such version.
-        return chosen
-
-    # --- compatibility ---
-
-    async def compatibility(self, context: Context, subject: str, *, or_default: bool = True) -> Compatibility:
-        """Returns the compatibility level of a subject, or of the cluster if `subject` is "".
-
-        If `or_default` is false, returns only an explicitly set level, and raises SchemaProblem if there is none.
-        """
-        if subject:
-            subject = self._subject(context, Rule.DESCRIBE, subject)
-        else:
-            context.check(Rule.DESCRIBE, Resource())
-        if or_default:
-            return await self._compatibility(subject)
-        found = await self._set_compatibility(subject)
-        if found is None:
-            raise SchemaProblem(
-                RegistryCode.NO_SETTINGS, f"no compatibility is set for the subject subject=`{subject}`"
-            )
-        return found
-
-    async def configure(
-        self, context: Context, subject: str, compatibility: Compatibility | None, *, dry_run: bool = False
-    ) -> None:
-        """Sets the compatibility level of a subject, or of the cluster if `subject` is "". None unsets it.
-
-        A producer may request the level that already applies, as some clients do before they register a schema.
-        """
-        if subject:
-            subject = self._subject(context, Rule.PRODUCE, subject)
-            if not self._allows(context, Rule.SCHEMAS, subject) and compatibility is await self._compatibility(subject):
-                return
-            self._subject(context, Rule.SCHEMAS, subject)
-        else:
-            context.check(Rule.OPERATE, Resource())
-        await self._check_level()
-        key = self._keyspace.schema_settings(to_key(subject))
-        if not dry_run:
-            change = (
-                Delete(key)
-                if compatibility is None
-                else Put(key, encode_subject_settings(SubjectSettings(compatibility)))
-            )
-            await self._store.txn([], [change])
-
-    async def _compatibility(self, subject: str) -> Compatibility:
-        own = await self._set_compatibility(subject) if subject else None
-        return own or await self._set_compatibility("") or DEFAULT
-
-    async def _set_compatibility(self, subject: str) -> Compatibility | None:
-        found = await self._store.get(self._keyspace.schema_settings(to_key(subject)))
-        return None if found is None else decode_subject_settings(found.value).compatibility
-
-    # --- permissions ---
-
-    def _subject(self, context: Context, rule: Rule, name: str) -> str:
-        """Returns the subject's stored name, after checking that the caller has this permission on its topic."""
-        try:
-            subject, topic = checked_subject(name, self._namespace)
-        except InvalidName as error:
-            raise SchemaProblem(RegistryCode.INVALID_SUBJECT, str(error)) from None
-        context.check(rule, Resource(topic))
-        return subject
-
-    def _allows(self, context: Context, rule: Rule, subject: str) -> bool:
-        return context.allows(rule, Resource(checked_subject(subject, self._namespace)[1]))
+        subject = self._permissions.check(context, Rule.SCHEMAS, subject)
+        check_writable(subject, await self._store.effective_settings(subject))
+        selected = select_for_deletion(subject, await self._store.versions(subject), version, permanent=permanent)
+        pending, conflicts = list(selected.items()), 0
+        while pending:
+            change = await self._store.begin()
+            async for name, _ in self._store.referrers(subject, dict(pending), with_deleted=permanent):
+                if name != subject or version is not None:
+                    raise _referenced(subject, name if self._permissions.allows(context, Rule.DESCRIBE, name) else "")
+            if dry_run:
+                return list(selected)
+            # The newest versions go first, since they may reference older ones.
+            if await self._store.delete(change, subject, dict(pending[-DELETIONS_MAX:]), permanent=permanent):
+                del pending[-DELETIONS_MAX:]
+            elif (conflicts := conflicts + 1) == CAS_ATTEMPTS:
+                raise too_many_changes("subject", subject)
+        if permanent and version is None and await self._store.settings(subject) != SubjectSettings():
+            await self._store.update_settings(subject, SubjectSettings(), [*CONFIG, "mode"])
+        return list(selected)
 
 
-def incompatible(subject: str, found: Sequence[str]) -> str:
-    return f"the schema does not fit earlier ones: {'; '.join(found)} subject=`{subject}`"
+class _UnknownReference(SchemaProblem):
+    """A schema references a version that does not exist."""
 
 
-def _too_many_references() -> SchemaProblem:
-    return SchemaProblem(RegistryCode.INVALID_SCHEMA, f"a schema uses at most {REFERENCES_MAX} others, with 2 MiB")
+def _incompatible(subject: str, found: Sequence[str]) -> SchemaProblem:
+    return SchemaProblem(
+        RegistryCode.INCOMPATIBLE,
+        f"the schema is incompatible with earlier versions: {'; '.join(found)}; change the schema or, if the earlier "
+        "messages are gone (for example with their topic), run `magnetar schemas delete SUBJECT` "
+        f"(subject=`{subject}`)",
+    )
 
 
-def no_subject(subject: str) -> SchemaProblem:
-    return SchemaProblem(RegistryCode.NO_SUBJECT, f"there is no such subject subject=`{subject}`")
-
-
-def _living(subject: str, versions: Mapping[int, SubjectVersion], *, with_deleted: bool = False) -> list[int]:
-    found = [number for number, known in versions.items() if with_deleted or not known.deleted]
-    if not found:
-        raise no_subject(subject)
-    return found
-
-
-def _chosen(subject: str, versions: Mapping[int, SubjectVersion], version: int, *, with_deleted: bool = False) -> int:
-    """Returns the number of an existing version, where 0 selects the latest."""
-    living = _living(subject, versions, with_deleted=with_deleted)
-    if not version:
-        return living[-1]
-    if version not in living:
-        raise SchemaProblem(
-            RegistryCode.NO_VERSION, f"the subject has no such version subject=`{subject}` version=`{version}`"
-        )
-    return version
+def _referenced(subject: str, referrer: str) -> SchemaProblem:
+    details = f" referenced_by=`{referrer}`" if referrer else ""
+    return SchemaProblem(
+        RegistryCode.REFERENCED,
+        f"another schema references this one: delete that schema first (subject=`{subject}`{details})",
+    )

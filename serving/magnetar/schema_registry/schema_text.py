@@ -33,6 +33,29 @@ class SchemaText:
     named: tuple[tuple[str, str], ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class Canonical:
+    """A valid schema in the forms that the registry stores and compares.
+
+    Attributes:
+        text: The text to store.
+        identity: Schemas with the same identity get the same id.
+        normalized: Schemas with the same normalized form count as equal in requests with `normalize`.
+        descriptor: The serialized FileDescriptorProto of a Protobuf schema.
+        lookup_form: The normalized form of a Protobuf schema, without the positions of its maps.
+    """
+
+    text: str
+    identity: str
+    normalized: str
+    descriptor: bytes = b""
+    lookup_form: str = ""
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(map(len, (self.text, self.identity, self.normalized, self.descriptor, self.lookup_form)))
+
+
 def invalid(type: SchemaType, why: object) -> InvalidSchema:
     """Returns an InvalidSchema error. The reason is truncated, because it may quote the schema's text."""
     return InvalidSchema(f"this is not a valid {type.value} schema: {one_line(str(why), REASON_CHARACTERS_MAX)}")
@@ -48,24 +71,24 @@ def one_line(text: str, characters_max: int) -> str:
 def parsed_json(type: SchemaType, text: str) -> Any:
     """Raises InvalidSchema."""
     try:
-        return json.loads(text, parse_constant=_refuse, parse_float=_finite)
+        return json.loads(text, parse_constant=_reject_constant, parse_float=_finite)
     except RecursionError:
         raise invalid(type, "it is nested too deeply") from None
     except ValueError as error:
         raise invalid(type, error) from None
 
 
-def compact_json(type: SchemaType, value: Any) -> str:
+def compact_json(type: SchemaType, value: Any, *, sort_keys: bool = False) -> str:
     """Returns compact JSON, which is identical for schemas that differ only in whitespace. Raises InvalidSchema."""
-    text = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
+    text = json.dumps(value, separators=(",", ":"), ensure_ascii=False, sort_keys=sort_keys)
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise invalid(type, "it has half of a surrogate pair, which is not a character") from None
+        raise invalid(type, "it contains an unpaired surrogate, which is not valid Unicode") from None
     return text
 
 
-def _refuse(constant: str) -> Any:
+def _reject_constant(constant: str) -> Any:
     raise ValueError(f"{constant} is not a JSON number")
 
 

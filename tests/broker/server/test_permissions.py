@@ -53,7 +53,7 @@ WHO_MAY: dict[frozenset[str], str] = {
         DrainBroker UndrainBroker DrainBookie UndrainBookie
         DecommissionBookie PlanRebalance ApplyRebalance RollBackRebalance ChangeRebalance ForgetDisk
         DescribeLedger VerifyLedger RecoverLedger
-        ConfigureAccess CreateToken ListTokens RevokeToken
+        ConfigureAccess CreateToken ListTokens RevokeToken ImportSchema
         """,
     frozenset({OPERATE, OPERATOR, BROKER}): "MoveShard",
     frozenset({BROKER}): """

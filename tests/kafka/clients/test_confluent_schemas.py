@@ -7,14 +7,17 @@ import json
 
 import pytest
 from confluent_kafka import Consumer, Producer
-from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
+from confluent_kafka.schema_registry import Schema, SchemaRegistryClient, header_schema_id_serializer
 from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.schema_registry.error import SchemaRegistryError
 from confluent_kafka.schema_registry.json_schema import JSONDeserializer, JSONSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
+from google.protobuf.message_factory import GetMessageClass
 
+import magnetar.client
 from magnetar.v1.common_pb2 import Range
+from magnetar.wire.protobuf.files import file_of
 
 PATIENCE_S = 30.0
 PROTOBUF = {"use.deprecated.format": False}
@@ -82,3 +85,34 @@ def administer(client: SchemaRegistryClient) -> None:
     assert client.delete_subject("orders-value") == [1]
     assert client.delete_subject("orders-value", permanent=True) == [1, 2]
     assert client.get_schema(first).schema_str == AVRO.replace(" ", "")
+
+
+async def test_the_id_may_be_a_guid_in_a_header(schema_registry):
+    def round_trip() -> object:
+        context = SerializationContext("orders", MessageField.VALUE, headers=[])
+        conf = {"schema.id.serializer": header_schema_id_serializer}
+        data = AvroSerializer(SchemaRegistryClient({"url": schema_registry}), AVRO, conf=conf)({"id": 7**20}, context)
+        return AvroDeserializer(SchemaRegistryClient({"url": schema_registry}))(data, context)
+
+    assert await asyncio.to_thread(round_trip) == {"id": 7**20}
+
+
+@pytest.mark.parametrize("body", ["{nested} map<string, string> tags = 1;", "map<string, string> tags = 1; {nested}"])
+async def test_a_native_reader_gets_the_nested_type_that_was_written(broker, schema_registry, body):
+    """The schema also imports a file that has only an enum, and a file that serialisers never register."""
+    nested = "message Paid { int64 paid = 1; } message Refund { Status status = 1; google.type.Date on = 2; }"
+    text = f'import "status.proto"; import "google/type/date.proto"; message Order {{ {body.format(nested=nested)} }}'
+    file = file_of(f'syntax = "proto3"; {text}', [("status.proto", 'syntax = "proto3"; enum Status { NEW = 0; }')])
+    refund = GetMessageClass(file.message_types_by_name["Order"].nested_types_by_name["Refund"])
+
+    def serialize() -> bytes:
+        serializer = ProtobufSerializer(refund, SchemaRegistryClient({"url": schema_registry}), PROTOBUF)
+        return serializer(refund(on={"year": 2026}), SerializationContext("orders", MessageField.VALUE))
+
+    async with magnetar.client.connect(broker.address) as client:
+        async with client.producer("orders") as producer:
+            await producer.send(await asyncio.to_thread(serialize))
+        async with client.reader(
+            "orders", start=magnetar.client.EARLIEST, schema=magnetar.client.Schema.any()
+        ) as reader:
+            assert (await reader.receive()).value == {"status": "NEW", "on": {"year": 2026, "month": 0, "day": 0}}

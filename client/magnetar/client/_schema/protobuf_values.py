@@ -1,6 +1,6 @@
 """Decodes values that were written with a Protobuf schema to dicts.
 
-Only the schema's text is needed; nothing is compiled. The data is preceded by the path of its message type in the
+The broker supplies the schema's descriptor. The data is preceded by the path of its message type in the
 schema, in the format of Kafka's serialisers: a count, followed by the index of a message type at each nesting level. A
 single 0 means the first message type.
 """
@@ -15,6 +15,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 
 from magnetar.client.schema import Schema
+from magnetar.wire.protobuf.compiler import CompilerUnavailable
 from magnetar.wire.protobuf.files import file_of
 
 NESTING_MAX = 100
@@ -55,7 +56,7 @@ class ProtobufReader:
         """Returns the descriptor of a payload's message type, and the message's offset. Raises ValueError."""
         levels, at = _number(data, 0)
         if not 0 <= levels <= NESTING_MAX:
-            raise ValueError("the place of the message in its schema is wrong")
+            raise ValueError("the message indexes at the start of the payload are invalid")
         index, at = _number(data, at) if levels else (0, at)
         found = _one_of(self._messages, index)
         for _ in range(levels - 1):
@@ -70,14 +71,14 @@ class ProtobufReader:
 
         def convert(message: Any) -> dict[str, Any]:
             return {
-                name: None if can_miss and not message.HasField(name) else one(getattr(message, name))
-                for name, can_miss, one in fields
+                name: None if is_optional and not message.HasField(name) else one(getattr(message, name))
+                for name, is_optional, one in fields
             }
 
         self._converters[descriptor.full_name] = convert  # Register first: the message type may be recursive.
         for field in descriptor.fields:
-            can_miss = field.has_presence and not field.has_default_value
-            fields.append((field.name, can_miss, self._values(field) if field.is_repeated else self._value(field)))
+            is_optional = field.has_presence and not field.has_default_value
+            fields.append((field.name, is_optional, self._values(field) if field.is_repeated else self._value(field)))
         return convert
 
     def _values(self, field: Any) -> Convert:
@@ -97,8 +98,14 @@ class ProtobufReader:
 
 
 def descriptor_of(schema: Schema, named: Mapping[str, Schema]) -> Any:
-    """The descriptor of the schema's file. Raises ValueError."""
-    return file_of(schema.text, [(name, one.text) for name, one in named.items()])
+    """Returns the descriptor of the schema's file. Raises ValueError."""
+    try:
+        file = file_of(schema.text, [(name, one.text) for name, one in named.items()])
+    except CompilerUnavailable as error:
+        raise ValueError(str(error)) from None
+    if not file.message_types_by_name:
+        raise ValueError("the schema has no message")
+    return file
 
 
 def is_map(field: Any) -> bool:
@@ -112,7 +119,7 @@ def _key(key: Any) -> str:
 
 def _one_of(messages: Sequence[Any], index: int) -> Any:
     if not 0 <= index < len(messages):
-        raise ValueError("its schema has no such message")
+        raise ValueError("the schema has no message type with the index in the payload")
     return messages[index]
 
 
@@ -123,4 +130,4 @@ def _number(data: bytes, at: int) -> tuple[int, int]:
         value |= (byte & 0x7F) << 7 * shift
         if byte < 0x80:
             return value >> 1 ^ -(value & 1), at + shift + 1
-    raise ValueError("the place of the message in its schema is missing")
+    raise ValueError("the payload does not start with message indexes")

@@ -36,7 +36,10 @@ SCHEMAS = "schemas"
 VIEW = "view"
 """A grant can give view-only access to the cluster."""
 
-FEATURE_LEVELS = {ELASTIC: 2, LOSSES: 2, DELIVERY: 3, ACCESS: 4, KAFKA: 4, SCHEMAS: 5, VIEW: 6}
+SCHEMA_MODES = "schema-modes"
+"""The schema registry has modes, imported ids, the setting `normalize`, and subjects that are not topic names."""
+
+FEATURE_LEVELS = {ELASTIC: 2, LOSSES: 2, DELIVERY: 3, ACCESS: 4, KAFKA: 4, SCHEMAS: 5, VIEW: 6, SCHEMA_MODES: 7}
 """The minimum feature level of each feature."""
 
 FEATURES = tuple(FEATURE_LEVELS)

@@ -86,11 +86,13 @@ def compatibility_from_message(number: int) -> Compatibility | None:
 
 
 def encode_subject_settings(settings: SubjectSettings) -> bytes:
-    return pb.SubjectSettings(
+    message = pb.SubjectSettings(
         compatibility=None if settings.compatibility is None else _COMPATIBILITIES[settings.compatibility],
-        normalize=settings.normalize,
         mode=None if settings.mode is None else _MODES[settings.mode],
-    ).SerializeToString()
+    )
+    if settings.normalize is not None:
+        message.normalize = settings.normalize
+    return message.SerializeToString()
 
 
 def decode_subject_settings(data: bytes) -> SubjectSettings:

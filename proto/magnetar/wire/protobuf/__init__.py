@@ -1,1 +1,1 @@
-"""Protobuf schemas: parses their text and builds their descriptors."""
+"""Protobuf schemas: compiles their text and links their descriptors. Start with `files.py`."""

@@ -1,13 +1,13 @@
-"""Builds the descriptors of Protobuf schemas, without needing a compiler.
+"""Links a Protobuf schema with the files that it imports.
 
-A schema is given either as the text of a `.proto` file or as a base64-encoded descriptor.
+A schema is either a base64-encoded descriptor or the text of a `.proto` file. Only text needs protoc. Brokers send
+descriptors to clients, so a client compiles only if its broker is too old for that.
 """
 
 from __future__ import annotations
 
 import base64
 import binascii
-import importlib
 import re
 from collections.abc import Iterable
 from typing import Any
@@ -16,39 +16,32 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import DecodeError
 
-from magnetar.wire.protobuf.parser import ProtoSyntaxError, parsed_proto
+from magnetar.wire.protobuf.builtin_files import builtin_file
+from magnetar.wire.protobuf.compiler import FILE_NAME, REFERENCE_HINT, ProtoSyntaxError, compile_text
 
-FILE_NAME = "schema.proto"
-
-_OF_PROTOBUF = re.compile(r"google/(protobuf|type)/[a-z_]+\.proto")
-"""Matches the standard files that are available to every program that uses protobuf."""
+_BUILTIN_NAME = re.compile(r"\b(?:google|confluent)/[a-z_/]{1,60}\.proto")
 
 
 def file_of(text: str, named: Iterable[tuple[str, str]]) -> Any:
-    """Returns the schema's file descriptor, which contains at least one message.
+    """Returns the schema's linked file descriptor. It may contain no message.
 
     Args:
+        text: The schema.
         named: The name and text of each imported schema. Each must come after the schemas that it imports itself.
 
     Raises:
         ProtoSyntaxError: A schema is invalid.
+        CompilerUnavailable: A schema is text, and protoc could not run.
     """
-    pool = DescriptorPool()
+    files = _Files()
     try:
         for name, imported in named:
-            _add(pool, name, imported)
-        _add(pool, FILE_NAME, text)
-        found = pool.FindFileByName(FILE_NAME)
-    except RecursionError:
-        raise ProtoSyntaxError("it is nested too deeply") from None
-    except (TypeError, KeyError, UnicodeError) as error:
+            files.add(name, imported)
+        files.add(FILE_NAME, text)
+        return files.pool.FindFileByName(FILE_NAME)
+    except (TypeError, KeyError, UnicodeError, DecodeError) as error:
         reason = str(error).removeprefix("Couldn't build proto file into descriptor pool: ")
-        if reason.startswith("Depends on file"):
-            reason += ": register it first, and name it in `references`"
-        raise ProtoSyntaxError(reason) from None
-    if not found.message_types_by_name:
-        raise ProtoSyntaxError("it has no message")
-    return found
+        raise ProtoSyntaxError(f"{reason}: {REFERENCE_HINT}" if reason.startswith("Depends on") else reason) from None
 
 
 def decoded_file(text: str) -> FileDescriptorProto | None:
@@ -60,26 +53,31 @@ def decoded_file(text: str) -> FileDescriptorProto | None:
         return None
 
 
-def _add(pool: DescriptorPool, name: str, text: str) -> None:
-    file = decoded_file(text) or parsed_proto(text)
-    if file.syntax == "editions":
-        raise ProtoSyntaxError("editions are not supported: use syntax proto3")
-    file.name = name
-    for dependency in file.dependency:
-        _add_known(pool, dependency)
-    pool.Add(file)
+class _Files:
+    """The files that have been linked so far. The first file with a name is used."""
 
+    def __init__(self) -> None:
+        self.pool = DescriptorPool()
+        self._files: dict[str, FileDescriptorProto] = {}
 
-def _add_known(pool: DescriptorPool, name: str) -> None:
-    """Adds a file that ships with protobuf to the pool. Other files must be registered and listed as references."""
-    if not _OF_PROTOBUF.fullmatch(name):
-        return
-    try:
-        module = importlib.import_module(f"{name.removesuffix('.proto').replace('/', '.')}_pb2")
-    except ImportError:
-        return
-    file = FileDescriptorProto()
-    module.DESCRIPTOR.CopyToProto(file)
-    for dependency in file.dependency:
-        _add_known(pool, dependency)
-    pool.Add(file)
+    def add(self, name: str, text: str) -> None:
+        if name in self._files:
+            return
+        file = decoded_file(text)
+        if file is None:
+            # A comment may name a file too, so these are only offered to protoc, not linked.
+            offered = _Files()
+            offered._add_builtin(set(_BUILTIN_NAME.findall(text)))
+            file = compile_text(text, (offered._files | self._files).values())
+        file.name = name
+        self._link(file)
+
+    def _link(self, file: FileDescriptorProto) -> None:
+        self._add_builtin(file.dependency)
+        self.pool.Add(file)
+        self._files[file.name] = file
+
+    def _add_builtin(self, names: Iterable[str]) -> None:
+        for name in names:
+            if name not in self._files and (file := builtin_file(name)) is not None:
+                self._link(file)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 
 from magnetar.broker.server.limits import page_size
 from magnetar.metadata.model.codec import DamagedRecord
@@ -13,12 +14,14 @@ from magnetar.metadata.model.schema_codec import (
     schema_to_message,
     type_to_message,
 )
-from magnetar.metadata.model.schema_records import SchemaRecord
-from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse
+from magnetar.metadata.model.schema_records import Compatibility, SchemaRecord, SchemaType, SubjectSettings
+from magnetar.node.rpc import Context, RpcError, UnaryHandler, invalid_argument, parse, unavailable
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
-from magnetar.schema_registry.registry import SchemaRegistry
+from magnetar.schema_registry.identity import checked_guid, checked_metadata
+from magnetar.schema_registry.registry import Registered, SchemaRegistry
 from magnetar.v1 import common_pb2
 from magnetar.v1 import schemas_pb2 as pb
+from magnetar.wire.protobuf.builtin_files import builtin_imports
 
 READ_MAX = 100
 """Maximum number of schemas read in one call."""
@@ -31,6 +34,7 @@ class SchemaCalls:
     def methods(self) -> Mapping[str, UnaryHandler]:
         methods = {
             "RegisterSchema": self.register,
+            "ImportSchema": self.import_version,
             "CheckSchema": self.check,
             "ReadSchemas": self.read,
             "ListSubjects": self.list,
@@ -53,15 +57,32 @@ class SchemaCalls:
         return pb.CheckSchemaResponse(problems=problems).SerializeToString()
 
     async def read(self, data: bytes, context: Context) -> bytes:
-        """Returns schemas by id, omitting any that do not exist."""
-        response = pb.ReadSchemasResponse()
-        for schema_id in parse(pb.ReadSchemasRequest, data).schema_ids[:READ_MAX]:
-            try:
-                schema = await self._registry.schema(context, schema_id)
-            except SchemaProblem:
-                continue
-            response.schemas[schema_id].CopyFrom(schema_to_message(schema))
+        """Returns schemas by id, omitting any that do not exist or that the caller may not read."""
+        request, response = parse(pb.ReadSchemasRequest, data), pb.ReadSchemasResponse()
+        for schema_id, schema in (await self._registry.schemas(context, request.schema_ids[:READ_MAX])).items():
+            descriptor = await self._descriptor(schema_id, schema) if request.descriptors else b""
+            sent = replace(schema, text="" if descriptor else schema.text, descriptor=descriptor)
+            response.schemas[schema_id].CopyFrom(schema_to_message(sent))
+            if descriptor:
+                response.builtin_files.update(builtin_imports(descriptor))
         return response.SerializeToString()
+
+    async def _descriptor(self, schema_id: int, schema: SchemaRecord) -> bytes:
+        """Returns b"" for a schema that does not compile, so that it does not keep the others from being read."""
+        try:
+            return await self._registry.descriptor(schema_id) if schema.type is SchemaType.PROTOBUF else b""
+        except SchemaProblem as problem:
+            if problem.code is RegistryCode.INVALID_SCHEMA:
+                return b""
+            raise
+
+    async def import_version(self, data: bytes, context: Context) -> bytes:
+        request = parse(pb.ImportSchemaRequest, data)
+        wanted = Registered(
+            request.subject, request.version, request.schema_id, _schema(request.schema), request.deleted
+        )
+        _, is_new = await self._registry.import_version(context, wanted, dry_run=request.dry_run)
+        return pb.ImportSchemaResponse(is_new=is_new).SerializeToString()
 
     async def list(self, data: bytes, context: Context) -> bytes:
         request = parse(pb.ListSubjectsRequest, data)
@@ -74,7 +95,7 @@ class SchemaCalls:
             response.last = subject
             newest = max(versions)
             schema_id = versions[newest].schema_id
-            schema = await self._registry.schema(context, schema_id)
+            schema = (await self._registry.with_schema(subject, newest, versions[newest])).schema
             response.subjects.add(
                 subject=subject,
                 versions=len(versions),
@@ -91,9 +112,9 @@ class SchemaCalls:
             subject=found.subject,
             version=found.version,
             schema_id=found.schema_id,
-            schema=schema_to_message(found.schema),
-            versions=await self._registry.versions(context, request.subject),
-            compatibility=compatibility_to_message(await self._registry.compatibility(context, request.subject)),
+            schema=schema_to_message(replace(found.schema, descriptor=b"")),
+            versions=[*await self._registry.versions(context, request.subject)],
+            compatibility=compatibility_to_message(await self._compatibility(context, request.subject)),
         ).SerializeToString()
 
     async def delete(self, data: bytes, context: Context) -> bytes:
@@ -110,15 +131,23 @@ class SchemaCalls:
         except DamagedRecord as error:
             raise invalid_argument(str(error)) from None
         if compatibility is None:
-            compatibility = await self._registry.compatibility(context, request.subject)
+            compatibility = await self._compatibility(context, request.subject)
         else:
-            await self._registry.configure(context, request.subject, compatibility, dry_run=request.dry_run)
+            settings = SubjectSettings(compatibility)
+            await self._registry.configuration.update(
+                context, request.subject, settings, ["compatibility"], dry_run=request.dry_run
+            )
         return pb.ConfigureSubjectResponse(compatibility=compatibility_to_message(compatibility)).SerializeToString()
+
+    async def _compatibility(self, context: Context, subject: str) -> Compatibility:
+        return (await self._registry.configuration.effective(context, subject)).compatibility
 
 
 def _schema(message: pb.Schema) -> SchemaRecord:
     try:
-        return schema_from_message(message)
+        return replace(
+            schema_from_message(message), metadata=checked_metadata(message.metadata), guid=checked_guid(message.guid)
+        )
     except DamagedRecord as error:
         raise invalid_argument(str(error)) from None
 
@@ -131,6 +160,8 @@ def _translating(handler: Callable[[bytes, Context], Awaitable[bytes]]) -> Unary
             found = problem
         if found.code is RegistryCode.INCOMPATIBLE:
             raise RpcError(common_pb2.ERROR_REASON_SCHEMA_MISMATCH, found.message)
+        if found.code is RegistryCode.NOT_READY:
+            raise unavailable(found.message)
         raise invalid_argument(found.message)
 
     return call

@@ -81,6 +81,7 @@ SCHEMA_SERVICE: Mapping[str, Rule] = {
     "DescribeSubject": Rule.DESCRIBE,
     "DeleteSubject": Rule.SCHEMAS,
     "ConfigureSubject": Rule.DESCRIBE,
+    "ImportSchema": Rule.OPERATE,
 }
 """The handlers also check the caller's permission on the topic that a subject names."""
 

@@ -1,0 +1,158 @@
+"""Accepts HTTP connections for an ASGI application, with limits, and with TLS and plain text on one port.
+
+uvicorn's protocol class parses the requests. Its server is not used, because that cannot detect TLS per connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable
+from typing import Any
+
+import uvicorn
+from starlette.types import ASGIApp
+from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.server import ServerState
+
+REQUEST_S = 10.0
+"""The time allowed for a whole request to arrive, from the start of the connection or the end of the last response."""
+STALLED_S = 10.0
+"""How long a client may stop reading a response."""
+CONNECTIONS_MAX = 512
+CONNECTIONS_PER_HOST_MAX = 128
+"""At either limit, a new connection replaces the oldest one of the busiest host that has no request in flight."""
+ACCEPT_RETRY_S = 0.1
+TLS_FIRST_BYTE = b"\x16"
+"""The first byte of an encrypted connection. No request in plain text begins with it."""
+
+
+class _Connection(H11Protocol):
+    """An HTTP connection that is closed if a request does not arrive in time or a response is not read."""
+
+    _deadline: asyncio.TimerHandle | None = None
+    _stalled: asyncio.TimerHandle | None = None
+
+    def __init__(self, config: uvicorn.Config, state: ServerState) -> None:
+        super().__init__(config, state, {})
+        self.closed = asyncio.Event()
+
+    @property
+    def is_responding(self) -> bool:
+        return self.cycle is not None and not self.cycle.response_complete and not self.cycle.more_body
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        self._update_deadline()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        for timer in filter(None, (self._deadline, self._stalled)):
+            timer.cancel()
+        self.closed.set()
+
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        self._update_deadline()
+
+    def on_response_complete(self) -> None:
+        super().on_response_complete()
+        self._update_deadline()
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._stalled = self.loop.call_later(STALLED_S, self.transport.abort)
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        if self._stalled is not None:
+            self._stalled.cancel()
+
+    def _update_deadline(self) -> None:
+        if not self.is_responding:
+            self._deadline = self._deadline or self.loop.call_later(REQUEST_S, self.transport.abort)
+        elif self._deadline is not None:
+            self._deadline.cancel()
+            self._deadline = None
+
+
+class HttpListener:
+    """Serves an ASGI application on a listening socket. `tls` returns the current certificate, if there is one."""
+
+    def __init__(self, app: ASGIApp, tls: Callable[[], ssl.SSLContext] | None) -> None:
+        self._config = uvicorn.Config(
+            app, interface="asgi3", http="h11", ws="none", lifespan="off", log_config=None, log_level="critical",
+            access_log=False, proxy_headers=False, timeout_keep_alive=int(REQUEST_S),
+        )  # fmt: skip
+        self._config.load()
+        self._tls = tls
+        self._state = ServerState()
+        self._hosts: dict[str, dict[asyncio.Task[None], _Connection]] = {}
+        """The connections of each host, oldest first."""
+
+    async def serve(self, listener: socket.socket) -> None:
+        """Accepts connections until it is cancelled."""
+        listener.setblocking(False)
+        while True:
+            try:
+                accepted, address = await asyncio.get_running_loop().sock_accept(listener)
+            except OSError:
+                await asyncio.sleep(ACCEPT_RETRY_S)  # The process may be out of file descriptors.
+                continue
+            if self._admit(address[0]):
+                connection = _Connection(self._config, self._state)
+                task = asyncio.create_task(self._run(accepted, address[0], connection))
+                self._hosts.setdefault(address[0], {})[task] = connection
+            else:
+                accepted.close()
+            await asyncio.sleep(0)  # The task must start before a later connection can cancel it.
+
+    def _admit(self, host: str) -> bool:
+        """Returns whether there is capacity for another connection, and closes an idle one if that is necessary."""
+        candidates = self._hosts.get(host, {})
+        if len(candidates) < CONNECTIONS_PER_HOST_MAX:
+            if sum(map(len, self._hosts.values())) < CONNECTIONS_MAX:
+                return True
+            candidates = max(self._hosts.values(), key=len)
+        idle = next((task for task, connection in candidates.items() if not connection.is_responding), None)
+        if idle is not None:
+            del candidates[idle]
+            idle.cancel()
+        return idle is not None
+
+    async def _run(self, accepted: socket.socket, host: str, connection: _Connection) -> None:
+        transport = None
+        try:
+            async with asyncio.timeout(REQUEST_S):
+                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                context = self._tls() if self._tls and await _first_byte(accepted) == TLS_FIRST_BYTE else None
+                loop = asyncio.get_running_loop()
+                transport, _ = await loop.connect_accepted_socket(lambda: connection, accepted, ssl=context)
+            await connection.closed.wait()
+        except OSError:
+            pass  # The client disconnected, was too slow or failed the TLS handshake.
+        finally:
+            if transport is None:
+                accepted.close()
+            elif not connection.closed.is_set():
+                transport.abort()
+            self._forget(host)
+
+    def _forget(self, host: str) -> None:
+        connections, task = self._hosts.get(host, {}), asyncio.current_task()
+        if task in connections:
+            del connections[task]
+        if not connections:
+            self._hosts.pop(host, None)
+
+
+async def _first_byte(accepted: socket.socket) -> bytes:
+    """Waits for the first byte of a connection without consuming it."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(accepted, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(accepted)
+    return accepted.recv(1, socket.MSG_PEEK)
