@@ -150,7 +150,7 @@ def test_a_callback_may_make_calls_that_do_not_wait(cluster: ScriptedCluster, cl
             results.send_nowait(b"done").add_done_callback(lambda _, one=one: call(*one))
             outcome = outcomes.get(timeout=10)
             if one[0] == results.send:
-                assert "make it in another thread" in str(outcome)
+                assert "make the call in another thread" in str(outcome)
             else:
                 assert isinstance(outcome, Future), outcome
                 outcome.result(10)
@@ -169,7 +169,7 @@ def test_a_callback_cannot_close_the_client_that_calls_it(client: Client) -> Non
 
     with client.producer("clicks") as producer:
         producer.send_nowait(b"0").add_done_callback(close)
-        assert "make it in another thread" in str(outcome.get(timeout=10))
+        assert "make the call in another thread" in str(outcome.get(timeout=10))
         producer.send(b"1")
 
 

@@ -107,10 +107,10 @@ class Topics(PolicyCalls):
             InvalidArgument: Both `shards` and `partitions` are set, or the number is not between 1 and 64.
         """
         if shards is not None and partitions is not None:
-            raise InvalidArgument("a topic has a shard for each partition: set shards or partitions")
+            raise InvalidArgument("a topic has one shard for each partition: set either shards or partitions")
         kind, count = ("shards", 1 if shards is None else shards) if partitions is None else ("partitions", partitions)
         if not 1 <= count <= SHARDS_MAX:
-            raise InvalidArgument(f"a topic must have 1 to {SHARDS_MAX} {kind}: {kind}=`{count}`")
+            raise InvalidArgument(f"a topic must have 1 to {SHARDS_MAX} {kind} ({kind}=`{count}`)")
         request = admin_pb2.CreateTopicRequest(topic=full_topic(topic), dry_run=dry_run)
         setattr(request, kind, count)
         response = await self._call("CreateTopic", request, admin_pb2.CreateTopicResponse)
@@ -225,7 +225,7 @@ class Topics(PolicyCalls):
         """
         shard_ids = [_checked_number("shard", shard) for shard in _listed("shards", shards)]
         if not shard_ids:
-            raise InvalidArgument("shards is empty: name two or more neighbours")
+            raise InvalidArgument("shards is empty: pass two or more adjacent shards")
         request = admin_pb2.MergeShardsRequest(
             topic=full_topic(topic),
             shard_ids=shard_ids,
@@ -291,13 +291,15 @@ def _split_request(
 ) -> admin_pb2.SplitShardRequest:
     """Builds a split request. Raises InvalidArgument if the arguments are invalid or conflict."""
     if not isinstance(key, str | bytes | None):
-        raise InvalidArgument(f"a key must be str or bytes: type=`{type(key).__name__}`")
+        raise InvalidArgument(f"a key must be str or bytes (type=`{type(key).__name__}`)")
     text = readable_key(key) if isinstance(key, bytes) else key
     if isinstance(text, bytes):
         slot = slot_of(text)
         raise InvalidArgument(f"the key is not UTF-8: split at its slot, at=({slot}, {slot + 1})")
     if (bool(at), key is not None, parts != 2).count(True) > 1:
-        raise InvalidArgument("a shard is split at slots, or into a number of parts, or for a key: name one of them")
+        raise InvalidArgument(
+            "a shard can be split at slots, into a number of parts, or around a key: choose one of these"
+        )
     request = admin_pb2.SplitShardRequest(topic=full_topic(topic), at_slots=at, key=text)
     if shard is not None:
         request.shard_id = _checked_number("shard", shard)
@@ -308,13 +310,13 @@ def _split_request(
 
 def _listed(name: str, numbers: Iterable[int]) -> list[int]:
     if not isinstance(numbers, Iterable):
-        raise InvalidArgument(f"{name} must be a list of numbers: {name}=`{numbers}`")
+        raise InvalidArgument(f"{name} must be a list of numbers ({name}=`{numbers}`)")
     return list(numbers)
 
 
 def _checked_slot(slot: int) -> int:
     if not isinstance(slot, int) or not 0 <= slot < SLOTS:
-        raise InvalidArgument(f"a slot is a number from 0 to {SLOTS - 1}: slot=`{slot}`")
+        raise InvalidArgument(f"a slot must be a number from 0 to {SLOTS - 1} (slot=`{slot}`)")
     return slot
 
 
@@ -322,7 +324,7 @@ def _checked_number(name: str, number: int) -> int:
     """Validates a positive number. Shard ids are 64-bit values, because a metadata restore skips billions of ids."""
     bits = 63 if name == "shard" else 31
     if not isinstance(number, int) or not 0 < number < 1 << bits:
-        raise InvalidArgument(f"{name} must be a positive number below 2^{bits}: {name}=`{number}`")
+        raise InvalidArgument(f"{name} must be a positive number below 2^{bits} ({name}=`{number}`)")
     return number
 
 
@@ -366,7 +368,7 @@ class Subscriptions(AdminCalls):
             AlreadyExists: The subscription exists.
         """
         if type not in SUBSCRIPTION_TYPES:
-            raise InvalidArgument(f"the type of a subscription must be stream or queue: type=`{type}`")
+            raise InvalidArgument(f"the type of a subscription must be stream or queue (type=`{type}`)")
         request = admin_pb2.CreateSubscriptionRequest(
             topic=full_topic(topic),
             subscription=checked_name("subscription", subscription),
@@ -491,7 +493,7 @@ class Subscriptions(AdminCalls):
             topic=full_topic(topic), subscription=checked_name("subscription", subscription), dry_run=dry_run
         )
         if [count, until, id].count(None) != 2:
-            raise InvalidArgument("name the messages to skip by one of count, until and id")
+            raise InvalidArgument("select the messages to skip with exactly one of count, until and id")
         if until is not None:
             request.before_us = to_microseconds(until)
         elif id is not None:
@@ -601,7 +603,7 @@ def _checked_start(position: Position) -> metadata_pb2.StartPosition:
 
 def _checked_ledger(ledger: int) -> None:
     if not 0 < ledger < 1 << 64:
-        raise InvalidArgument(f"a ledger id must be a positive number below 2^64: ledger=`{ledger}`")
+        raise InvalidArgument(f"a ledger id must be a positive number below 2^64 (ledger=`{ledger}`)")
 
 
 class BrokerServers(AdminCalls):
@@ -629,7 +631,7 @@ class BrokerServers(AdminCalls):
         """
         request = admin_pb2.DrainBrokerRequest(broker_id=broker, dry_run=dry_run)
         response = await self._ask("DrainBroker", request, admin_pb2.DrainBrokerResponse)
-        return BrokerDrain(broker, response.shards, {share.broker_id: share.shards for share in response.shares})
+        return BrokerDrain(broker, response.shards, {share.broker_id: share.shards for share in response.assignment})
 
     async def undrain(self, broker: str, *, dry_run: bool = False) -> bool:
         """Allows the broker to own shards again.

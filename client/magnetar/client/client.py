@@ -429,15 +429,15 @@ def connect(
 def parse_servers(servers: str) -> tuple[str, ...]:
     """Parses "host[:port][,host[:port]]" into addresses. Raises InvalidArgument if the text is invalid."""
     if not isinstance(servers, str):
-        raise InvalidArgument(f"servers must be a str such as 'localhost:7650': type=`{type(servers).__name__}`")
+        raise InvalidArgument(f"servers must be a str such as 'localhost:7650' (type=`{type(servers).__name__}`)")
     addresses = tuple(dict.fromkeys(_with_port(part.strip()) for part in servers.split(",")))
     for address in addresses:
         try:
             split_address(address, port_min=1)
         except ValueError as error:
-            raise InvalidArgument(f"a server {error}: server=`{address}`") from None
+            raise InvalidArgument(f"a server {error} (server=`{address}`)") from None
     if len(addresses) > SERVERS_MAX:
-        raise InvalidArgument(f"at most {SERVERS_MAX} servers can be given: servers=`{len(addresses)}`")
+        raise InvalidArgument(f"at most {SERVERS_MAX} servers can be given (servers=`{len(addresses)}`)")
     return addresses
 
 

@@ -89,8 +89,8 @@ class Receiver(OnlyAsync):
         self.topic = topic_consumer.topic
         self._start = start
         self._lifetime = lifetime
-        self._turn = lifetime.turn
-        self._yield_budget: YieldBudget[Message] = YieldBudget(lifetime.turn.strides)
+        self._time_slice = lifetime.time_slice
+        self._yield_budget: YieldBudget[Message] = YieldBudget(lifetime.time_slice.strides)
         self._topic_consumer = topic_consumer
         self._receive_queue = topic_consumer.receive_queue
         self._timeout_s = timeout_s
@@ -155,8 +155,8 @@ class Receiver(OnlyAsync):
         except TimeoutError:
             self._topic_consumer.request_failed(
                 ClusterUnavailable(
-                    f"the consumer was closed before all acknowledgements were confirmed, so messages may be delivered "
-                    f"again: topic=`{self.topic}` subscription=`{self._topic_consumer.subscription}`"
+                    "the consumer was closed before all acknowledgements were confirmed, so messages may be "
+                    f"delivered again (topic=`{self.topic}` subscription=`{self._topic_consumer.subscription}`)"
                 )
             )
         finally:
@@ -192,15 +192,15 @@ class Receiver(OnlyAsync):
         """
         for message in self._yield_budget.messages:
             return message
-        if self._go_on_at_once():
+        if self._can_take_at_once():
             for message in self._receive_queue.messages:
                 return message
-        await self._take_turns()
+        await self._yield_if_due()
         following = await _within(timeout, self._next_message())
         if following is None and self._topic_consumer.stopped.is_set():
-            raise ConsumerStopped(f"this consumer was stopped: topic=`{self.topic}`")
+            raise ConsumerStopped(f"this consumer was stopped (topic=`{self.topic}`)")
         if following is None:
-            raise EndOfTopic(f"the reader has delivered everything up to its stop: topic=`{self.topic}`")
+            raise EndOfTopic(f"the reader has delivered everything up to its stop position (topic=`{self.topic}`)")
         return following
 
     async def receive_batch(self, max_messages: int = 1000, timeout: float | None = None) -> list[Message]:
@@ -218,12 +218,12 @@ class Receiver(OnlyAsync):
             MagnetarError: An acknowledgement that was not awaited has failed.
         """
         if not 1 <= max_messages <= RECEIVE_MESSAGES_MAX:
-            raise InvalidArgument(f"max_messages must be 1 to {RECEIVE_MESSAGES_MAX}: max_messages=`{max_messages}`")
+            raise InvalidArgument(f"max_messages must be 1 to {RECEIVE_MESSAGES_MAX} (max_messages=`{max_messages}`)")
         self._topic_consumer.taken_at_once = max_messages
-        await self._take_turns()
+        await self._yield_if_due()
         self._raise_failure()
-        shares = self._topic_consumer.shares
-        if (shares is None or not shares.is_due) and (taken := self._receive_queue.take(max_messages)):
+        assignment = self._topic_consumer.assignment
+        if (assignment is None or not assignment.is_due) and (taken := self._receive_queue.take(max_messages)):
             return taken
         try:
             first = await _within(timeout, self._next_message())
@@ -240,10 +240,10 @@ class Receiver(OnlyAsync):
     async def __anext__(self) -> Message:
         for message in self._yield_budget.messages:
             return message
-        if self._go_on_at_once():
+        if self._can_take_at_once():
             for message in self._receive_queue.messages:
                 return message
-        await self._take_turns()
+        await self._yield_if_due()
         following = await self._through_outages(self._next_message)
         if following is None:
             raise StopAsyncIteration
@@ -255,8 +255,8 @@ class Receiver(OnlyAsync):
             try:
                 return await receive()
             except RetriableError as error:
-                shares = self._topic_consumer.shares
-                if self._lifetime.over is not None or (shares is not None and error is shares.raised):
+                assignment = self._topic_consumer.assignment
+                if self._lifetime.over is not None or (assignment is not None and error is assignment.raised):
                     raise
                 log.warning("waiting for the cluster: %s", error)
 
@@ -269,8 +269,8 @@ class Receiver(OnlyAsync):
         """Returns the next message, or None if the stop position was reached or `stop` was called."""
         while True:
             self._raise_failure()
-            if (shares := self._topic_consumer.shares) is not None and shares.is_due:
-                await shares.announce()
+            if (assignment := self._topic_consumer.assignment) is not None and assignment.is_due:
+                await assignment.announce()
                 continue  # The consumer may have failed meanwhile.
             for message in self._receive_queue.messages:
                 return message
@@ -280,11 +280,11 @@ class Receiver(OnlyAsync):
                 await self._topic_consumer.next_arrival()
 
     async def _next_batch(self) -> MessageBatch | None:
-        await self._take_turns()
+        await self._yield_if_due()
         while True:
             self._raise_failure()
-            if (shares := self._topic_consumer.shares) is not None and shares.is_due:
-                await shares.announce()
+            if (assignment := self._topic_consumer.assignment) is not None and assignment.is_due:
+                await assignment.announce()
                 continue  # The consumer may have failed meanwhile.
             batch = self._receive_queue.take_batch()
             if batch is not None:
@@ -293,7 +293,7 @@ class Receiver(OnlyAsync):
                 return None
             await self._topic_consumer.next_arrival()
 
-    def _go_on_at_once(self) -> bool:
+    def _can_take_at_once(self) -> bool:
         """Returns whether the caller may take a message now, with no error to raise and nothing to wait for.
 
         If so, a new yield budget starts.
@@ -301,20 +301,20 @@ class Receiver(OnlyAsync):
         topic_consumer = self._topic_consumer
         if topic_consumer.failure is not None or self._lifetime.over is not None:
             return False
-        if (now := time.monotonic()) >= self._turn.ends or (
-            topic_consumer.shares is not None and topic_consumer.shares.is_due
+        if (now := time.monotonic()) >= self._time_slice.ends or (
+            topic_consumer.assignment is not None and topic_consumer.assignment.is_due
         ):
             return False
         if self._has_strides:
             self._yield_budget.begin(now, self._receive_queue.messages)
         return True
 
-    async def _take_turns(self) -> None:
+    async def _yield_if_due(self) -> None:
         """Yields to other tasks if this task has been receiving for TIME_SLICE_S.
 
         No message has been taken at this point, so a cancellation loses nothing.
         """
-        if 0.0 < self._turn.ends <= time.monotonic() and self._receive_queue:
+        if 0.0 < self._time_slice.ends <= time.monotonic() and self._receive_queue:
             await asyncio.sleep(0)
 
     def _raise_failure(self, *, outages: bool = True) -> None:
@@ -359,7 +359,7 @@ class Consumer(Receiver):
         if (
             self._topic_consumer.failure is not None
             or self._lifetime.over is not None
-            or get_ident() != self._turn.thread
+            or get_ident() != self._time_slice.thread
         ):
             self._raise_failure(outages=False)
         if isinstance(messages, Message):
@@ -369,12 +369,14 @@ class Consumer(Receiver):
             return Acknowledgement(self._source(messages).ack_batch(messages))
         if isinstance(messages, MessageId):
             return Acknowledgement(self._ack_up_to(messages))
-        raise InvalidArgument(f"ack() takes a Message, a MessageBatch or a MessageId: `{type(messages).__name__}`")
+        raise InvalidArgument(
+            f"ack() takes a Message, a MessageBatch or a MessageId (type=`{type(messages).__name__}`)"
+        )
 
     def _ack_up_to(self, id: MessageId) -> Completion:
         fetcher = self._topic_consumer.fetcher_of(id.shard)
         if id.offset is None or (fetcher is None and not self._topic_consumer.may_have_had(id.shard)):
-            raise InvalidArgument(f"this is not the id of a message of this topic: topic=`{self.topic}` id=`{id}`")
+            raise InvalidArgument(f"this is not the id of a message of this topic (topic=`{self.topic}` id=`{id}`)")
         if fetcher is None:
             return nothing_to_do()  # The shard was fully acknowledged and then deleted.
         if fetcher.generation and any(
@@ -417,7 +419,10 @@ class Consumer(Receiver):
             return
         fetchers = [fetcher for fetcher in self._topic_consumer.subscription_fetchers if fetcher.shard_id == shard_id]
         if not fetchers and not self._topic_consumer.may_have_had(shard_id):
-            raise InvalidArgument(f"the message is of no shard of this topic: topic=`{self.topic}` shard=`{shard_id}`")
+            raise InvalidArgument(
+                f"the message id refers to a shard that this topic does not have (topic=`{self.topic}` "
+                f"shard=`{shard_id}`)"
+            )
         await _all_sought([fetcher.seek(where) for fetcher in fetchers])
 
     async def _seek_all(self, topic_consumer: TopicConsumer, where: metadata_pb2.StartPosition) -> None:
@@ -453,7 +458,8 @@ class Consumer(Receiver):
         if isinstance(source, SubscriptionFetcher) and source.belongs_to(self._topic_consumer):
             return source
         raise InvalidArgument(
-            "this message came from another consumer: acknowledge it there, or if that is closed, when it comes again"
+            "this message came from another consumer: acknowledge it with that consumer, or wait for its redelivery "
+            "if that consumer is closed"
         )
 
 
@@ -470,13 +476,15 @@ class StreamConsumer(Consumer):
 
     async def close(self) -> None:
         """Calls `on_shards` to release all remaining shards, then closes like any other consumer."""
-        shares = self._topic_consumer.shares
+        assignment = self._topic_consumer.assignment
         try:
-            if shares is not None and self._lifetime.over is None:
+            if assignment is not None and self._lifetime.over is None:
                 self.stop()
-                shares.lose_all()
-                if not shares.is_calling_this:  # Inside the callback, the call that invoked it announces the release.
-                    await shares.announce()
+                assignment.lose_all()
+                if (
+                    not assignment.is_calling_this
+                ):  # Inside the callback, the call that invoked it announces the release.
+                    await assignment.announce()
         finally:
             # Close even if the callback fails. Otherwise the consumer would keep its shards.
             await super().close()
@@ -561,11 +569,11 @@ class QueueConsumer(Consumer):
         if (
             self._topic_consumer.failure is not None
             or self._lifetime.over is not None
-            or get_ident() != self._turn.thread
+            or get_ident() != self._time_slice.thread
         ):
             self._raise_failure(outages=False)
         if not isinstance(messages, Message | MessageBatch):
-            raise InvalidArgument(f"nack() takes a Message or a MessageBatch: type=`{type(messages).__name__}`")
+            raise InvalidArgument(f"nack() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
         if isinstance(messages, Message):
             return Acknowledgement(self._source(messages.batch).nack(messages.batch, messages.index, delay_s))
         return Acknowledgement(self._source(messages).nack_batch(messages, delay_s))
@@ -585,9 +593,9 @@ class QueueConsumer(Consumer):
         """
         self._raise_failure(outages=False)
         if not isinstance(message, Message):
-            raise InvalidArgument(f"dead_letter() takes a Message: type=`{type(message).__name__}`")
+            raise InvalidArgument(f"dead_letter() takes a Message (type=`{type(message).__name__}`)")
         if not isinstance(reason, str | BaseException):
-            raise InvalidArgument(f"the reason must be a str or an exception: type=`{type(reason).__name__}`")
+            raise InvalidArgument(f"the reason must be a str or an exception (type=`{type(reason).__name__}`)")
         source = self._source(message.batch)
         letters = source.letters
         if letters is None:
@@ -616,7 +624,7 @@ class Reader(Receiver):
         super()._check_layout(layout)
         unknown = sorted((self._topic_consumer.only or frozenset()) - _parents(layout).keys())
         if unknown:
-            raise InvalidArgument(f"the topic has no such shard: topic=`{self.topic}` shard=`{unknown[0]}`")
+            raise InvalidArgument(f"the topic has no such shard (topic=`{self.topic}` shard=`{unknown[0]}`)")
         if self._start is LATEST:
             # Sealed shards get no more messages.
             self._topic_consumer.starts = {shard.shard_id: None for shard in layout.shards if not shard.open}
@@ -685,13 +693,15 @@ def queue_consumer(
 ) -> QueueConsumer:
     """Builds a queue consumer. Raises InvalidArgument for invalid options."""
     if not isinstance(redelivery, Backoff):
-        raise InvalidArgument(f"redelivery must be a Backoff, such as Backoff(1, 60): redelivery=`{redelivery}`")
+        raise InvalidArgument(f"redelivery must be a Backoff, such as Backoff(1, 60) (redelivery=`{redelivery}`)")
     if dead_letter is not None and not isinstance(dead_letter, DeadLetter):
-        raise InvalidArgument(f"dead_letter must be a DeadLetter, such as DeadLetter(after=5): `{dead_letter}`")
+        raise InvalidArgument(
+            f"dead_letter must be a DeadLetter, such as DeadLetter(after=5) (dead_letter=`{dead_letter}`)"
+        )
     subscription = checked_name("subscription", subscription)
     adapts, prefetch = prefetch is None, ADAPTIVE_PREFETCH_MAX if prefetch is None else prefetch
     if not 1 <= prefetch <= PREFETCH_MAX:
-        raise InvalidArgument(f"prefetch must be 1 to {PREFETCH_MAX}: prefetch=`{prefetch}`")
+        raise InvalidArgument(f"prefetch must be 1 to {PREFETCH_MAX} (prefetch=`{prefetch}`)")
     kind: Callable[..., SubscriptionFetcher] = SubscriptionFetcher
     if ack_timeout is not None:
         kind = partial(AckTimeoutFetcher, ack_timeout_s=time_in_s("ack_timeout", ack_timeout))
@@ -718,7 +728,7 @@ def queue_consumer(
         redelivery=redelivery,
         has_deadlines=ack_timeout is not None,
         prefetch=prefetch,
-        shares_old=adapts and not key_ordered,
+        releases_old=adapts and not key_ordered,
     )
     return QueueConsumer(lifetime, topic_consumer, cluster.timeout_s, start)
 
@@ -736,9 +746,9 @@ def reader(
 ) -> Reader:
     """Builds a reader. Raises InvalidArgument for invalid options."""
     if prefetch is not None and not 1 <= prefetch <= PREFETCH_MAX:
-        raise InvalidArgument(f"prefetch must be 1 to {PREFETCH_MAX}: prefetch=`{prefetch}`")
+        raise InvalidArgument(f"prefetch must be 1 to {PREFETCH_MAX} (prefetch=`{prefetch}`)")
     if stop is not None and stop is not LATEST:
-        raise InvalidArgument(f"stop must be None or LATEST: stop=`{stop}`")
+        raise InvalidArgument(f"stop must be None or LATEST (stop=`{stop}`)")
     kind: Callable[..., TopicConsumer] = (
         OrderedTopicConsumer if by_time else partial(TopicConsumer, receive_queue=ReceiveQueue())
     )

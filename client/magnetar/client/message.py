@@ -56,14 +56,16 @@ def to_microseconds(time: datetime) -> int:
             read it.
     """
     if not isinstance(time, datetime):
-        raise InvalidArgument(f"a time must be a datetime: type=`{type(time).__name__}`")
+        raise InvalidArgument(f"a time must be a datetime (type=`{type(time).__name__}`)")
     if time.utcoffset() is None:
         raise InvalidArgument(
-            f"a time must have a timezone, for example datetime.now(timezone.utc): time=`{time.isoformat()}`"
+            f"a time must have a timezone, for example datetime.now(timezone.utc) (time=`{time.isoformat()}`)"
         )
     time_us = (time - _EPOCH) // _MICROSECOND
     if not _FIRST_US <= time_us <= _LAST_US:
-        raise InvalidArgument(f"a time must be in the years 1 to 9999 also in UTC: time=`{time.isoformat()}`")
+        raise InvalidArgument(
+            f"a time must be in the years 1 to 9999 when converted to UTC (time=`{time.isoformat()}`)"
+        )
     return time_us
 
 
@@ -524,7 +526,7 @@ class MessageBatch:
         place = f"topic=`{self.topic}` shard=`{self.shard}` first_offset=`{self.first_offset}`"
         if isinstance(error, CodecMissing):
             return MagnetarError(f"{error} {place}")
-        return MagnetarError(f"a batch cannot be decoded, seek behind it to continue: {error} {place}")
+        return MagnetarError(f"a batch cannot be decoded: seek past it to continue (error=`{error}` {place})")
 
 
 class BatchOfOne(MessageBatch):
@@ -634,13 +636,13 @@ class Origin:
 
     @property
     def individual(self) -> bool:
-        raise self.refusal()
+        raise self.error()
 
-    def refusal(self) -> InvalidArgument:
-        return InvalidArgument("this message came out of a pickle: acknowledge it where it was received")
+    def error(self) -> InvalidArgument:
+        return InvalidArgument("this message was unpickled: acknowledge it where it was received")
 
     def ack(self, *arguments: object) -> NoReturn:
-        raise self.refusal()
+        raise self.error()
 
     ack_batch = nack = release = interrupted = extend = took = untook = dropped = passed = check_loop = ack
 
@@ -689,7 +691,7 @@ def time_in_s(what: str, time: float | timedelta) -> float:
     seconds = time.total_seconds() if isinstance(time, timedelta) else time
     if not isinstance(seconds, int | float) or not 0.0 < seconds <= TAKEN_S_MAX:
         raise InvalidArgument(
-            f"{what} takes seconds or a timedelta, above 0 and up to {TAKEN_S_MAX:.0f} seconds: time=`{time}`"
+            f"{what} takes seconds or a timedelta, above 0 and up to {TAKEN_S_MAX:.0f} seconds (time=`{time}`)"
         )
     return float(seconds)
 

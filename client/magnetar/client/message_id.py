@@ -35,7 +35,7 @@ class MessageId:
         match = _ID.fullmatch(text)
         shard, offset = (int(match[1]), None if match[2] == "-" else int(match[2])) if match else (_END, None)
         if max(shard, offset or 0) >= _END:
-            raise InvalidArgument(f"a message id must look like 'shard:offset', such as 3:1200: id=`{text}`")
+            raise InvalidArgument(f"a message id must look like 'shard:offset', such as 3:1200 (id=`{text}`)")
         return cls(shard, offset)
 
     def __str__(self) -> str:

@@ -89,7 +89,7 @@ def start_position(position: Position) -> metadata_pb2.StartPosition:
         case datetime():
             return metadata_pb2.StartPosition(time_us=to_microseconds(position))
     raise InvalidArgument(
-        f"a position must be EARLIEST, LATEST, a MessageId, After(id) or a datetime: type=`{type(position).__name__}`"
+        f"a position must be EARLIEST, LATEST, a MessageId, After(id) or a datetime (type=`{type(position).__name__}`)"
     )
 
 
@@ -106,7 +106,9 @@ def first_offsets(start: Start) -> dict[int, int] | None:
         return None
     for number in (*start.keys(), *start.values()):
         if not isinstance(number, int) or not 0 <= number < 1 << 63:
-            raise InvalidArgument(f"a start in each shard must be {{shard id: offset}}, such as {{3: 1200}}: `{start}`")
+            raise InvalidArgument(
+                f"a start in each shard must be {{shard id: offset}}, such as {{3: 1200}} (start=`{start}`)"
+            )
     return dict(start)
 
 
@@ -123,5 +125,5 @@ def _place(position: MessageId | After) -> tuple[int, int]:
     """Returns the position's shard id and offset."""
     message = position.message if isinstance(position, After) else position
     if message.offset is None:
-        raise InvalidArgument(f"this message id has no offset, so it is not a position: use a time: id=`{message}`")
+        raise InvalidArgument(f"this message id has no offset, so it is not a position: use a time (id=`{message}`)")
     return message.shard, message.offset + isinstance(position, After)

@@ -102,7 +102,7 @@ def _chunks(payloads: Sequence[bytes], keys: Sequence[bytes | None] | None, size
 def _check_sequence(first: int, count: int = 1) -> None:
     """Raises InvalidArgument."""
     if not isinstance(first, int) or not 0 <= first <= SEQUENCE_MAX + 1 - count:
-        raise InvalidArgument(f"a sequence is 0 to {SEQUENCE_MAX}: sequence=`{first}`")
+        raise InvalidArgument(f"a sequence must be 0 to {SEQUENCE_MAX} (sequence=`{first}`)")
 
 
 class Producer(OnlyAsync):
@@ -141,7 +141,7 @@ class Producer(OnlyAsync):
         self.topic = full_topic(topic)
         self.name = "" if name is None else checked_name("producer", name)
         self._lifetime = lifetime
-        self._turn = lifetime.turn
+        self._time_slice = lifetime.time_slice
         self._timeout_s = cluster.timeout_s
         self._router = Router(
             cluster,
@@ -274,15 +274,15 @@ class Producer(OnlyAsync):
             ClientClosed: The producer is not open.
             MagnetarError: An earlier message whose receipt was never awaited has failed.
         """
-        shard_producers = self._router
-        if self._lifetime.over is not None or shard_producers.failed or get_ident() != self._turn.thread:
+        router = self._router
+        if self._lifetime.over is not None or router.failed or get_ident() != self._time_slice.thread:
             self._raise_failure()
         if (
             properties is not None
             or event_time is not None
             or sequence is not None
             or self._checks_each
-            or shard_producers.waiting
+            or router.waiting
             or type(payload) is not bytes
         ):
             return self._send_checked(payload, key, properties, event_time, sequence)
@@ -290,28 +290,28 @@ class Producer(OnlyAsync):
         # `Receipt.__init__` are inlined, because the calls would cost as much as all the other work.
         if key is None:
             cost = len(payload) + MESSAGE_OVERHEAD
-            if (pending := shard_producers.pending + cost) > shard_producers.max_pending or cost > MESSAGE_BYTES_MAX:
+            if (pending := router.pending + cost) > router.max_pending or cost > MESSAGE_BYTES_MAX:
                 return self._send_checked(payload, key)
             batch = self._keyless
             if (index := len(batch.payloads)) >= self._max_messages or (size := batch.size + cost) > batch.limit:
                 batch = self._keyless_batch(cost)
-                index, size, pending = len(batch.payloads), batch.size + cost, shard_producers.pending + cost
+                index, size, pending = len(batch.payloads), batch.size + cost, router.pending + cost
         else:
             key_bytes, slot, outbox = self._route(key)
             cost = len(payload) + len(key_bytes) + MESSAGE_OVERHEAD
-            if (pending := shard_producers.pending + cost) > shard_producers.max_pending or cost > MESSAGE_BYTES_MAX:
+            if (pending := router.pending + cost) > router.max_pending or cost > MESSAGE_BYTES_MAX:
                 return self._send_checked(payload, key)
             batch = outbox.open
             if (index := len(batch.payloads)) >= self._max_messages or (size := batch.size + cost) > batch.limit:
                 batch = outbox.batch_for(cost, slot) if self._lingers else outbox.begin(slot)
-                index, size, pending = len(batch.payloads), batch.size + cost, shard_producers.pending + cost
+                index, size, pending = len(batch.payloads), batch.size + cost, router.pending + cost
             if len(keys := batch.keys) != index:
                 batch.pad_keys(index)
             keys.append(key_bytes)
             batch.slots.append(slot)
         batch.payloads.append(payload)
         batch.size = size
-        shard_producers.pending = pending
+        router.pending = pending
         receipt = _new(Receipt)
         receipt._batch, receipt._index, receipt._seen = batch, index, None
         return receipt
@@ -467,10 +467,10 @@ class Producer(OnlyAsync):
         sequence: int | None = None,
     ) -> Receipt:
         message, cost = self._checked(payload, key, properties, event_time, sequence)
-        shard_producers = self._router
-        if shard_producers.waiting or shard_producers.pending + cost > shard_producers.max_pending:
-            shard_producers.check_capacity(cost)
-        shard_producers.pending += cost
+        router = self._router
+        if router.waiting or router.pending + cost > router.max_pending:
+            router.check_capacity(cost)
+        router.pending += cost
         return self._enqueue(message, cost)
 
     def _send_without_capacity(
@@ -680,11 +680,11 @@ class Producer(OnlyAsync):
 
     def _keyless_batch(self, cost: int) -> Batch:
         """Returns a batch for the next keyless message when the current batch is sent or fits at most one more."""
-        batch, shard_producers = self._keyless, self._router
-        if batch.size + cost <= batch.limit and len(batch.payloads) < shard_producers.batching.max_messages:
-            return shard_producers.outbox_of(batch.shard).batch_for(cost, batch.slot)
-        slot = shard_producers.slot_for_keyless()
-        self._keyless = shard_producers.outbox_for(slot).batch_for(cost, slot)
+        batch, router = self._keyless, self._router
+        if batch.size + cost <= batch.limit and len(batch.payloads) < router.batching.max_messages:
+            return router.outbox_of(batch.shard).batch_for(cost, batch.slot)
+        slot = router.slot_for_keyless()
+        self._keyless = router.outbox_for(slot).batch_for(cost, slot)
         return self._keyless
 
     def _forget_routes(self) -> None:
@@ -712,10 +712,10 @@ class Producer(OnlyAsync):
 
 def _check_options(batching: Batching, compression: Compression, access: Access, max_pending_bytes: int) -> None:
     if not isinstance(batching, Batching):
-        raise InvalidArgument(f"batching must be a Batching, such as Batching(linger=0.005): `{batching}`")
+        raise InvalidArgument(f"batching must be a Batching, such as Batching(linger=0.005) (batching=`{batching}`)")
     if compression not in _CODECS:
-        raise InvalidArgument(f"compression must be none, lz4 or zstd: compression=`{compression}`")
+        raise InvalidArgument(f"compression must be none, lz4 or zstd (compression=`{compression}`)")
     if access != "shared":
-        raise InvalidArgument(f"access must be shared: access=`{access}`")
+        raise InvalidArgument(f"access must be shared (access=`{access}`)")
     if max_pending_bytes < 1:
-        raise InvalidArgument(f"max_pending_bytes must be at least 1: max_pending_bytes=`{max_pending_bytes}`")
+        raise InvalidArgument(f"max_pending_bytes must be at least 1 (max_pending_bytes=`{max_pending_bytes}`)")

@@ -439,8 +439,8 @@ class Producer(_Scoped[aio_producer.Producer]):
             if self._inner._router.batching.linger:
                 self._portal().post(self._inner._router.end_linger)
             raise QueueFull(
-                f"too many bytes are unconfirmed, wait for futures, or use send(), which waits for room: "
-                f"pending_bytes=`{pending}` max_pending_bytes=`{self.max_pending_bytes}`"
+                "too many bytes are unconfirmed: wait for futures, or use send(), which waits for capacity "
+                f"(pending_bytes=`{pending}` max_pending_bytes=`{self.max_pending_bytes}`)"
             )
 
         def start() -> Receipt:
@@ -491,7 +491,7 @@ class _Receiver(_Scoped[ReceiverT]):
     def _run(self, work: Coroutine[Any, Any, R]) -> R:
         """Runs a coroutine in the client's event loop. Any `on_shards` callback runs in the calling thread."""
         portal = self._portal()
-        return portal.run(work) if self._inner._topic_consumer.shares is None else portal.run_with_calls(work)
+        return portal.run(work) if self._inner._topic_consumer.assignment is None else portal.run_with_calls(work)
 
     def receive_batch(self, max_messages: int = 1000, timeout: float | None = None) -> list[Message]:
         """Returns the buffered messages, waiting until there is at least one.

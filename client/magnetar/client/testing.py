@@ -117,7 +117,7 @@ class StandaloneServer:
             exit_code = self._process.returncode
             self.stop()
             output = log.read_text(errors="replace").strip()
-            raise ServerFailed(f"the server did not start: exit_code=`{exit_code}` output=`{output}`")
+            raise ServerFailed(f"the server did not start (exit_code=`{exit_code}` output=`{output}`)")
         self.address = str(json.loads(ready)["server"])
 
     def stop(self) -> None:

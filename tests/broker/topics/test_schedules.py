@@ -605,7 +605,7 @@ async def test_a_message_with_a_sequence_that_failed_with_its_schedule_is_not_pa
             outage.setattr(ScheduledSends, "_open", AsyncMock(side_effect=ClusterUnavailable("no broker answers")))
             with pytest.raises(ClusterUnavailable):
                 await producer.send(b"1", sequence=1, deliver_after=hour)
-        with pytest.raises(InvalidArgument, match="a sequence is 0 to"):
+        with pytest.raises(InvalidArgument, match="a sequence must be 0 to"):
             await producer.send(b"1", sequence="1", deliver_after=hour)  # type: ignore[arg-type]
         with pytest.raises(InvalidArgument, match="cancelled_sequence=`1`"):
             await producer.send(b"2", sequence=2, deliver_after=hour)

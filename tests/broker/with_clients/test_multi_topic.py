@@ -90,7 +90,7 @@ async def test_urgent_messages_come_before_prefetched_ones(client: Client) -> No
     async with queue:
         assert await received(queue, 2) == [("mails", b"0"), ("mails", b"1")]
         await publish(client, "mails.urgent", b"now")
-        await eventually(lambda: topic_consumer_of(queue).receive_queue._turns.last_rank == 0)  # type: ignore[attr-defined]
+        await eventually(lambda: topic_consumer_of(queue).receive_queue._rotation.last_rank == 0)  # type: ignore[attr-defined]
         assert await received(queue, 2) == [("mails.urgent", b"now"), ("mails", b"2")]
         assert len(await received(queue, 17)) == 17
 

@@ -106,7 +106,7 @@ async def test_they_survive_the_owners_of_both_topics(cluster: Cluster, broker: 
 async def test_another_topic_gets_those_whose_subscription_is_gone(client: Client) -> None:
     await fail(client, b"1")
     await client.admin.subscriptions.delete("jobs", "q")
-    with pytest.raises(SubscriptionNotFound, match=r"dead letter .* those behind it wait.*to="):
+    with pytest.raises(SubscriptionNotFound, match=r"dead letter .* later dead letters stay in their topic.*to="):
         await client.admin.topics.redrive(DEAD)
     with pytest.raises(TopicNotFound):
         await client.admin.topics.redrive(DEAD, to="second")
@@ -131,7 +131,7 @@ async def test_it_waits_for_a_shard_whose_owner_does_not_answer(
     assert (await client.admin.topics.redrive(DEAD)).messages == 2
     silent.append(None)
     monkeypatch.setattr(client, "_timeout_s", 0.0)
-    with pytest.raises(ClusterUnavailable, match="dead letters may be left"):
+    with pytest.raises(ClusterUnavailable, match="dead letters may remain"):
         await client.admin.topics.redrive(DEAD)
 
 
@@ -142,7 +142,7 @@ async def test_what_is_no_dead_letter_needs_a_target(client: Client) -> None:
     with pytest.raises(InvalidArgument, match="name no topic"):
         await client.admin.topics.redrive(DEAD)
     assert len(await received(client, "q", 1)) == 1
-    with pytest.raises(SubscriptionNotFound, match="not for dead letters"):
+    with pytest.raises(SubscriptionNotFound, match="not a dead letter topic"):
         await client.admin.topics.redrive("jobs")
     with pytest.raises(InvalidArgument):
         await client.admin.topics.redrive(DEAD, to=DEAD)

@@ -30,7 +30,7 @@ def test_complete_bookies_may_restart() -> None:
 
 def test_none_may_restart_beside_one_that_is_away() -> None:
     (found,) = obstacles([*ALL[:3], bookie("m-bookie-3", "LOST")], repair(), 4)
-    assert "m-bookie-3 is away and stores 5 ledgers" in found
+    assert "m-bookie-3 is unavailable and stores 5 ledgers" in found
     assert not obstacles([*ALL[:3], bookie("m-bookie-3", "LOST", ledgers=0)], repair(), 4), "it is repaired"
 
 
@@ -43,7 +43,7 @@ def test_copies_that_are_being_made_are_waited_for_and_stalled_ones_are_not() ->
 
 def test_none_may_restart_beside_one_that_does_not_know_what_it_lost() -> None:
     (found,) = obstacles([*ALL[:3], bookie("m-bookie-3", gaps=True)], repair(), None)
-    assert "m-bookie-3 lost entries, and does not know yet which" in found
+    assert "m-bookie-3 lost entries and has not yet determined which" in found
 
 
 def test_a_bookie_goes_only_when_it_was_drained() -> None:

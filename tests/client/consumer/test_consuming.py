@@ -64,7 +64,7 @@ async def test_a_stream_acknowledges_by_id(client: Client, hundred: Shard) -> No
                 consumer.ack(unknown)
     async with client.queue_consumer("clicks", subscription="q", start=EARLIEST) as queue:
         message = await queue.receive(timeout=5)
-        with pytest.raises(InvalidArgument, match="a queue needs"):
+        with pytest.raises(InvalidArgument, match="cannot acknowledge by id"):
             queue.ack(message.id)
 
 
@@ -274,7 +274,7 @@ async def test_a_copy_is_acknowledged_like_its_message(client: Client, hundred: 
 async def test_what_was_pickled_is_acknowledged_where_it_was_received(client: Client, hundred: Shard) -> None:
     async with client.queue_consumer("clicks", subscription="q", start=EARLIEST) as queue:
         message = pickle.loads(pickle.dumps(await queue.receive(timeout=5)))
-        with pytest.raises(InvalidArgument, match="acknowledge it there"):
+        with pytest.raises(InvalidArgument, match="acknowledge it with that consumer"):
             queue.ack(message)
         with pytest.raises(InvalidArgument, match="acknowledge it where it was received"):
             async with message:
@@ -376,7 +376,7 @@ async def test_a_seek_moves_the_subscription_and_voids_what_was_delivered(client
         assert numbers(messages) == list(range(100))
         await consumer.ack(messages[-1])
         assert hundred.subscriptions["s"].floor == 100
-        with pytest.raises(InvalidArgument, match="of no shard of this topic"):
+        with pytest.raises(InvalidArgument, match="a shard that this topic does not have"):
             await consumer.seek(MessageId(99, 0))
 
 

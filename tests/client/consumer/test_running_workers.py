@@ -206,7 +206,7 @@ async def test_with_key_order_two_workers_of_a_consumer_do_not_handle_a_key_at_o
         async with asyncio.timeout(10):
             await asyncio.gather(*(queue.run(handle, concurrency=1, stop_on=()) for _ in range(2)))
     assert shard.subscriptions["k"].acked == {0, 1, 2}
-    assert "waits for the first call" in caplog.text
+    assert "second call waits for the first" in caplog.text
     assert "could not be handled" not in caplog.text
 
 

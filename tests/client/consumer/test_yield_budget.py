@@ -114,7 +114,7 @@ async def test_nothing_is_received_while_on_shards_runs(client, clicks, clock, a
         messages = [await consumer.receive() for _ in range(20)]
         may_return.clear()
         try:
-            topic_consumer_of(consumer).shares.gain(99)
+            topic_consumer_of(consumer).assignment.gain(99)
             assert await consumer.receive_batch(timeout=0.01) == []
             if acknowledges:
                 consumer.ack(messages[-1])

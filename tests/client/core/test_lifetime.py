@@ -563,7 +563,7 @@ async def test_a_call_that_no_broker_answers_takes_one_timeout_however_many_ther
     for call in (two.admin.topics.list, partial(two.admin.topics.create, "t")):
         begin = asyncio.get_running_loop().time()
         with pytest.raises(
-            ClusterUnavailable, match="no answer in time, so the call may or may not have been carried out"
+            ClusterUnavailable, match="no response in time, so the call may or may not have been carried out"
         ):
             await call()
         assert asyncio.get_running_loop().time() - begin < 2 * SILENCE_TIMEOUT_S

@@ -244,7 +244,7 @@ async def test_threads_that_hang_leave_their_places_to_others_up_to_a_limit(
     async with queue:
         running = asyncio.create_task(queue.run(handle, concurrency=1, stop_on=()))
         try:
-            await eventually(lambda: "because 2 handlers run on after their time" in caplog.text)
+            await eventually(lambda: "because 2 handlers are still running after their ack timeout" in caplog.text)
             assert attempts == [0, 0]
         finally:
             released.set()

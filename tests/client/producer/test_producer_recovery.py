@@ -257,7 +257,7 @@ async def test_without_progress_everything_of_the_shard_fails_together_with_an_u
         results = await asyncio.gather(*receipts, return_exceptions=True)
         assert all(isinstance(result, ClusterUnavailable) for result in results)
         assert "may or may not be stored" in str(results[0])
-        assert "is connected and confirms nothing: `magnetar cluster health` shows whether" in str(results[0])
+        assert "is connected but does not confirm requests: `magnetar cluster health` shows whether" in str(results[0])
         cluster.on_batch = lambda shard, header: Fate.STORE
         # They were stored after all; the producer continues behind them.
         assert (await producer.send(b"next")).offset == 4
@@ -409,7 +409,7 @@ class TestNamedProducers:
                 producer.send_nowait(b"x")
             with pytest.raises(InvalidArgument, match="sequence"):
                 await producer.send_many([b"x"])
-            with pytest.raises(InvalidArgument, match="a sequence is 0"):
+            with pytest.raises(InvalidArgument, match="a sequence must be 0"):
                 await producer.send_many([b"x", b"y"], sequence=(1 << 62) - 1)
         async with client.producer("clicks", name="exporter") as producer:
             producer.send_nowait(b"x")

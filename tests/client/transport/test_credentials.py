@@ -83,7 +83,7 @@ def test_the_folder_of_a_certificate_names_the_authority_too(folder: Path, autho
         ({"token": SECRET, "tls": False}, "leave out tls=False"),
         ({"token": Path("missing")}, "cannot read the token: no such file or directory: token= file=`missing`"),
         ({"token": f"secrets/{SECRET}"}, "write token=Path"),
-        ({"token": f"{SECRET} {SECRET}"}, "this is not a token: it has letters"),
+        ({"token": f"{SECRET} {SECRET}"}, "this is not a token: a token has at most"),
         ({"token": SECRET.encode()}, "a function that returns one: type=`bytes`"),
         ({"certificate": "missing"}, "cannot use the certificate: no such file or directory"),
         ({"context": "missing"}, "cannot read the context: no such file or directory: context= file=`missing`"),
@@ -99,9 +99,9 @@ def test_what_cannot_be_used_is_refused_before_anything_is_tried(arguments: dict
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        (f'token = "{SECRET}"', "a context has the keys server, ca, token_file, certificate"),
-        (f"token_file = {SECRET}", "a context is a TOML file"),
-        ("ca = 3", "a value in a context is text"),
+        (f'token = "{SECRET}"', "a context can have only the keys server, ca, token_file, certificate"),
+        (f"token_file = {SECRET}", "a context must be a TOML file"),
+        ("ca = 3", "a value in a context must be a string"),
         ('token_file = "missing"', "no such file or directory: token_file in "),
     ],
 )

@@ -214,7 +214,7 @@ async def test_no_acknowledgement_counts_as_stored_because_a_broker_reports_the_
         unconfirmed = consumer.ack(messages[0])
         topic_consumer_of(consumer)._adopt(Layout.of(former.layout()))
         for acknowledgement in (unconfirmed, consumer.ack(messages[1])):
-            with pytest.raises(ClusterUnavailable, match="another topic of this name"):
+            with pytest.raises(ClusterUnavailable, match="the topic was recreated"):
                 await acknowledgement
         cluster.on_ack = lambda: Fate.STORE
         topic_consumer_of(consumer)._adopt(Layout.of(again.layout()))

@@ -37,7 +37,7 @@ async def first_use(client: Client) -> None:
 @pytest.mark.parametrize("handshake_with", [HTTP, SSH], indirect=True, ids=["http", "ssh"])
 async def test_a_port_that_does_not_speak_grpc_is_a_wrong_argument(handshake_with: str) -> None:
     async with connect(handshake_with) as client:
-        with pytest.raises(InvalidArgument, match="name a broker's port for clients, by default 7650, one below"):
+        with pytest.raises(InvalidArgument, match="use a broker's client port, by default 7650, which is one below"):
             await client.admin.topics.list()
         with pytest.raises(InvalidArgument, match="instead of gRPC"):
             await first_use(client)

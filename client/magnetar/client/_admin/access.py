@@ -280,7 +280,7 @@ class AccessControl(AdminCalls):
             OrderRefused: The servers are not ready for the new mode.
         """
         if mode is not None and mode not in _MODES:
-            raise InvalidArgument(f"a mode is one of {', '.join(_MODES)}: mode=`{mode}`")
+            raise InvalidArgument(f"mode must be one of {', '.join(_MODES)} (mode=`{mode}`)")
         request = access_pb2.ConfigureAccessRequest(dry_run=dry_run)
         if mode is not None:
             request.mode = _MODES[mode]
@@ -290,7 +290,7 @@ class AccessControl(AdminCalls):
 
 def _action(name: str) -> access_pb2.Action:
     if name not in _ACTIONS:
-        raise InvalidArgument(f"an action is one of {', '.join(get_args(AccessAction))}: action=`{name}`")
+        raise InvalidArgument(f"an action must be one of {', '.join(get_args(AccessAction))} (action=`{name}`)")
     return _ACTIONS[name]
 
 

@@ -32,7 +32,7 @@ class LedgerVerifier(AdminCalls):
 
     async def _verify_ledger(self, ledger: int) -> LedgerVerification:
         if not 0 < ledger < 1 << 64:
-            raise InvalidArgument(f"a ledger id must be a positive number below 2^64: ledger=`{ledger}`")
+            raise InvalidArgument(f"a ledger id must be a positive number below 2^64 (ledger=`{ledger}`)")
         found = LedgerVerification(ledger, 0, 0, 0, (), ())
         next_entry = 0
         while True:

@@ -47,7 +47,7 @@ def state_code(state: str | None) -> admin_pb2.DeliveryState:
     for code, name in _NAMES.items():
         if name == state:
             return code
-    raise InvalidArgument(f"a state must be waiting, pending or delayed: state=`{state}`")
+    raise InvalidArgument(f"a state must be waiting, pending or delayed (state=`{state}`)")
 
 
 def state_name(code: admin_pb2.DeliveryState) -> MessageState | None:

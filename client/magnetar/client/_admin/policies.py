@@ -61,7 +61,7 @@ def _choice(part: str, wire_name: str, choices: Mapping[str, int]) -> dict[str, 
     def encode(name: str, value: object) -> int:
         if not isinstance(value, str) or value not in choices:
             *others, last = choices
-            raise InvalidArgument(f"{name} is {', '.join(others)} or {last}: {name}=`{value}`")
+            raise InvalidArgument(f"{name} must be {', '.join(others)} or {last} ({name}=`{value}`)")
         return choices[value]
 
     def decode(number: int) -> str:
@@ -73,8 +73,8 @@ def _choice(part: str, wire_name: str, choices: Mapping[str, int]) -> dict[str, 
 def _number(part: str, wire_name: str, least: int, end: int) -> dict[str, _Sent]:
     def encode(name: str, value: object) -> int:
         if not isinstance(value, int) or not least <= value < end:
-            kind = "a positive whole number" if least else "a whole number, not below 0"
-            raise InvalidArgument(f"{name} must be {kind}: {name}=`{value}`")
+            kind = "a positive whole number" if least else "a whole number of at least 0"
+            raise InvalidArgument(f"{name} must be {kind} ({name}=`{value}`)")
         return value
 
     return {"sent": _Sent(part, wire_name, encode, int)}
@@ -84,7 +84,9 @@ def _time(part: str, wire_name: str) -> dict[str, _Sent]:
     def encode(name: str, value: float | timedelta) -> int:
         seconds = value.total_seconds() if isinstance(value, timedelta) else value
         if not isinstance(seconds, int | float) or not math.isfinite(seconds) or not 0 <= seconds <= TIME_S_MAX:
-            raise InvalidArgument(f"{name} must be seconds, up to 100 years, or a timedelta: {name}=`{value}`")
+            raise InvalidArgument(
+                f"{name} must be a number of seconds or a timedelta, at most 100 years ({name}=`{value}`)"
+            )
         return round(seconds * 1e6)
 
     return {"sent": _Sent(part, wire_name, encode, lambda time_us: timedelta(microseconds=time_us))}
@@ -144,13 +146,15 @@ class PolicyCalls(AdminCalls):
         request = admin_pb2.ConfigurePolicyRequest(topic=topic, namespace=namespace, unset=names, dry_run=dry_run)
         for name, value in values.items():
             if name not in _SENT:
-                raise InvalidArgument(f"a policy has no value {name}: name one of {', '.join(_SENT)}")
+                raise InvalidArgument(f"a policy has no setting {name}: use one of {', '.join(_SENT)}")
             if value is not None:
                 sent = _SENT[name]
                 setattr(getattr(request, sent.part), sent.wire_name, sent.encode(name, value))
         response = await self._call("ConfigurePolicy", request, admin_pb2.ConfigurePolicyResponse)
         if request.HasField("keeping") and not response.HasField("keeping"):
-            raise OrderRefused("the broker runs an older version, which does not store what topics keep: upgrade it")
+            raise OrderRefused(
+                "the broker runs an older version, which does not support retention policies: upgrade it"
+            )
         return _description(response)
 
 

@@ -146,7 +146,7 @@ class Rebalance(LedgerVerifier):
         name = described.operation
         if described.of_brokers:
             raise InvalidArgument(
-                f"the operation moved shards and copied nothing, so there is nothing to verify: operation=`{name}`"
+                f"the operation moved shards and copied nothing, so there is nothing to verify (operation=`{name}`)"
             )
         found = RebalanceVerification(name, 0, 0, 0, 0, 0, ())
         skip, more = 0, True
@@ -200,7 +200,7 @@ def _throttle(throttle: int | None) -> int:
         return 0
     if throttle <= 0:
         raise InvalidArgument(
-            f"a throttle must be above zero bytes per second, use pause() to stop an operation: throttle=`{throttle}`"
+            f"a throttle must be above zero bytes per second: use pause() to stop an operation (throttle=`{throttle}`)"
         )
     return throttle
 

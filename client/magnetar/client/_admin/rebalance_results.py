@@ -227,7 +227,7 @@ class RebalanceVerification:
 
 def goal_message(goal: str) -> metadata_pb2.Goal:
     if goal not in _GOALS:
-        raise InvalidArgument(f"the goal of a rebalancing must be one of {', '.join(_GOALS)}: goal=`{goal}`")
+        raise InvalidArgument(f"the goal of a rebalancing must be one of {', '.join(_GOALS)} (goal=`{goal}`)")
     return _GOALS[goal]
 
 
@@ -337,7 +337,7 @@ def _saved_name(saved: Any, name: str) -> str:
 def _saved_number(saved: Any, name: str) -> int:
     number = saved[name]
     if type(number) is not int:
-        raise ValueError(f"not a whole number: {name}=`{number}`")
+        raise ValueError(f"not a whole number ({name}=`{number}`)")
     if not 0 <= number < 1 << 64:
-        raise ValueError(f"out of range: {name}=`{number}`")
+        raise ValueError(f"out of range ({name}=`{number}`)")
     return number

@@ -69,7 +69,7 @@ class Redriving:
     ) -> None:
         """Raises InvalidArgument if the count or a topic is invalid."""
         if count is not None and (not isinstance(count, int) or count < 1):
-            raise InvalidArgument(f"count must be a number of messages, at least 1: count=`{count}`")
+            raise InvalidArgument(f"count must be a number of messages, at least 1 (count=`{count}`)")
         self._client = client
         self._topic = full_topic(dead_topic)
         self._to = None if to is None else full_topic(to)
@@ -78,7 +78,9 @@ class Redriving:
         self._producers: dict[tuple[_Target, int], Producer] = {}
         self._sent: Counter[_Target] = Counter()
         if self._to == self._topic:
-            raise InvalidArgument(f"dead letters cannot go to their own topic: topic=`{self._topic}`")
+            raise InvalidArgument(
+                f"dead letters cannot be redriven to the topic that holds them (topic=`{self._topic}`)"
+            )
 
     async def run(self) -> Redriven:
         """Republishes the dead letters that are stored now. Raises MagnetarError on the first failure."""
@@ -131,23 +133,23 @@ class Redriving:
                 described = await self._client._describe_subscription(self._topic, REDRIVE)
             except SubscriptionNotFound:
                 raise SubscriptionNotFound(
-                    f"the topic has no subscription `{REDRIVE}`, so it is not for dead letters, or the subscription "
-                    f"was deleted: topic=`{self._topic}`"
+                    f"the topic has no subscription `{REDRIVE}`, so either it is not a dead letter topic or the "
+                    f"subscription was deleted (topic=`{self._topic}`)"
                 ) from None
             if not described.uncounted_shards:
                 return described
             if time.monotonic() >= deadline:
                 raise ClusterUnavailable(
-                    "the owner of a shard does not answer, so dead letters may be left: try again: "
-                    f"topic=`{self._topic}`"
+                    "the owner of a shard does not respond, so some dead letters may remain: try again "
+                    f"(topic=`{self._topic}`)"
                 )
             await asyncio.sleep(WAIT_S)
 
     def _check_standby(self, came_at: float) -> None:
         if time.monotonic() - came_at > STANDBY_S_MAX:
             raise RetriableError(
-                f"another consumer has the dead letters: wait until it ends: topic=`{self._topic}` "
-                f"subscription=`{REDRIVE}`"
+                f"another consumer is reading the dead letters: wait until it closes (topic=`{self._topic}` "
+                f"subscription=`{REDRIVE}`)"
             )
 
     # --- one batch of messages ---
@@ -220,4 +222,6 @@ def _send(producer: Producer, message: Message) -> Receipt:
 
 
 def _explained(message: Message, error: MagnetarError) -> MagnetarError:
-    return type(error)(f"dead letter {message.id} was not published again, and those behind it wait: {error}")
+    return type(error)(
+        f"dead letter {message.id} was not republished, so the later dead letters stay in their topic: {error}"
+    )

@@ -37,14 +37,14 @@ def obstacles(bookies: Sequence[BookieDescription], repair: RepairStatus, keep: 
         if one.ledgers or (one.state != LOST and not one.draining)
     ]
     found += [
-        f"bookie {one.id} is away and stores {one.ledgers:,} ledgers, and a second one must not stop beside it: start "
-        "it, or wait until its ledgers are re-replicated, see `magnetar cluster repair`"
+        f"bookie {one.id} is unavailable and stores {one.ledgers:,} ledgers, so no other bookie may stop: start it, "
+        "or wait until its ledgers are re-replicated, see `magnetar cluster repair`"
         for one in staying
         if one.state == LOST and one.ledgers
     ]
     found += [
-        f"bookie {one.id} lost entries, and does not know yet which: wait until it has found and copied them, see "
-        "`magnetar cluster health`"
+        f"bookie {one.id} lost entries and has not yet determined which ones: wait until it has found and copied "
+        "them, see `magnetar cluster health`"
         for one in staying
         if one.unknown_gaps
     ]

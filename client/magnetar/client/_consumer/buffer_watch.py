@@ -43,14 +43,14 @@ class BufferWatch:
         if batch.hold is not None:
             batch.hold.arrived_s = loop.time()
         if self._timer is None:
-            self._timer = loop.call_later(RETURNED_AFTER_S, self._look)
+            self._timer = loop.call_later(RETURNED_AFTER_S, self._check)
 
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         self._timer = None
         self._receive_queue.take_back(self._take_fetched())
         first = self._receive_queue.first
@@ -61,4 +61,4 @@ class BufferWatch:
         self.is_on_demand = left_s <= 0
         if not self.is_on_demand or not self._release():
             self.is_on_demand = False
-            self._timer = loop.call_later(left_s if left_s > 0 else RETURNED_AFTER_S, self._look)
+            self._timer = loop.call_later(left_s if left_s > 0 else RETURNED_AFTER_S, self._check)

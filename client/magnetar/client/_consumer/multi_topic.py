@@ -80,9 +80,11 @@ def consumer_of_topics(
     """
     several: Sequence[str] = topics if isinstance(topics, list | tuple) else [topics]  # type: ignore[list-item]
     if by_priority and len(several) < 2:
-        raise InvalidArgument("by_priority needs a list of topics, the most urgent one first: queue_consumer([...])")
+        raise InvalidArgument(
+            "by_priority needs a list of topics in descending order of priority: queue_consumer([...])"
+        )
     if not 1 <= len(several) <= TOPICS_MAX:
-        raise InvalidArgument(f"a consumer can have 1 to {TOPICS_MAX} topics: topics=`{len(several)}`")
+        raise InvalidArgument(f"a consumer can have 1 to {TOPICS_MAX} topics (topics=`{len(several)}`)")
     names = [_full(topic) for topic in several]
     if len(names) == 1 and not is_pattern(names[0]):
         receive_queue, letters = ReceiveQueue(chunk_messages), letters_for(names[0])
@@ -131,7 +133,7 @@ class MultiTopicMember(TopicConsumer):
         self.stopped = whole.stopped
         self.behind = whole.behind
         self.on_overdue = whole.on_overdue
-        self.shares = whole.shares
+        self.assignment = whole.assignment
         self.buffer_watch = whole.buffer_watch
         self.run_in_loop = whole.run_in_loop
         self.take_fetched = whole.take_fetched
@@ -181,7 +183,7 @@ class MultiTopicMember(TopicConsumer):
         if isinstance(error, RetriableError):
             self._whole.request_failed(error)
         else:
-            log.warning("an acknowledgement failed: topic=`%s` error=`%s`", self.topic, error)
+            log.warning("an acknowledgement failed (topic=`%s` error=`%s`)", self.topic, error)
 
     def fetcher_unreachable(self, fetcher: ShardFetcher, error: MagnetarError) -> None:
         super().fetcher_unreachable(fetcher, error)
@@ -216,7 +218,9 @@ class SeveralTopics(TopicConsumer):
         receive_queue = MultiTopicQueue(self._ranks, lambda: self.take_fetched(), self._has_to_wait, chunk_messages)
         super().__init__(cluster, lifetime, _shown(topics), kind, receive_queue=receive_queue, **settings)
         if self._start.HasField("shards"):
-            raise InvalidArgument("several topics cannot start at a message: use EARLIEST, LATEST or a time")
+            raise InvalidArgument(
+                "a consumer of several topics cannot start at a message id: use EARLIEST, LATEST or a time"
+            )
         self.letters_for = letters_for
         self._adapts = adapts
         self.parts: dict[str, MultiTopicMember] = {}
@@ -238,8 +242,8 @@ class SeveralTopics(TopicConsumer):
             letters = letters_for(name)
             if letters is not None and letters.topic in self._names:
                 raise InvalidArgument(
-                    f"the consumer would get its own dead letters: leave out their topic, or name another one with "
-                    f"DeadLetter(topic=): topic=`{letters.topic}`"
+                    "the consumer would receive its own dead letters: remove the dead letter topic from its topics, "
+                    f"or choose another with DeadLetter(topic=) (topic=`{letters.topic}`)"
                 )
 
     # --- lifecycle ---
@@ -267,7 +271,7 @@ class SeveralTopics(TopicConsumer):
             if len(self._openings) >= left:
                 break  # The remaining topics are unreachable.
         if not self.parts:
-            log.warning("no topic matches yet, waiting for the first one: topics=`%s`", self.topic)
+            log.warning("no topic matches yet, waiting for the first one (topics=`%s`)", self.topic)
         self._report_passed()
 
     async def stop(self) -> None:
@@ -288,7 +292,7 @@ class SeveralTopics(TopicConsumer):
         except BrokerError as refused:
             error = refused.public()
             if self._listed.is_set():
-                log.error("new topics are not read: %s", error)
+                log.error("the consumer no longer discovers new topics: %s", error)
             else:
                 self.request_failed(error)
                 self._listed.set()
@@ -304,17 +308,19 @@ class SeveralTopics(TopicConsumer):
         else:
             ended, found = self._wanted.changed(topics, response.deleted)
         for topic in ended:
-            self._last_failure = TopicNotFound(f"the topic was deleted: topic=`{topic}`")
+            self._last_failure = TopicNotFound(f"the topic was deleted (topic=`{topic}`)")
             self._end(topic)
         self.number = max(1, len(self.parts.keys() | {topic for topic, _ in found}))
         for topic, is_new in found:
             if self._listed.is_set():
-                log.info("a new topic is read: topic=`%s` subscription=`%s`", topic, self.subscription)
+                log.info(
+                    "the consumer started to read a new topic (topic=`%s` subscription=`%s`)", topic, self.subscription
+                )
             self._begin(topic, start_position(EARLIEST) if is_new else self._start, create=False)
         if response.left_out:
             log.error(
-                "%d topics are not read: a consumer can have %d; divide the pattern among several consumers: "
-                "topics=`%s`", response.left_out, TOPICS_MAX, self.topic,
+                "%d matching topics are not read because a consumer can have at most %d topics: divide the pattern "
+                "among several consumers (topics=`%s`)", response.left_out, TOPICS_MAX, self.topic,
             )  # fmt: skip
         self._listed.set()
         self._fail_without_topics()
@@ -352,7 +358,11 @@ class SeveralTopics(TopicConsumer):
                 except (RetriableError, TopicNotFound) as error:
                     # The broker may have stale metadata. If the topic really was deleted, the topic watch reports the
                     # deletion, which cancels this task.
-                    log.warning("a topic is out of reach, and others go on: topic=`%s` error=`%s`", topic, error)
+                    log.warning(
+                        "a topic is unreachable; the consumer continues with its other topics (topic=`%s` error=`%s`)",
+                        topic,
+                        error,
+                    )
                     if part.fetchers:
                         return part.become_open()
                     await self._close_part(part)
@@ -379,7 +389,7 @@ class SeveralTopics(TopicConsumer):
         if self._shards.total() > SHARDS_MAX:
             del self._shards[layout.topic]
             raise InvalidArgument(
-                f"the topics of a consumer can have {SHARDS_MAX} shards together: divide them among several consumers"
+                f"a consumer can have at most {SHARDS_MAX} shards in total: divide the topics among several consumers"
             )
 
     def topic_failed(self, part: MultiTopicMember, error: MagnetarError) -> None:
@@ -393,7 +403,11 @@ class SeveralTopics(TopicConsumer):
         self._fail_without_topics()
 
     def _leave_out(self, topic: str, error: MagnetarError) -> None:
-        log.error("a topic is left out, and others go on: topic=`%s` error=`%s`", topic, error)
+        log.error(
+            "the consumer skips a topic that failed and continues with its other topics (topic=`%s` error=`%s`)",
+            topic,
+            error,
+        )
         self._last_failure = error
 
     def _fail_without_topics(self) -> None:
@@ -415,8 +429,8 @@ class SeveralTopics(TopicConsumer):
         for shard_id, fetcher in part.fetchers.items():
             self.receive_queue.drop_from(fetcher)
             fetcher.retire()
-            if self.shares is not None:
-                self.shares.lose(shard_id)
+            if self.assignment is not None:
+                self.assignment.lose(shard_id)
         self._in_background(part.stop())
         self.changed.set()
 

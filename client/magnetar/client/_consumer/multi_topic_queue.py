@@ -77,7 +77,7 @@ class MultiTopicQueue(ReceiveQueue):
         has_to_wait: Returns whether batches of a rank must stay queued for now, in which case `is_waiting` is set.
     """
 
-    __slots__ = ("_has_to_wait", "_ranks", "_take_fetched", "_turns")
+    __slots__ = ("_has_to_wait", "_ranks", "_rotation", "_take_fetched")
 
     def __init__(
         self,
@@ -90,22 +90,22 @@ class MultiTopicQueue(ReceiveQueue):
         self._ranks = ranks
         self._take_fetched = take_fetched
         self._has_to_wait = has_to_wait
-        self._ready = self._turns = TopicRotation(ranks)
+        self._ready = self._rotation = TopicRotation(ranks)
 
     def put(self, batch: MessageBatch) -> None:
-        if self._ranks.get(batch.topic, 0) < self._turns.last_rank:
+        if self._ranks.get(batch.topic, 0) < self._rotation.last_rank:
             self.take_back(self._take_fetched())
-            self._turns.last_rank = 0
+            self._rotation.last_rank = 0
         super().put(batch)
 
     def _advance(self) -> MessageBatch | None:
-        if self._current is None and self._turns and (rank := self._turns.first_rank) and self._has_to_wait(rank):
+        if self._current is None and self._rotation and (rank := self._rotation.first_rank) and self._has_to_wait(rank):
             self.is_waiting = True
             return None
         return super()._advance()
 
     def _queue(self, batches: Iterable[MessageBatch] = ()) -> TopicRotation:
-        last_rank = self._turns.last_rank
-        self._turns = TopicRotation(self._ranks, batches)
-        self._turns.last_rank = last_rank
-        return self._turns
+        last_rank = self._rotation.last_rank
+        self._rotation = TopicRotation(self._ranks, batches)
+        self._rotation.last_rank = last_rank
+        return self._rotation

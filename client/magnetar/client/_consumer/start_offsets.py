@@ -22,16 +22,18 @@ def check_offsets(topic: str, offsets: Mapping[int, int], parents: Mapping[int, 
     """
     unknown = [shard_id for shard_id in offsets if shard_id not in parents]
     if unknown and not cut:
-        raise InvalidArgument(f"the start names no shard of this topic: topic=`{topic}` shard=`{unknown[0]}`")
+        raise InvalidArgument(
+            f"the start position refers to a shard that this topic does not have (topic=`{topic}` shard=`{unknown[0]}`)"
+        )
 
 
 def check_message(topic: str, shard_id: int, parents: Mapping[int, Sequence[int]]) -> None:
     """Raises InvalidArgument if another shard's messages come neither before nor after this shard's messages."""
     if shard_id in parents and begin_at(shard_id, parents) is None:
         raise InvalidArgument(
-            f"the topic has several shards, so one message is not a start: name an offset for each, such as "
-            f"start={{{shard_id}: 1200, ...}}, or use EARLIEST, LATEST or a time: topic=`{topic}` "
-            f"shards=`{', '.join(map(str, sorted(parents)))}`"
+            "the topic has several shards, so one message id is not enough for a start position: pass an offset for "
+            f"each shard, such as start={{{shard_id}: 1200, ...}}, or use EARLIEST, LATEST or a time (topic=`{topic}` "
+            f"shards=`{', '.join(map(str, sorted(parents)))}`)"
         )
 
 

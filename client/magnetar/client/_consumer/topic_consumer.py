@@ -46,7 +46,7 @@ BUFFER_BYTES = 32 << 20
 """Receive buffer size of one consumer, in bytes, shared by its shards."""
 
 FETCHER_BYTES_MIN = 2 << 20
-FEED_MESSAGES = 1_000_000
+FETCHER_MESSAGES = 1_000_000
 """Messages that a stream consumer or reader buffers per shard. Normally the byte limit is reached first."""
 
 FIRST_EPOCH = 1
@@ -88,7 +88,7 @@ class TopicConsumer:
     Args:
         prefetch: The number of messages to buffer, or None for as many as the byte limit allows.
         only: The shards that a reader reads, or None for all shards.
-        shares_old: Whether messages that wait long in the buffer are released to other consumers of the queue.
+        releases_old: Whether messages that wait long in the buffer are released to other consumers of the queue.
 
     Attributes:
         stopped: Set by `stop_delivery`. After that the application receives no more messages.
@@ -112,7 +112,7 @@ class TopicConsumer:
         letters: DeadLetters | None = None,
         has_deadlines: bool = False,
         prefetch: int | None = None,
-        shares_old: bool = False,
+        releases_old: bool = False,
         stop_at_end: bool = False,
         only: frozenset[int] | None = None,
         on_shards: OnShards | None = None,
@@ -138,7 +138,7 @@ class TopicConsumer:
         """Held by the running worker in key-ordered mode. Two workers could handle the same key concurrently."""
         self.changed = asyncio.Event()
         self.stopped = asyncio.Event()
-        self.shares = None if on_shards is None else AssignmentTask(on_shards, self._shard_released)
+        self.assignment = None if on_shards is None else AssignmentTask(on_shards, self._shard_released)
         self.take_fetched: Callable[[], Iterable[Message]] = tuple
         """Removes and returns the messages that a blocking consumer has fetched but not yet handed out."""
         self.fetched: Collection[Message] = ()
@@ -162,7 +162,7 @@ class TopicConsumer:
         self._acknowledged_late = False
         self._drops_once = self._has_void = False
         self.buffer_watch = (
-            BufferWatch(receive_queue, lambda: self.take_fetched(), self._release_buffered) if shares_old else None
+            BufferWatch(receive_queue, lambda: self.take_fetched(), self._release_buffered) if releases_old else None
         )
         self._unlisten: Callable[[], None] | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -186,7 +186,7 @@ class TopicConsumer:
         await self._opened(lambda: self._open & self.fetchers.keys())
         self._report_passed()
         if self.letters is not None and not all(fetcher.names_attempts for fetcher in self.open_fetchers):
-            raise OrderRefused("brokers of an older version cannot keep dead letters: upgrade them first")
+            raise OrderRefused("brokers of an older version do not support dead letters: upgrade them first")
 
     @property
     def passed_messages(self) -> int:
@@ -198,9 +198,9 @@ class TopicConsumer:
         """Warns if a new subscription skipped messages by starting at the end, which may surprise the user."""
         if passed := self.passed_messages:
             log.warning(
-                "the new subscription begins at the end: %s not delivered; start=EARLIEST delivers from the beginning: "
-                "topic=`%s` subscription=`%s`",
-                "1 message before it is" if passed == 1 else f"{passed:,} messages before it are",
+                "the new subscription starts at the end of the topic, so %s not delivered: pass start=EARLIEST to "
+                "start at the beginning (topic=`%s` subscription=`%s`)",
+                "1 earlier message is" if passed == 1 else f"{passed:,} earlier messages are",
                 self.topic, self.subscription,
             )  # fmt: skip
 
@@ -234,7 +234,7 @@ class TopicConsumer:
                         await asyncio.sleep(delays.next_s())
         except TimeoutError:
             raise ClusterUnavailable(
-                f"no broker has answered with the topic's present shards: topic=`{self.topic}`"
+                f"no broker has responded with the topic's current shards (topic=`{self.topic}`)"
             ) from None
 
     async def stop(self) -> None:
@@ -360,8 +360,8 @@ class TopicConsumer:
             if may_come_back and isinstance(fetcher, ReaderFetcher):
                 self.starts = {**self.starts, shard_id: fetcher.start_position}
             fetcher.retire(may_come_back=may_come_back)
-            if self.shares is not None:
-                self.shares.lose(shard_id)
+            if self.assignment is not None:
+                self.assignment.lose(shard_id)
         if retired:
             self._continue_with(self.fetchers)
         # A reader may have waited for a shard that was deleted.
@@ -416,7 +416,7 @@ class TopicConsumer:
         return self._layout.shard(shard_id) is not None or self._layout.epoch > FIRST_EPOCH
 
     def _fetcher(self, location: ShardLocation, shards: int) -> ShardFetcher:
-        messages = FEED_MESSAGES if self._prefetch is None else max(1, self._prefetch // shards)
+        messages = FETCHER_MESSAGES if self._prefetch is None else max(1, self._prefetch // shards)
         bytes_ = self._bytes_for_each(shards)
         return self._kind(self._cluster, self.topic, location, self, messages=messages, bytes_=bytes_)
 
@@ -431,9 +431,9 @@ class TopicConsumer:
 
     def shard_ended(self, fetcher: ShardFetcher) -> None:
         if fetcher.shard_id in self._open:
-            self._in_background(self._look_for_shards(fetcher.shard_id))
+            self._in_background(self._discover_children(fetcher.shard_id))
 
-    async def _look_for_shards(self, ended: int) -> None:
+    async def _discover_children(self, ended: int) -> None:
         """Refreshes the layout until it contains the children of the shard that ended.
 
         A broker may respond with a stale layout, and brokers do not push layouts to a client that uses very many
@@ -485,8 +485,8 @@ class TopicConsumer:
     def activity_changed(self, fetcher: ShardFetcher) -> None:
         if fetcher.individual or not isinstance(fetcher, SubscriptionFetcher):
             return  # Only streams have an active consumer.
-        if self.shares is not None and fetcher.is_active and fetcher.shard_id in self._open:
-            self.shares.gain(fetcher.shard_id)
+        if self.assignment is not None and fetcher.is_active and fetcher.shard_id in self._open:
+            self.assignment.gain(fetcher.shard_id)
             self.changed.set()
         self._ancestors.opened(fetcher.shard_id, delivers=fetcher.is_active)
         if not fetcher.is_active:
@@ -553,8 +553,8 @@ class TopicConsumer:
             batch.source.dropped(batch, 0)
             batch.source.release(batch)
             return
-        if self.shares is not None:
-            self.shares.gain(batch.shard)
+        if self.assignment is not None:
+            self.assignment.gain(batch.shard)
         kept = batch if self.letters is None else self._without_exhausted(self.letters, batch)
         if kept is not None:
             if self.buffer_watch is not None:
@@ -578,7 +578,7 @@ class TopicConsumer:
             callback(shard_id, offset)
 
     def drop_buffered(self, fetcher: ShardFetcher) -> None:
-        if self.shares is None:
+        if self.assignment is None:
             self.receive_queue.drop_from(fetcher)
         else:
             self.withdraw(fetcher)
@@ -586,12 +586,12 @@ class TopicConsumer:
     def withdraw(self, fetcher: ShardFetcher) -> None:
         self.receive_queue.take_back(self.take_fetched())
         self.receive_queue.drop_from(fetcher)
-        if self.shares is not None:
-            self.shares.lose(fetcher.shard_id)
+        if self.assignment is not None:
+            self.assignment.lose(fetcher.shard_id)
             self.changed.set()
 
     def may_release(self, shard_id: int) -> bool:
-        return self.shares is None or not self.shares.knows_to_have(shard_id)
+        return self.assignment is None or not self.assignment.knows_to_have(shard_id)
 
     def _shard_released(self, shard_id: int) -> None:
         fetcher = self.fetchers.get(shard_id)
@@ -608,8 +608,9 @@ class TopicConsumer:
         if not self._acknowledged_late:
             self._acknowledged_late = True
             log.warning(
-                "a message was acknowledged after a later one of its shard, which had acknowledged it, too: finish "
-                "messages of a stream in order, or use a queue: topic=`%s` subscription=`%s`",
+                "a message was acknowledged out of order, after the cumulative acknowledgement of a later message "
+                "had covered it: acknowledge stream messages in order, or use a queue consumer (topic=`%s` "
+                "subscription=`%s`)",
                 self.topic, self.subscription,
             )  # fmt: skip
 
@@ -667,4 +668,4 @@ class TopicConsumer:
 
     def _keep_failure(self, error: MagnetarError, unreachable: ShardFetcher | None = None) -> None:
         self.failure, self._unreachable = error, unreachable
-        self._lifetime.turn.end_strides()
+        self._lifetime.time_slice.end_strides()

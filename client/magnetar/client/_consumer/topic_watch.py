@@ -20,7 +20,7 @@ class TopicWatch:
     """Keeps a `WatchTopics` stream open. `failure` holds the last known reason why there is no response."""
 
     def __init__(self, brokers: Brokers, topics: Sequence[str], subscription: str, learned: Learned) -> None:
-        self.failure = unavailable("no broker has answered which topics match")
+        self.failure = unavailable("no broker has responded with the matching topics")
         self._brokers = brokers
         self._request = broker_pb2.WatchTopicsRequest(patterns=topics, subscription=subscription).SerializeToString()
         self._learned = learned
@@ -60,7 +60,7 @@ class TopicWatch:
                 self._responses += 1
                 frame = await stream.read()
         except TimeoutError:
-            raise unavailable(f"the broker does not answer: broker=`{address}`") from None
+            raise unavailable(f"the broker does not respond (broker=`{address}`)") from None
         finally:
             await stream.close()
-        raise unavailable(f"the broker has ended the watch: broker=`{address}`")
+        raise unavailable(f"the broker has ended the watch (broker=`{address}`)")

@@ -70,13 +70,13 @@ class WorkerTask:
     ) -> None:
         """Raises InvalidArgument."""
         if not callable(handle):
-            raise InvalidArgument(f"run() takes a function that handles a message: type=`{type(handle).__name__}`")
+            raise InvalidArgument(f"run() takes a function that handles a message (type=`{type(handle).__name__}`)")
         if isgeneratorfunction(handle) or isasyncgenfunction(handle):
-            raise InvalidArgument("run() takes a function that handles a message, not a generator: leave out `yield`")
+            raise InvalidArgument("run() takes a function that handles a message, not a generator: remove `yield`")
         if not 1 <= concurrency <= CONCURRENCY_MAX:
-            raise InvalidArgument(f"concurrency must be 1 to {CONCURRENCY_MAX}: concurrency=`{concurrency}`")
+            raise InvalidArgument(f"concurrency must be 1 to {CONCURRENCY_MAX} (concurrency=`{concurrency}`)")
         if not 0.0 <= grace_s <= GRACE_S_MAX:
-            raise InvalidArgument(f"grace must be 0 to {GRACE_S_MAX:.0f} seconds: grace=`{grace_s}`")
+            raise InvalidArgument(f"grace must be 0 to {GRACE_S_MAX:.0f} seconds (grace=`{grace_s}`)")
         self._queue = queue
         self._topic_consumer = topic_consumer
         self._handle = handle
@@ -98,7 +98,11 @@ class WorkerTask:
         """Handles a termination signal. The first signal stops the consumer, and the second cancels the handlers."""
         self._signals += 1
         if self._signals == 1:
-            log.info("stopping: handlers have %g s to end, subscription=`%s`", self._grace_s, self._queue.subscription)
+            log.info(
+                "the worker is stopping; handlers have %g s to finish (subscription=`%s`)",
+                self._grace_s,
+                self._queue.subscription,
+            )
             self._queue.stop()
         else:
             self._cancel()
@@ -113,8 +117,8 @@ class WorkerTask:
             return
         if self._topic_consumer.keyed_worker.locked():
             log.warning(
-                "run() was called again while it handles keys in order, and waits for the first call: pass a higher "
-                "concurrency instead: subscription=`%s`", self._queue.subscription,
+                "run() is already running on this key-ordered consumer, so the second call waits for the first: pass "
+                "a higher concurrency instead (subscription=`%s`)", self._queue.subscription,
             )  # fmt: skip
         async with self._topic_consumer.keyed_worker:
             await self._run()
@@ -145,8 +149,8 @@ class WorkerTask:
             await asyncio.wait({taking, stopped}, return_when=asyncio.FIRST_COMPLETED)
             if self._queue._lifetime.is_closed:
                 raise ClientClosed(
-                    "the consumer was closed while run() worked, and its handlers are cancelled: before that, call "
-                    "stop() and wait until run() has returned"
+                    "the consumer was closed during run(), so its handlers are cancelled: call stop() and wait for "
+                    "run() to return before closing"
                 )
             if taking.done():
                 taking.result()
@@ -245,7 +249,7 @@ class WorkerTask:
         letters = source.letters if isinstance(source, SubscriptionFetcher) else None
         given_up = letters is not None and message.redelivery_count + 1 >= letters.after
         log.exception(
-            "a message could not be handled, and %s: topic=`%s` subscription=`%s` message=`%s` redelivery_count=`%d`",
+            "a message could not be handled, and %s (topic=`%s` subscription=`%s` message=`%s` redelivery_count=`%d`)",
             "becomes a dead letter" if given_up else "will be delivered again",
             message.topic, self._queue.subscription, message.id, message.redelivery_count,
         )  # fmt: skip
@@ -293,15 +297,19 @@ class WorkerTask:
                 self._topic_consumer.release(self._workload.leave_running(self._slot_of(message)))
                 if self._workload.is_stuck:
                     log.error(
-                        "the worker takes no more messages, because %d handlers run on after their time and threads "
-                        "cannot be cancelled: set timeouts in the handler, and restart the worker: subscription=`%s`",
+                        "the worker takes no more messages, because %d handlers are still running after their ack "
+                        "timeout and threads cannot be cancelled: set timeouts in the handler, and restart the "
+                        "worker (subscription=`%s`)",
                         self._workload.left_running, self._queue.subscription,
                     )  # fmt: skip
 
     def _give_up(self) -> None:
         """Abandons the handlers that are still running: tasks that ignored cancellation, and threads."""
         if self._tasks:
-            log.warning("%d cancelled handlers run on: their messages are given back", len(self._tasks))
+            log.warning(
+                "%d cancelled handlers are still running; their messages are released to other consumers",
+                len(self._tasks),
+            )
             self._topic_consumer.release([message for message, _ in self._tasks.values()])
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)

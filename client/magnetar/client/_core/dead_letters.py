@@ -59,7 +59,7 @@ class DeadLetter:
     def __post_init__(self) -> None:
         """Raises InvalidArgument if `after` or `topic` is invalid."""
         if not isinstance(self.after, int) or not 1 <= self.after <= AFTER_MAX:
-            raise InvalidArgument(f"a DeadLetter needs after= from 1 to {AFTER_MAX} deliveries: after=`{self.after}`")
+            raise InvalidArgument(f"a DeadLetter needs after= from 1 to {AFTER_MAX} deliveries (after=`{self.after}`)")
         if self.topic is not None:
             full_topic(self.topic)
 
@@ -67,12 +67,14 @@ class DeadLetter:
         """The full name of the dead letter topic. Raises InvalidArgument."""
         if self.topic is None and len(topic.rpartition("/")[2]) + len(subscription) + 6 > NAME_LENGTH_MAX:
             raise InvalidArgument(
-                f"the names are too long for a dead letter topic beside them: name it with DeadLetter(topic=): "
-                f"topic=`{topic}` subscription=`{subscription}`"
+                "the default name of the dead letter topic would be too long: choose a name with DeadLetter(topic=) "
+                f"(topic=`{topic}` subscription=`{subscription}`)"
             )
         dead = full_topic(f"{topic}.{subscription}.dead" if self.topic is None else self.topic)
         if dead == topic:
-            raise InvalidArgument(f"dead letters would come back to the same consumer: name another topic: `{dead}`")
+            raise InvalidArgument(
+                f"dead letters would come back to the same consumer: choose another dead letter topic (topic=`{dead}`)"
+            )
         return dead
 
 

@@ -66,7 +66,7 @@ def check() -> None:
     gevent = sys.modules.get("gevent.monkey")
     if gevent is not None and any(map(gevent.is_module_patched, ("threading", "select"))):
         raise ClientClosed(
-            "no client can connect in this process: gevent has replaced its threads. Use a process without "
+            "no client can connect in this process: gevent has replaced its threads; use a process without "
             "gevent.monkey.patch_all(), such as a gunicorn worker of class gthread"
         )
 
@@ -76,10 +76,10 @@ def remedy() -> str:
     if _inherited:
         return (
             "gRPC was in use when this process was forked, and does not work here: close all clients before the fork "
-            "and connect after it, or start the process with multiprocessing's `spawn` or `forkserver` method: "
-            f"pid=`{os.getpid()}`"
+            "and connect after it, or start the process with multiprocessing's `spawn` or `forkserver` method "
+            f"(pid=`{os.getpid()}`)"
         )
-    return f"connect again in this one: pid=`{os.getpid()}`"
+    return f"connect again in this process (pid=`{os.getpid()}`)"
 
 
 def _grpc_runs() -> bool:

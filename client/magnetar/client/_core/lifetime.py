@@ -31,7 +31,7 @@ TIMEOUT_S_MAX = 86_400.0
 def checked_timeout(timeout: float) -> float:
     """Returns the timeout. Raises InvalidArgument if it is out of range."""
     if not isinstance(timeout, int | float) or not 0.0 < timeout <= TIMEOUT_S_MAX:
-        raise InvalidArgument(f"timeout must be above 0 and at most {TIMEOUT_S_MAX:.0f} seconds: timeout=`{timeout}`")
+        raise InvalidArgument(f"timeout must be above 0 and at most {TIMEOUT_S_MAX:.0f} seconds (timeout=`{timeout}`)")
     return timeout
 
 
@@ -116,7 +116,7 @@ class Lifetime:
 
     Attributes:
         over: The reason why the object cannot be used. None while it is usable.
-        turn: The client's time slice, which all its objects share.
+        time_slice: The client's time slice, which all its objects share.
         closer: Closes the object. It is called if the parent is closed first.
         calls_user: Whether closing the object calls an application callback.
     """
@@ -127,7 +127,7 @@ class Lifetime:
         )
         self.closer = closer
         self.calls_user = False
-        self.turn: TimeSlice = TimeSlice() if parent is None else parent.turn
+        self.time_slice: TimeSlice = TimeSlice() if parent is None else parent.time_slice
         self.children: dict[Lifetime, None] = {}
         self._kind = kind
         self._parent = parent
@@ -167,7 +167,7 @@ class Lifetime:
 
     def check_loop(self) -> None:
         """Raises ClientClosed in another event loop or thread."""
-        self.turn.begin(self._kind)
+        self.time_slice.begin(self._kind)
 
     def begin(self) -> None:
         """Marks the object as opening. Raises ClientClosed if it was opened before, or if its client is not open."""
@@ -179,7 +179,7 @@ class Lifetime:
         if self._parent is not None:
             self._parent.children[self] = None
         else:
-            self.turn.loop = asyncio.get_running_loop()
+            self.time_slice.loop = asyncio.get_running_loop()
             _clients.add(self)
 
     def opened(self) -> None:
@@ -191,7 +191,7 @@ class Lifetime:
     def fail(self, error: MagnetarError) -> None:
         """Marks the object as unusable because of this error, without closing it."""
         self.over = error
-        self.turn.end_strides()
+        self.time_slice.end_strides()
 
     def close(self) -> bool:
         """Marks the object as closing. Returns False if it is not open. Raises ClientClosed in another event loop."""

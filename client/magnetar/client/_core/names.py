@@ -9,7 +9,7 @@ from magnetar.wire.names import InvalidName, TopicName, check_name
 def full_topic(topic: str) -> str:
     """The topic as `tenant/namespace/topic`. Raises InvalidArgument."""
     if not isinstance(topic, str):
-        raise InvalidArgument(f"a topic must be a str: type=`{type(topic).__name__}`")
+        raise InvalidArgument(f"a topic must be a str (type=`{type(topic).__name__}`)")
     try:
         return str(TopicName.parse(topic))
     except InvalidName as error:
@@ -19,7 +19,7 @@ def full_topic(topic: str) -> str:
 def checked_name(kind: str, name: str) -> str:
     """Returns the name. Raises InvalidArgument if it is invalid."""
     if not isinstance(name, str):
-        raise InvalidArgument(f"the name of a {kind} must be a str: type=`{type(name).__name__}`")
+        raise InvalidArgument(f"the name of a {kind} must be a str (type=`{type(name).__name__}`)")
     try:
         return check_name(kind, name)
     except InvalidName as error:
@@ -30,5 +30,5 @@ def checked_namespace(namespace: str) -> str:
     """Returns the namespace as `tenant/namespace`. Raises InvalidArgument if it is invalid."""
     tenant, slash, name = namespace.partition("/") if isinstance(namespace, str) else ("", "", "")
     if not slash:
-        raise InvalidArgument(f"a namespace must be tenant/namespace, such as public/default: namespace=`{namespace}`")
+        raise InvalidArgument(f"a namespace must be tenant/namespace, such as public/default (namespace=`{namespace}`)")
     return f"{checked_name('tenant', tenant)}/{checked_name('namespace', name)}"

@@ -59,7 +59,9 @@ class Portal:
 
     def _check_thread(self) -> None:
         if self.is_calling:
-            raise ClientClosed("a blocking call in a callback would wait for itself: make it in another thread")
+            raise ClientClosed(
+                "a blocking call in a callback would deadlock the client: make the call in another thread"
+            )
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine and return its result. If the wait is interrupted, as by Ctrl-C, the coroutine is
@@ -111,7 +113,8 @@ class Portal:
             if not self._stopped:
                 raise
             raise ClientClosed(
-                "the client was closed meanwhile, so this call may or may not have been carried out: connect again"
+                "the client was closed during this call, so the call may or may not have been carried out: connect "
+                "again"
             ) from None
 
     def post(self, function: Callable[[], object]) -> bool:

@@ -152,8 +152,8 @@ class AckTimeoutFetcher(SubscriptionFetcher):
     def _release_late(self, batch: MessageBatch, index: int) -> None:
         offset = batch.offsets[index]
         log.warning(
-            "a message was not acknowledged in time, and is given back: topic=`%s` subscription=`%s` message=`%s:%s` "
-            "redelivery_count=`%d`",
+            "a message was not acknowledged in time, and will be delivered again (topic=`%s` subscription=`%s` "
+            "message=`%s:%s` redelivery_count=`%d`)",
             self.topic, self._consumer.subscription, self.shard_id, offset, batch.redelivery_count(index),
         )  # fmt: skip
         self.nack(batch, index, reason="it was not acknowledged in time")

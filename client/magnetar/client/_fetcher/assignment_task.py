@@ -57,15 +57,15 @@ class AssignmentTask:
         """Raises InvalidArgument."""
         if not callable(on_shards):
             raise InvalidArgument(
-                f"on_shards must be a function of two lists, the gained and the released shards: "
-                f"type=`{type(on_shards).__name__}`"
+                "on_shards must be a function of two lists, the gained and the released shards "
+                f"(type=`{type(on_shards).__name__}`)"
             )
         self.raised: BaseException | None = None
         """The last exception that `on_shards` raised."""
-        self._shares = ShardAssignment()
-        self.gain = self._shares.gain
-        self.lose = self._shares.lose
-        self.lose_all = self._shares.lose_all
+        self._assignment = ShardAssignment()
+        self.gain = self._assignment.gain
+        self.lose = self._assignment.lose
+        self.lose_all = self._assignment.lose_all
         self._on_shards = on_shards
         self._on_released = on_released
         self._releasing: list[int] = []
@@ -80,11 +80,11 @@ class AssignmentTask:
     @property
     def is_due(self) -> bool:
         """Whether `announce` has anything to do."""
-        return self._call is not None or self._shares.has_changed
+        return self._call is not None or self._assignment.has_changed
 
     def knows_to_have(self, shard_id: int) -> bool:
         """Returns whether the shard's release is still unannounced, or `on_shards` has not yet returned for it."""
-        return shard_id in self._releasing or self._shares.is_leaving(shard_id)
+        return shard_id in self._releasing or self._assignment.is_leaving(shard_id)
 
     async def announce(self) -> None:
         """Waits until the application knows its current assignment. Raises an exception from `on_shards` once.
@@ -92,7 +92,10 @@ class AssignmentTask:
         Cancelling the caller cancels only the wait, not the callback.
         """
         if self.is_calling_this and (not isinstance(self._call, asyncio.Task) or self._call is asyncio.current_task()):
-            raise InvalidArgument("on_shards cannot receive messages of its consumer, which wait until it has returned")
+            raise InvalidArgument(
+                "on_shards cannot receive messages from its own consumer, because delivery is paused until the "
+                "callback returns"
+            )
         while self.is_due:
             if self._call is None:
                 self._begin()
@@ -104,7 +107,7 @@ class AssignmentTask:
                     call.result()
 
     def _begin(self) -> None:
-        gained, self._releasing = self._shares.take_changes()
+        gained, self._releasing = self._assignment.take_changes()
         self._running = _OnShardsCall()
         former = _within.set(self._running)
         try:

@@ -41,7 +41,7 @@ from magnetar.wire.slots import slot_of
 COPIES_AT_ONCE = 32
 """Maximum number of concurrent copies per consumer. Each copy has its own producer."""
 
-LOST = "its consumers were lost with it, or its copy failed"
+LOST = "its consumers disconnected while holding it, or storing it as a dead letter failed"
 
 log = logging.getLogger("magnetar.client")
 
@@ -95,7 +95,7 @@ class DeadLetters:
         Broker support is checked first, because an older broker would create an ordinary topic and redeliver the
         messages immediately.
         """
-        await check_delivery(self._cluster.brokers, "brokers keep no dead letters")
+        await check_delivery(self._cluster.brokers, "dead letters are not supported")
         self._layout = await self._cluster.layouts.get(
             self.topic, create=True, purpose=metadata_pb2.TOPIC_PURPOSE_DEAD_LETTERS, source=self._source
         )
@@ -127,8 +127,8 @@ class DeadLetters:
             self._unlisten()
         if self._tasks:
             log.warning(
-                "the consumer is closed before %d dead letters were stored: their messages come again: "
-                "dead_letter_topic=`%s`",
+                "the consumer was closed before %d dead letters were stored, so their messages will be delivered "
+                "again (dead_letter_topic=`%s`)",
                 len(self._tasks), self.topic,
             )  # fmt: skip
         for task in self._tasks:
@@ -158,19 +158,19 @@ class DeadLetters:
             A completion that ends when all the messages are nacked, and for each message a completion that ends when
             its copy is stored.
         """
-        given_back, offsets = source.set_aside(batch, self._delay_s, counted=counted)
+        nacked, offsets = source.set_aside(batch, self._delay_s, counted=counted)
         held = frozenset(offsets)
         places = [index for index, offset in enumerate(batch.offsets) if offset in held] if held else ()
-        return given_back, [self._copy(source, batch, index, reason, counted=counted) for index in places]
+        return nacked, [self._copy(source, batch, index, reason, counted=counted) for index in places]
 
     def give_up_one(
         self, source: LetterSource, batch: MessageBatch, index: int, reason: str
     ) -> tuple[Completion, Completion]:
         """Like `give_up` for one message of a batch. The batch is decoded only once for all its messages."""
-        given_back, held = source.set_aside_one(batch, index, self._delay_s)
+        nacked, held = source.set_aside_one(batch, index, self._delay_s)
         if held:
-            return given_back, self._copy(source, batch, index, reason, counted=True)
-        return given_back, self._copies.get(source.attempt(batch.offsets[index]), given_back)
+            return nacked, self._copy(source, batch, index, reason, counted=True)
+        return nacked, self._copies.get(source.attempt(batch.offsets[index]), nacked)
 
     def _copy(self, source: LetterSource, batch: MessageBatch, index: int, reason: str, *, counted: bool) -> Completion:
         attempt = source.attempt(batch.offsets[index])
@@ -212,8 +212,8 @@ class DeadLetters:
 
     def _log_failure(self, attempt: Attempt, error: MagnetarError) -> None:
         log.warning(
-            "a dead letter could not be stored, and its message comes again: dead_letter_topic=`%s` message=`%s:%s` "
-            "error=`%s`",
+            "a dead letter could not be stored, so its message will be delivered again (dead_letter_topic=`%s` "
+            "message=`%s:%s` error=`%s`)",
             self.topic, attempt.shard, attempt.offset, error,
         )  # fmt: skip
 
@@ -239,7 +239,7 @@ class DeadLetters:
         )
         key = batch.key_column[index] if batch.key_column else None
         event_time_us = batch.event_time_column[index] if batch.event_time_column else None
-        shard_producers = Router(
+        router = Router(
             self._cluster,
             Lifetime("dead letter"),
             self.topic,
@@ -253,14 +253,14 @@ class DeadLetters:
             layout=self._layout,
         )
         try:
-            await shard_producers.open()
-            slot = shard_producers.slot_for_keyless() if key is None else slot_of(key)
+            await router.open()
+            slot = router.slot_for_keyless() if key is None else slot_of(key)
             cost = cost_of(len(message.payload), key, properties_size(properties), event_time_us)
-            copy = shard_producers.outbox_for(slot).numbered_batch_for(cost, 0, slot)
-            shard_producers.pending += cost
+            copy = router.outbox_for(slot).numbered_batch_for(cost, 0, slot)
+            router.pending += cost
             await Receipt(copy, copy.append(cost, message.payload, key, slot, properties, event_time_us))
         finally:
-            await shard_producers.stop()
+            await router.stop()
 
 
 def _closed() -> ClusterUnavailable:

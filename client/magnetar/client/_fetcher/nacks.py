@@ -44,8 +44,8 @@ class Backoff:
         numbers = all(isinstance(delay, int | float) for delay in (self.first, self.last))
         if not numbers or not 0.0 <= self.first <= self.last <= DELAY_S_MAX:
             raise InvalidArgument(
-                f"a Backoff needs 0 <= first <= last <= {DELAY_S_MAX:.0f} seconds: first=`{self.first}` "
-                f"last=`{self.last}`"
+                f"a Backoff needs 0 <= first <= last <= {DELAY_S_MAX:.0f} seconds (first=`{self.first}` "
+                f"last=`{self.last}`)"
             )
 
     def delay_s(self, redelivery_count: int) -> float:
@@ -58,7 +58,7 @@ def delay_in_s(delay: float | timedelta) -> float:
     """Converts a delay to seconds. Raises InvalidArgument if it is out of range."""
     seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
     if not isinstance(seconds, int | float) or not 0.0 <= seconds <= DELAY_S_MAX:
-        raise InvalidArgument(f"a delay must be 0 to {DELAY_S_MAX:.0f} seconds, or a timedelta: delay=`{delay}`")
+        raise InvalidArgument(f"a delay must be 0 to {DELAY_S_MAX:.0f} seconds, or a timedelta (delay=`{delay}`)")
     return float(seconds)
 
 

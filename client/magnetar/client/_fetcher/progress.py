@@ -55,8 +55,8 @@ class Void(Enum):
     """Which earlier deliveries an event invalidates."""
 
     NONE = "none"
-    BUFFERED = "those that the user has not received"
-    ALL = "all: acknowledging one that the user has does nothing"
+    BUFFERED = "messages that the application has not received"
+    ALL = "all messages, so acknowledging one that the application holds has no effect"
 
 
 NewMessages: TypeAlias = tuple[bytes | None, Hold | None, Void]

@@ -48,7 +48,7 @@ class FetcherOwner(Protocol):
 
     stopped: asyncio.Event
     """Set when delivery to the application has stopped."""
-    shares: AssignmentTask | None
+    assignment: AssignmentTask | None
     """Present if the application wants to know which shards of a stream are assigned to it."""
     run_in_loop: Callable[[Callable[[], object]], object] | None
 
@@ -426,8 +426,8 @@ class ShardFetcher(ShardLink[ConsumeStream]):
 
     def _not_reached(self, refused: BrokerError) -> ClusterUnavailable:
         return ClusterUnavailable(
-            f"the shard was not reached within {self._cluster.timeout_s:g} s, and the client keeps trying: "
-            f"topic=`{self.topic}` shard=`{self.shard_id}` last_error=`{refused.message}`"
+            f"the shard was not reached within {self._cluster.timeout_s:g} s, and the client keeps trying "
+            f"(topic=`{self.topic}` shard=`{self.shard_id}` last_error=`{refused.message}`)"
         )
 
     # --- BatchSource methods, which subscription fetchers override ---
@@ -439,7 +439,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         raise InvalidArgument("a reader has no subscription: use a consumer to acknowledge messages")
 
     def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
-        raise InvalidArgument("a reader has no subscription: use a queue consumer to give messages back")
+        raise InvalidArgument("a reader has no subscription: use a queue consumer to nack messages")
 
     def release(self, batch: MessageBatch) -> None:
         """Does nothing. Only queue consumers can release messages."""
@@ -448,7 +448,9 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         """Does nothing, like `release`."""
 
     def extend(self, batch: MessageBatch, index: int, seconds: float) -> None:
-        raise InvalidArgument("only messages of a queue_consumer(..., ack_timeout=) have a time that can be extended")
+        raise InvalidArgument(
+            "this message has no ack timeout to extend: create its consumer with queue_consumer(..., ack_timeout=)"
+        )
 
 
 class ReaderFetcher(ShardFetcher):

@@ -93,13 +93,11 @@ class SubscriptionFetcher(ShardFetcher):
         """Acknowledges a stream up to and including the message at this offset. Raises InvalidArgument."""
         position = self._progress
         if not isinstance(position, StreamPosition):
-            raise InvalidArgument(
-                "a queue needs the Message or the MessageBatch, as only streams acknowledge up to an id"
-            )
+            raise InvalidArgument("a queue consumer cannot acknowledge by id: pass the Message or the MessageBatch")
         if offset >= position.given_max:
             raise InvalidArgument(
-                f"this consumer has not received the message: seek(After(id)) moves the subscription behind it: "
-                f"topic=`{self.topic}` id=`{self.shard_id}:{offset}`"
+                "this consumer has not received the message: use seek(After(id)) to move the subscription past it "
+                f"(topic=`{self.topic}` id=`{self.shard_id}:{offset}`)"
             )
         return self._queued() if position.ack_up_to(offset) else nothing_to_do()
 
@@ -121,9 +119,9 @@ class SubscriptionFetcher(ShardFetcher):
         for first in self._consumer.acknowledge_ancestors(self, self._progress.times_sought):
             self._sent_first += 1
             # If the ancestor's fetcher has ended, so has this completion, and a retry would get the same result.
-            first.listen(partial(self._ancestor_answered, first, is_final=first.ended))
+            first.listen(partial(self._on_ancestor_response, first, is_final=first.ended))
 
-    def _ancestor_answered(self, first: Completion, *, is_final: bool) -> None:
+    def _on_ancestor_response(self, first: Completion, *, is_final: bool) -> None:
         self._sent_first -= 1
         if isinstance(first.error, ClusterUnavailable) and not is_final:
             self._is_ancestor_late = True
@@ -163,12 +161,12 @@ class SubscriptionFetcher(ShardFetcher):
         if letters is not None:
             given_up, rest = batch.delivered_before(letters.after - 1)
             if given_up is not None:
-                given_back, _ = letters.give_up(self, given_up, reason)
-                return given_back if rest is None else Both(given_back, self.nack_batch(rest, delay_s, reason))
+                nacked, _ = letters.give_up(self, given_up, reason)
+                return nacked if rest is None else Both(nacked, self.nack_batch(rest, delay_s, reason))
         if delay_s and not self._stores_delays:
             raise OrderRefused(
-                "messages cannot be delayed while the cluster may go back to an older version: run "
-                "`magnetar cluster level --raise` first"
+                "messages cannot be delayed while the cluster can still be downgraded: run `magnetar cluster level "
+                "--raise` first"
             )
         if delay_s is None:
             delay_s = self._consumer.redelivery.delay_s(max(map(batch.redelivery_count, range(len(batch)))))
@@ -262,7 +260,7 @@ class SubscriptionFetcher(ShardFetcher):
         generation = self.generation
         super().opened(opened)
         if self.individual and self.generation != generation:
-            self._open_again("the broker would not deliver what the opening has named")
+            self._open_again("the broker would not redeliver the messages that the open request listed")
 
     def _arrived(self, batch: MessageBatch) -> None:
         super()._arrived(batch)
@@ -413,7 +411,7 @@ class SubscriptionFetcher(ShardFetcher):
         for start, end in group.ranges:
             nack.ranges.add(start=start, end=end)
         if self._stores_delays:
-            nack.request_id = self._request(self._nack_answered)
+            nack.request_id = self._request(self._on_nack_response)
             nack.delay_ms = group.delay_ms(self._loop.time())
             self._nacks.sent(nack.request_id, group)
         else:
@@ -422,7 +420,7 @@ class SubscriptionFetcher(ShardFetcher):
         return len(group.ranges)
 
     def _fill_ack(self, request: broker_pb2.ConsumeRequest) -> int:
-        request_id = self._request(self._ack_answered)
+        request_id = self._request(self._on_ack_response)
         group = self._acks.take(request_id)
         if self._acks.are_late:
             self._consumer.acknowledged_late(self)
@@ -443,7 +441,7 @@ class SubscriptionFetcher(ShardFetcher):
 
     # --- responses ---
 
-    def _nack_answered(self, result: broker_pb2.AckResult) -> None:
+    def _on_nack_response(self, result: broker_pb2.AckResult) -> None:
         refused = BrokerError.of(result.error) if result.HasField("error") else None
         if refused is not None and not refused.final:
             # The nack group stays unconfirmed, and the next open request lists it.
@@ -461,7 +459,7 @@ class SubscriptionFetcher(ShardFetcher):
         for group in groups:
             group.end()
 
-    def _ack_answered(self, result: broker_pb2.AckResult) -> None:
+    def _on_ack_response(self, result: broker_pb2.AckResult) -> None:
         group = self._acks.in_flight(result.request_id)
         if group is None:
             return
@@ -490,7 +488,7 @@ class SubscriptionFetcher(ShardFetcher):
             seek.layout_epoch, seek.times_sought = result.layout_epoch, result.seeks
             self._positions = result.positions
             if self._progress.seeked(seek, result.next_offset, result.cursor_epoch, result.seeks):
-                self._open_again("deliveries came before the answer to a seek")
+                self._open_again("deliveries arrived before the response to a seek")
             seek.end()
             self.release_if_done()
             return
@@ -507,7 +505,7 @@ class SubscriptionFetcher(ShardFetcher):
             if refused is None and self._acks:
                 # The shard was released before the acknowledgements arrived, so the broker dropped them and had nothing
                 # to close.
-                refused = unavailable("acknowledgements were not answered before their handle was closed")
+                refused = unavailable("acknowledgements were not confirmed before their handle was closed")
             if refused is not None and not refused.final:
                 # Unconfirmed acknowledgements are sent to the next owner, followed by a new close request.
                 self._reopen(refused)
@@ -546,7 +544,7 @@ class SubscriptionFetcher(ShardFetcher):
 
     def _forget(self, void: Void) -> None:
         super()._forget(void)
-        if void is Void.BUFFERED and self._consumer.shares is not None:
+        if void is Void.BUFFERED and self._consumer.assignment is not None:
             self._leave_to_others()
         if void is not Void.ALL:
             return
@@ -612,7 +610,7 @@ class SubscriptionFetcher(ShardFetcher):
         self._followed = seeks
         if seeks is None:
             self._withdraw()
-        self._open_again("the consumer has followed" if seeks is not None else "the consumer has to wait for ancestors")
+        self._open_again("the parent shards are consumed" if seeks is not None else "blocked by parent shards")
 
     def _open_again(self, why: str) -> None:
         """Reopens the shard at its current owner."""
@@ -627,7 +625,7 @@ class SubscriptionFetcher(ShardFetcher):
             # Older brokers would start the subscription at the end of the shard.
             raise BrokerError(
                 REFUSED,
-                "a subscription can start at messages when the cluster does not go back to an older version: run "
+                "a subscription cannot start at a message id while the cluster can still be downgraded: run "
                 "`magnetar cluster level --raise` first, or start it at a time",
             )
         self._is_stopped = False
@@ -668,7 +666,7 @@ class SubscriptionFetcher(ShardFetcher):
         for request in awaited:
             request.end(
                 ClusterUnavailable(
-                    f"an acknowledgement or seek was not confirmed, it may or may not be durable: {error}"
+                    f"an acknowledgement or seek was not confirmed, so it may or may not be durable: {error}"
                 )
             )
         if not awaited:
@@ -705,7 +703,8 @@ class SubscriptionFetcher(ShardFetcher):
         error = None
         if may_come_back:
             error = ClusterUnavailable(
-                f"a broker reports another topic of this name, so this may or may not be durable: topic=`{self.topic}`"
+                "a broker reports that the topic was recreated, so this request may or may not be durable "
+                f"(topic=`{self.topic}`)"
             )
         for completion in self._give_up():
             completion.end(error)  # Only waiting callers see the error. Unconfirmed messages are redelivered.

@@ -60,11 +60,13 @@ class Batching:
 
     def __post_init__(self) -> None:
         if not 0.0 <= self.linger <= LINGER_S_MAX:
-            raise InvalidArgument(f"linger must be 0 to {LINGER_S_MAX:.0f} seconds: linger=`{self.linger}`")
+            raise InvalidArgument(f"linger must be 0 to {LINGER_S_MAX:.0f} seconds (linger=`{self.linger}`)")
         if not 1 <= self.max_messages <= BATCH_MESSAGES_MAX:
-            raise InvalidArgument(f"max_messages must be 1 to {BATCH_MESSAGES_MAX}: max_messages=`{self.max_messages}`")
+            raise InvalidArgument(
+                f"max_messages must be 1 to {BATCH_MESSAGES_MAX} (max_messages=`{self.max_messages}`)"
+            )
         if not 1 <= self.max_bytes <= BATCH_BYTES_MAX:
-            raise InvalidArgument(f"max_bytes must be 1 to {BATCH_BYTES_MAX}: max_bytes=`{self.max_bytes}`")
+            raise InvalidArgument(f"max_bytes must be 1 to {BATCH_BYTES_MAX} (max_bytes=`{self.max_bytes}`)")
 
 
 def properties_size(properties: Mapping[str, str]) -> int:

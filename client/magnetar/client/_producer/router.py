@@ -110,7 +110,7 @@ class Router:
         self._row_of_slot: array[int] = array("H")
         self.keyless_slot = slot_of(identity) if identity else None
         self._unlisten: Callable[[], None] | None = None
-        self._refusal: MagnetarError | None = None
+        self._fatal_error: MagnetarError | None = None
         self._has_ended = False
         """Whether nothing more is sent. A producer that is only closing still sends its pending messages."""
         self._queue: deque[tuple[asyncio.Future[None], int]] = deque()
@@ -150,7 +150,7 @@ class Router:
         self._adopt(await self._get_layout())
         while not self._row:
             if loop.time() >= deadline:
-                raise RetriableError(f"the topic's shards are being changed, try again later: topic=`{self._topic}`")
+                raise RetriableError(f"the topic's shards are being changed, try again later (topic=`{self._topic}`)")
             await asyncio.sleep(delays.next_s())
             self._adopt(await self._get_layout())
 
@@ -166,8 +166,8 @@ class Router:
         while registered.outdated:
             if asyncio.get_running_loop().time() >= deadline:
                 raise RetriableError(
-                    f"other producers keep taking this name: give each process a name of its own, or try again later: "
-                    f"producer=`{self.name}` topic=`{self._topic}` epoch=`{registered.epoch}`"
+                    "other producers keep taking this name: give each process a name of its own, or try again later "
+                    f"(producer=`{self.name}` topic=`{self._topic}` epoch=`{registered.epoch}`)"
                 )
             registered = await self._take_epoch_after(registered.epoch)
         self.producer_id, self.epoch = registered.producer_id, registered.epoch
@@ -196,11 +196,11 @@ class Router:
             ):
                 raise held.public() from None
             raise ClusterUnavailable(
-                f"the producer could not be opened within {self._cluster.timeout_s:g} s, and nothing was sent: "
-                f"producer=`{self.name}` topic=`{self._topic}`"
+                f"the producer could not be opened within {self._cluster.timeout_s:g} s, and nothing was sent "
+                f"(producer=`{self.name}` topic=`{self._topic}`)"
             ) from None
-        if self._refusal is not None:
-            raise self._refusal
+        if self._fatal_error is not None:
+            raise self._fatal_error
 
     async def drain(self) -> None:
         """Waits until every batch that is pending now has completed."""
@@ -218,8 +218,8 @@ class Router:
         self._has_ended = True
         self.fail_all(
             ClusterUnavailable(
-                f"the producer was closed before everything was confirmed: messages may or may not be stored: "
-                f"topic=`{self._topic}`"
+                "the producer was closed before everything was confirmed: messages may or may not be stored "
+                f"(topic=`{self._topic}`)"
             )
         )
         await asyncio.gather(*(shard_producer.stop() for shard_producer in self._row))
@@ -351,8 +351,8 @@ class Router:
         if not self.has_capacity(cost):
             self.end_linger()
             raise QueueFull(
-                f"too many bytes are unconfirmed, await receipts, or use send(), which waits for room: "
-                f"pending_bytes=`{self.pending}` max_pending_bytes=`{self.max_pending}`"
+                "too many bytes are unconfirmed: await receipts, or use send(), which waits for capacity "
+                f"(pending_bytes=`{self.pending}` max_pending_bytes=`{self.max_pending}`)"
             )
 
     def end_linger(self) -> None:
@@ -419,7 +419,7 @@ class Router:
         self.shard_responded()
 
     def shard_failed(self, refused: BrokerError) -> None:
-        error = self._refusal = refused.public()
+        error = self._fatal_error = refused.public()
         self._end(error, unconfirmed=error)
 
     def _end_numbered(self, cause: MagnetarError) -> None:
@@ -429,11 +429,11 @@ class Router:
         message would be lost when the application sends it again.
         """
         remedy = (
-            f"open the producer again, and send again from the first unconfirmed message on: producer=`{self.name}` "
-            f"topic=`{self._topic}` cause=`{cause}`"
+            f"open the producer again, and resend starting with the first unconfirmed message (producer=`{self.name}` "
+            f"topic=`{self._topic}` cause=`{cause}`)"
         )
         self._end(
-            ClientClosed(f"the producer ended when a message with a sequence failed: {remedy}"),
+            ClientClosed(f"the producer stopped because a message with a sequence failed: {remedy}"),
             unconfirmed=ClusterUnavailable(
                 f"a message with a sequence failed before this one was confirmed; this one may or may not be stored: "
                 f"{remedy}"

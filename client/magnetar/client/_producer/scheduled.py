@@ -59,14 +59,14 @@ class ScheduleProducer(Protocol):
 def due_time_us(deliver_at: datetime | None, deliver_after: timedelta | None) -> int:
     """Returns the due time in microseconds since the epoch, UTC. Raises InvalidArgument."""
     if deliver_at is not None and deliver_after is not None:
-        raise InvalidArgument("deliver_at and deliver_after are two ways to say the same: pass one of them")
+        raise InvalidArgument("deliver_at and deliver_after cannot be combined: pass one of them")
     now_us = wall_clock_us()
     if deliver_at is not None:
         due_us = to_microseconds(deliver_at)
     elif isinstance(deliver_after, timedelta):
         due_us = now_us + deliver_after // timedelta(microseconds=1)
     else:
-        raise InvalidArgument(f"deliver_after must be a timedelta: type=`{type(deliver_after).__name__}`")
+        raise InvalidArgument(f"deliver_after must be a timedelta (type=`{type(deliver_after).__name__}`)")
     if due_us - now_us > AHEAD_MAX // timedelta(microseconds=1):
         raise InvalidArgument(f"a message can be scheduled up to {AHEAD_MAX.days} days ahead: choose an earlier time")
     return due_us
@@ -105,8 +105,8 @@ class ScheduledSends:
         """
         if len(payload) > SCHEDULED_BYTES_MAX:
             raise MessageTooLarge(
-                f"a message with a due time can have at most {SCHEDULED_BYTES_MAX >> 20} MiB: divide it, or send it "
-                f"when it is due bytes=`{len(payload)}`"
+                f"a scheduled message can have at most {SCHEDULED_BYTES_MAX >> 20} MiB: split it, or send it when it "
+                f"is due (bytes=`{len(payload)}`)"
             )
         producer = await self._ready(sequence)
         own = {**(properties or {}), DUE_PROPERTY: str(max(0, due_us))}
@@ -196,10 +196,10 @@ class ScheduledSends:
     async def _open(self) -> ScheduleProducer:
         if len(schedule_of(self._topic).rsplit("/", 1)[-1]) > NAME_LENGTH_MAX:
             raise InvalidArgument(
-                f"the topic's name leaves no room for that of its schedule, which ends in {SCHEDULE_SUFFIX}: use a "
-                f"shorter one topic=`{self._topic}`"
+                f"the topic's name is too long to add the suffix {SCHEDULE_SUFFIX} for its scheduled messages: use a "
+                f"shorter name (topic=`{self._topic}`)"
             )
-        await check_delivery(self._brokers, "brokers keep no messages until they are due")
+        await check_delivery(self._brokers, "scheduled messages are not supported")
         return await self._new_producer().__aenter__()
 
 

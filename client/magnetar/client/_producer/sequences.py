@@ -61,8 +61,9 @@ class Numbering:
         lowest = self._unsent[0]
         if lowest < first:
             raise InvalidArgument(
-                f"a message was cancelled or failed before it was sent, and would be lost behind this one: send it "
-                f"again first, or open the producer again without it: sequence=`{first}` cancelled_sequence=`{lowest}`"
+                "a message was cancelled or failed before it was sent, and sending this higher sequence would make "
+                "the broker discard it as a duplicate: send it again first, or open the producer again without it "
+                f"(sequence=`{first}` cancelled_sequence=`{lowest}`)"
             )
 
     def _check_repetition(self, first: int, last: int) -> None:
@@ -72,6 +73,6 @@ class Numbering:
         left_out = max(first, ranges[at][1] + 1)
         if left_out <= last:
             raise InvalidArgument(
-                f"a sequence that was left out cannot be sent behind a higher one: give the message a new one: "
-                f"sequence=`{left_out}` last_sequence=`{ranges[-1][1]}`"
+                "a sequence that was left out cannot be sent behind a higher one: give the message a new one "
+                f"(sequence=`{left_out}` last_sequence=`{ranges[-1][1]}`)"
             )

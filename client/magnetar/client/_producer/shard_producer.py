@@ -290,7 +290,7 @@ class ShardProducer(ShardLink[ProduceStream]):
             error = QuotaExceeded(f"{waited}: {self.quota.message}")
         else:
             error = ClusterUnavailable(
-                f"{waited}: topic=`{self.topic}` shard=`{self.shard_id}` last_error=`{refused.message}`"
+                f"{waited} (topic=`{self.topic}` shard=`{self.shard_id}` last_error=`{refused.message}`)"
             )
         self.fail(error)
         self._reopen(unavailable("the client's timeout has passed"))

@@ -24,7 +24,7 @@ def payload_bytes(payload: object) -> bytes:
         return bytes(payload)
     if isinstance(payload, str):
         raise InvalidArgument("a payload must be bytes, not str: use text.encode()")
-    raise InvalidArgument(f"a payload must be bytes: type=`{type(payload).__name__}`")
+    raise InvalidArgument(f"a payload must be bytes (type=`{type(payload).__name__}`)")
 
 
 def key_to_bytes(key: object) -> bytes:
@@ -36,7 +36,7 @@ def key_to_bytes(key: object) -> bytes:
             raise InvalidArgument(f"a key cannot be encoded as UTF-8: {error.reason}") from None
     if isinstance(key, bytes | bytearray | memoryview):
         return bytes(key)
-    raise InvalidArgument(f"a key must be str or bytes: type=`{type(key).__name__}`")
+    raise InvalidArgument(f"a key must be str or bytes (type=`{type(key).__name__}`)")
 
 
 def checked_properties(properties: Mapping[str, str]) -> dict[str, str]:
@@ -52,7 +52,7 @@ def checked_properties(properties: Mapping[str, str]) -> dict[str, str]:
             raise
         raise InvalidArgument("properties must map str to str, both encodable as UTF-8") from None
     if len(pairs) > PROPERTIES_MAX:
-        raise InvalidArgument(f"a message can have at most {PROPERTIES_MAX} properties: properties=`{len(pairs)}`")
+        raise InvalidArgument(f"a message can have at most {PROPERTIES_MAX} properties (properties=`{len(pairs)}`)")
     return pairs
 
 
@@ -75,7 +75,7 @@ def key_column(keys: Iterable[str | bytes | None], payloads: Sequence[bytes]) ->
         raise InvalidArgument(f"a key cannot be encoded as UTF-8: {error.reason}") from None
     if len(column) != len(payloads):
         raise InvalidArgument(
-            f"keys must have one entry for each payload: keys=`{len(column)}` payloads=`{len(payloads)}`"
+            f"keys must have one entry for each payload (keys=`{len(column)}` payloads=`{len(payloads)}`)"
         )
     return column
 
@@ -97,6 +97,6 @@ def check_sizes(payloads: Sequence[bytes], keys: Sequence[bytes | None] | None) 
 
 def too_large(size: int) -> MessageTooLarge:
     return MessageTooLarge(
-        f"payload, key and properties are too large together, divide the message: "
-        f"bytes=`{size}` max_message_bytes=`{MESSAGE_BYTES_MAX}`"
+        f"payload, key and properties are too large together: split the message (bytes=`{size}` "
+        f"max_message_bytes=`{MESSAGE_BYTES_MAX}`)"
     )

@@ -27,9 +27,9 @@ class AdminCalls:
         self, method: str, request: ProtobufMessage, response: type[ResponseT], *, several: bool = False
     ) -> ResponseT:
         self._lifetime.check()
-        answer = await self._brokers().call(self._service + method, request.SerializeToString(), several=several)
+        encoded = await self._brokers().call(self._service + method, request.SerializeToString(), several=several)
         parsed = response()
-        parsed.ParseFromString(answer)
+        parsed.ParseFromString(encoded)
         return parsed
 
     async def _ask(self, method: str, request: ProtobufMessage, response: type[ResponseT]) -> ResponseT:

@@ -123,7 +123,7 @@ class ClientEnded(BrokerError):
     """The client was closed while the request was in flight."""
 
     def __init__(self) -> None:
-        super().__init__(UNAVAILABLE, "the client was closed meanwhile: connect again")
+        super().__init__(UNAVAILABLE, "the client was closed during this call: connect again")
 
     @property
     def final(self) -> bool:

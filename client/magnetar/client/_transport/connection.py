@@ -159,7 +159,7 @@ class BrokerStream(ABC, Generic[HandleT]):
     def _hello_frame(self) -> bytes: ...
 
     @abstractmethod
-    def _response(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
+    def _parse_hello(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
         """Parses the handshake response. Returns the reply, and the error if the broker rejected the handshake."""
 
     @abstractmethod
@@ -171,7 +171,7 @@ class BrokerStream(ABC, Generic[HandleT]):
         """Handles a frame from the broker. Raises BrokerError if the frame ends the stream."""
 
     async def _run(self) -> None:
-        refused = unavailable(f"the connection was closed: broker=`{self.address}`")
+        refused = unavailable(f"the connection was closed (broker=`{self.address}`)")
         stream = self._rpc.stream(self.address, self.method)
         try:
             await self._handshake(stream)
@@ -182,11 +182,13 @@ class BrokerStream(ABC, Generic[HandleT]):
             refused = unavailable(error.message) if error.reason == UNAUTHENTICATED else error
         except DecodeError:
             refused = BrokerError(
-                PROTOCOL_VIOLATION, f"the broker sent an unreadable frame, check its version: broker=`{self.address}`"
+                PROTOCOL_VIOLATION, f"the broker sent an unreadable frame: check its version (broker=`{self.address}`)"
             )
         except Exception as error:
-            log.exception("stream failed: broker=`%s`", self.address)
-            refused = unavailable(f"internal error in the client, please report it: {error!r} broker=`{self.address}`")
+            log.exception("stream failed (broker=`%s`)", self.address)
+            refused = unavailable(
+                f"internal error in the client, please report it: {error!r} (broker=`{self.address}`)"
+            )
         finally:
             self._end(refused)
             await stream.close()
@@ -197,10 +199,10 @@ class BrokerStream(ABC, Generic[HandleT]):
                 await stream.write(self._hello_frame())
                 frame = await stream.read()
         except TimeoutError:
-            raise unavailable(f"the broker does not answer: broker=`{self.address}`") from None
+            raise unavailable(f"the broker does not respond (broker=`{self.address}`)") from None
         if frame is None:
-            raise unavailable(f"the broker ended the stream: broker=`{self.address}`")
-        hello, error = self._response(frame)
+            raise unavailable(f"the broker ended the stream (broker=`{self.address}`)")
+        hello, error = self._parse_hello(frame)
         if error is not None:
             raise BrokerError.of(error)
         self.registered = hello.address or self.address
@@ -238,7 +240,7 @@ class BrokerStream(ABC, Generic[HandleT]):
         while True:
             frame = await stream.read()
             if frame is None:
-                raise unavailable(f"the broker ended the stream: broker=`{self.address}`")
+                raise unavailable(f"the broker ended the stream (broker=`{self.address}`)")
             self._receive(frame)
 
     def _end(self, refused: BrokerError) -> None:
@@ -333,7 +335,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
     def _hello_frame(self) -> bytes:
         return broker_pb2.ProduceRequest(hello=self._hello()).SerializeToString()
 
-    def _response(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
+    def _parse_hello(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
         response = broker_pb2.ProduceResponse.FromString(frame)
         return response.hello, response.error if response.HasField("error") else None
 
@@ -388,7 +390,8 @@ class ProduceStream(BrokerStream[ProducerHandle]):
         if len(set(map(len, columns))) != 1:
             raise BrokerError(
                 PROTOCOL_VIOLATION,
-                f"the broker sent answers of unequal length, check its version: broker=`{self.address}`",
+                "the broker sent a response whose columns differ in length: check its version "
+                f"(broker=`{self.address}`)",
             )
         for number in (*columns[0], *[error.handle for error in errors]):
             self._unanswered.pop(number, None)
@@ -457,7 +460,7 @@ class ConsumeStream(BrokerStream[ConsumerHandle]):
     def _hello_frame(self) -> bytes:
         return broker_pb2.ConsumeRequest(hello=self._hello()).SerializeToString()
 
-    def _response(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
+    def _parse_hello(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
         response = broker_pb2.ConsumeResponse.FromString(frame)
         return response.hello, response.error if response.HasField("error") else None
 

@@ -78,15 +78,15 @@ def read_context(file: NamedFile) -> ClientContext:
             values = tomllib.loads(opened.read(CONTEXT_BYTES_MAX).decode())
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
-        raise InvalidArgument(f"cannot read the context: {reason}: {file}") from None
+        raise InvalidArgument(f"cannot read the context: {reason} ({file})") from None
     except ValueError:
         # Omit the cause, which may quote a token that was pasted into the file.
-        raise InvalidArgument(f'a context is a TOML file with lines such as ca = "ca.crt": {file}') from None
+        raise InvalidArgument(f'a context must be a TOML file with lines such as ca = "ca.crt" ({file})') from None
     for key, value in values.items():
         if key not in KEYS:
-            raise InvalidArgument(f"a context has the keys {', '.join(KEYS)}: {file} key=`{key}`")
+            raise InvalidArgument(f"a context can have only the keys {', '.join(KEYS)} ({file} key=`{key}`)")
         if not isinstance(value, str) or not value:
-            raise InvalidArgument(f'a value in a context is text, such as ca = "ca.crt": {file} key=`{key}`')
+            raise InvalidArgument(f'a value in a context must be a string, such as ca = "ca.crt" ({file} key=`{key}`)')
 
     def named(key: str) -> NamedFile | None:
         value = values.get(key)

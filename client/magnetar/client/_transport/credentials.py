@@ -55,8 +55,8 @@ class TokenSource:
             self._function = given
         else:
             raise InvalidArgument(
-                f"token= takes a token, the Path of its file, or a function that returns one: "
-                f"type=`{type(given).__name__}`"
+                "token= takes a token, the Path of its file, or a function that returns one "
+                f"(type=`{type(given).__name__}`)"
             )
 
     async def current(self) -> str:
@@ -99,7 +99,7 @@ def _read_token(file: NamedFile) -> str:
         with file.path.open("rb") as opened:
             content = opened.read(TOKEN_BYTES_MAX + 2)
     except OSError as error:
-        raise InvalidArgument(f"cannot read the token: {(error.strerror or str(error)).lower()}: {file}") from None
+        raise InvalidArgument(f"cannot read the token: {(error.strerror or str(error)).lower()} ({file})") from None
     return _checked(content.decode("latin-1").strip(), str(file))
 
 
@@ -107,7 +107,8 @@ def _checked(token: object, source: str) -> str:
     """Validates a token's format. Raises InvalidArgument, whose message does not include the token."""
     if not isinstance(token, str) or not _TOKEN.fullmatch(token):
         raise InvalidArgument(
-            f"this is not a token: it has letters, digits and . _ - only, and at most {TOKEN_BYTES_MAX}: {source}"
+            f"this is not a token: a token has at most {TOKEN_BYTES_MAX} characters, all of them letters, digits or . "
+            f"_ - ({source})"
         )
     return token
 
@@ -165,6 +166,6 @@ def _read_pair(folder: NamedFile) -> tuple[bytes, bytes]:
     except (OSError, ValueError) as error:
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or str(error)
         raise InvalidArgument(
-            f"cannot use the certificate: {reason.lower().replace('_', ' ')}: name the folder with tls.crt and tls.key "
-            f"that `magnetar certs issue` made: {folder}"
+            f"cannot use the certificate: {reason.lower().replace('_', ' ')}: name the folder with tls.crt and "
+            f"tls.key that `magnetar certs issue` made ({folder})"
         ) from None

@@ -25,5 +25,5 @@ async def check_delivery(brokers: Brokers, otherwise: str) -> None:
     response = await brokers.call(ADMIN_SERVICE + "ClusterLevel", request, several=True)
     if DELIVERY not in admin_pb2.ClusterLevelResponse.FromString(response).features:
         raise OrderRefused(
-            f"{otherwise} while the cluster may go back to an older version: run `magnetar cluster level --raise` first"
+            f"{otherwise} while the cluster can still be downgraded: run `magnetar cluster level --raise` first"
         )

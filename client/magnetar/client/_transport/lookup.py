@@ -267,7 +267,7 @@ class Layouts:
                 if watch.exhausted:
                     watch.start_over()
         except Exception:
-            log.exception("watching a layout failed: topic=`%s`", topic)
+            log.exception("watching a layout failed (topic=`%s`)", topic)
         finally:
             await watch.close()
 
@@ -314,7 +314,7 @@ class _Watch:
                 self._tried = {address}
                 frame = await self._following(stream, address)
         except TimeoutError:
-            raise unavailable(f"the broker does not answer: broker=`{address}`") from None
+            raise unavailable(f"the broker does not respond (broker=`{address}`)") from None
         finally:
             self._stream = None
             await stream.close()

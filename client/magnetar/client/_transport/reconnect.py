@@ -81,7 +81,7 @@ class ShardLink(ABC, Generic[StreamT]):
         self._number = 0
         self._connecting_to = ""
         self._closed: asyncio.Future[BrokerError] | None = None
-        self._refused = unavailable("no broker has named the shard's owner")
+        self._last_error = unavailable("no broker has named the shard's owner")
         self._task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._progress_at = 0.0
@@ -151,14 +151,14 @@ class ShardLink(ABC, Generic[StreamT]):
         try:
             while True:
                 refused = await self._attempt()
-                self._refused = refused
+                self._last_error = refused
                 if refused.final and not refused.one_batch:
                     break
                 wait_s = self._delays.next_s(at_least_s=refused.retry_after_s, at_once=self._knows_where(refused))
                 if wait_s:
                     await self._pause(wait_s)
         except Exception as error:
-            log.exception("link failed: topic=`%s` shard=`%d`", self.topic, self.shard_id)
+            log.exception("a shard connection failed (topic=`%s` shard=`%d`)", self.topic, self.shard_id)
             refused = unavailable(f"internal error in the client, please report it: {error!r}")
         self._stopped = True  # Otherwise the progress timer would report a timeout instead of this failure.
         self._failed(refused)
@@ -203,7 +203,7 @@ class ShardLink(ABC, Generic[StreamT]):
         if not connecting.cancelled() and not self._owner_changed.is_set():
             return connecting.result()
         self._owner = self._known_owner
-        raise BrokerError(NOT_OWNER, f"the shard has another owner: broker=`{address}`", owner=self._known_owner)
+        raise BrokerError(NOT_OWNER, f"the shard has another owner (broker=`{address}`)", owner=self._known_owner)
 
     async def _pause(self, wait_s: float) -> None:
         """Wait for this time, or until a layout names another owner."""
@@ -242,7 +242,7 @@ class ShardLink(ABC, Generic[StreamT]):
             if stream is None or owner in (stream.address, stream.registered):
                 return
             if (self.silent or not await self._is_owner(stream)) and stream is self._stream:
-                words = f"the shard has another owner: broker=`{stream.address}`"
+                words = f"the shard has another owner (broker=`{stream.address}`)"
                 self._reopen(BrokerError(NOT_OWNER, words, owner=owner))
                 return
             await asyncio.sleep(CONFIRM_EVERY_S)
@@ -259,7 +259,7 @@ class ShardLink(ABC, Generic[StreamT]):
     async def _resolve(self) -> str:
         layout = await self._cluster.layouts.refresh(self.topic)
         if layout.shard(self.shard_id) is None:
-            raise unavailable(f"the shard is not in the topic's layout: topic=`{self.topic}` shard=`{self.shard_id}`")
+            raise unavailable(f"the shard is not in the topic's layout (topic=`{self.topic}` shard=`{self.shard_id}`)")
         # A newer layout may have arrived in the meantime.
         return self._known_owner or self._cluster.brokers.preferred
 
@@ -312,12 +312,12 @@ class ShardLink(ABC, Generic[StreamT]):
         """Why there is no progress, as far as the client knows."""
         if self._stream is not None:
             return unavailable(
-                "the shard's broker is connected and confirms nothing: `magnetar cluster health` shows whether bookies "
-                f"are missing: broker=`{self._stream.address}`"
+                "the shard's broker is connected but does not confirm requests: `magnetar cluster health` shows "
+                f"whether bookies are missing (broker=`{self._stream.address}`)"
             )
         if self._connecting_to:
-            return unavailable(f"the shard's broker cannot be reached: broker=`{self._connecting_to}`")
-        return self._refused
+            return unavailable(f"the shard's broker cannot be reached (broker=`{self._connecting_to}`)")
+        return self._last_error
 
     def _check_in(self, remaining_s: float) -> None:
         wait_s = min(remaining_s, SILENCE_S)
@@ -332,7 +332,7 @@ class ShardLink(ABC, Generic[StreamT]):
         if now - self._check_at >= BLOCKED_S:
             # Responses may have been waiting for the event loop all this time.
             log.warning(
-                "the event loop was blocked for %.0f s: give long work to asyncio.to_thread(), topic=`%s`",
+                "the event loop was blocked for %.0f s: run long work with asyncio.to_thread() (topic=`%s`)",
                 now - self._check_at, self.topic,
             )  # fmt: skip
             self._progress_at = now

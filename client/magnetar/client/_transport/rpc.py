@@ -65,7 +65,7 @@ class BrokerRpc(Protocol):
     def stream(self, address: str, method: str) -> RpcStream: ...
 
     def responses(self, address: str, method: str, request: bytes) -> RpcStream:
-        """A call with one request and a stream of answers."""
+        """A call with one request and a stream of responses."""
 
     async def close(self) -> None: ...
 
@@ -98,8 +98,8 @@ class GrpcRpc:
             return response
         raise BrokerError(
             UNAVAILABLE,
-            "this is the port of another server, such as a bookie or etcd: name that of a broker, by default "
-            f"{BROKER_PORT}: address=`{address}`",
+            "this is the port of another server, such as a bookie or etcd: use a broker's port, by default "
+            f"{BROKER_PORT} (address=`{address}`)",
             no_broker=True,
         )
 
@@ -202,7 +202,7 @@ class GrpcStream:
         self._token = ""
         self._call: Any = None
         """The gRPC call. None before it starts and after it is closed."""
-        self._has_answered = False
+        self._has_responded = False
 
     async def write(self, frame: bytes) -> None:
         if self._call is None:
@@ -215,10 +215,10 @@ class GrpcStream:
         try:
             frame = await _outcome(self._call.read(), self._address)
         except BrokerError as refused:
-            if refused.reason == UNAUTHENTICATED and await self._can_go_on():
+            if refused.reason == UNAUTHENTICATED and await self._can_continue():
                 raise unavailable(refused.message) from None
             raise
-        self._has_answered = True
+        self._has_responded = True
         return None if frame is grpc.aio.EOF else bytes(frame)
 
     async def close(self) -> None:
@@ -241,9 +241,9 @@ class GrpcStream:
         if self._call is None:
             raise _broken(self._address)
 
-    async def _can_go_on(self) -> bool:
+    async def _can_continue(self) -> bool:
         """Returns whether the broker might accept a new stream after this authentication failure."""
-        return self._has_answered or (
+        return self._has_responded or (
             self._source is not None and await self._source.instead_of(self._token) != self._token
         )
 
@@ -271,7 +271,7 @@ async def _outcome(work: Awaitable[Any], address: str) -> Any:
 
 
 def _broken(address: str) -> BrokerError:
-    return unavailable(f"the connection broke: broker=`{address}`")
+    return unavailable(f"the connection broke (broker=`{address}`)")
 
 
 def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerError:
@@ -279,13 +279,13 @@ def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerError:
     sent = error_of(error)
     if sent is not None:
         return BrokerError.of(sent)
-    detail = f"{error.details() or 'no details'}: broker=`{address}` status=`{error.code().name}`"
+    detail = f"{error.details() or 'no details'} (broker=`{address}` status=`{error.code().name}`)"
     match error.code():
         case grpc.StatusCode.UNIMPLEMENTED:
             return BrokerError(
                 common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
                 f"the broker is too old for this client and does not know the call: upgrade it to {VERSION}, or use a "
-                f"client of its version: {detail}",
+                f"client of its version ({detail})",
             )
         case grpc.StatusCode.UNAUTHENTICATED:
             return BrokerError(UNAUTHENTICATED, detail)
@@ -296,23 +296,23 @@ def refused_by(address: str, error: grpc.aio.AioRpcError) -> BrokerError:
         case grpc.StatusCode.DEADLINE_EXCEEDED:
             return BrokerError(
                 common_pb2.ERROR_REASON_UNAVAILABLE,
-                "no answer in time, so the call may or may not have been carried out: `magnetar cluster health` shows "
-                f"whether the broker, bookies or the metadata store are missing: {detail}",
+                "no response in time, so the call may or may not have been carried out: `magnetar cluster health` "
+                f"shows whether the broker, bookies or the metadata store are missing ({detail})",
                 silence=True,
             )
         case grpc.StatusCode.UNAVAILABLE if spoken := other_protocol(error):
             return BrokerError(
                 UNAVAILABLE,
-                f"this port speaks {spoken} instead of gRPC: name a broker's port for clients, by default "
-                f"{BROKER_PORT}, one below that for HTTP: address=`{address}`",
+                f"this port speaks {spoken} instead of gRPC: use a broker's client port, by default {BROKER_PORT}, "
+                f"which is one below its HTTP port (address=`{address}`)",
                 no_broker=True,
             )
         case grpc.StatusCode.UNAVAILABLE if "SETTINGS frame" in detail:
-            return unavailable(f"a process listens there and does not answer: it hangs, or is not a broker: {detail}")
+            return unavailable(f"a process listens there but does not respond: it hangs, or is not a broker ({detail})")
         case grpc.StatusCode.UNAVAILABLE:
             return BrokerError(
                 UNAVAILABLE,
-                f"no broker answers: start one, or connect to another one: {detail}",
+                f"no broker answers: start one, or connect to another one ({detail})",
                 hung_up=any(words in detail.lower() for words in HUNG_UP),
             )
         case _:

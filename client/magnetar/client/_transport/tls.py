@@ -31,7 +31,7 @@ def read_roots(file: NamedFile) -> bytes:
         if isinstance(error, ssl.SSLError):
             raise _no_certificate(file) from None
         raise InvalidArgument(
-            f"cannot read the CA's certificate: {(error.strerror or str(error)).lower()}: {file}"
+            f"cannot read the CA's certificate: {(error.strerror or str(error)).lower()} ({file})"
         ) from None
     except ValueError:
         raise _no_certificate(file) from None
@@ -44,7 +44,7 @@ def _text(roots: bytes) -> str:
 
 
 def _no_certificate(file: NamedFile) -> InvalidArgument:
-    return InvalidArgument(f"this is not a certificate in PEM format: name the cluster's ca.crt: {file}")
+    return InvalidArgument(f"this is not a certificate in PEM format: name the cluster's ca.crt ({file})")
 
 
 def system_roots() -> bytes:
@@ -56,7 +56,7 @@ def system_roots() -> bytes:
     files = [Path(paths.cafile)] if paths.cafile else sorted(Path(paths.capath or "/nowhere").glob("*.0"))
     roots = b"\n".join(file.read_bytes() for file in files if file.is_file())
     if not roots:
-        raise InvalidArgument("this system has no certificates of authorities: name the cluster's with ca=")
+        raise InvalidArgument("this system has no CA certificates: pass the cluster's CA certificate with ca=")
     return roots
 
 
@@ -85,25 +85,25 @@ async def _try(host: str, port: int, tls: ChannelTls | None, certificate: Path |
             context.check_hostname = False
             names = await _shake_hands(host, port, context)
             return (
-                "the server's certificate is for other hosts: connect to one that it names, or issue a certificate for "
-                f"this one: {where} names=`{', '.join(names)}`"
+                "the server's certificate is for other hosts: connect to one that it names, or issue a certificate "
+                f"for this one ({where} names=`{', '.join(names)}`)"
             )
         if error.verify_code in OUT_OF_TIME:
-            return f"the server's certificate has ended, or is not valid yet: issue a new one: {where}"
+            return f"the server's certificate has expired, or is not valid yet: issue a new one ({where})"
         return (
             "the server's certificate is not from an authority that this client trusts: name the ca.crt of the "
-            f"cluster with ca= or --ca: {where} cause=`{error.verify_message}`"
+            f"cluster with ca= or --ca ({where} cause=`{error.verify_message}`)"
         )
     except ssl.SSLError as error:
         if tls is None or "WRONG_VERSION_NUMBER" not in str(error):
             return ""
         return (
-            "this port speaks plain text, and the client expects TLS: name the broker's port for TLS, its tls_listen, "
-            "or leave out what switches TLS on: --context, --ca, --token-file and --certificate, the arguments of "
-            f"connect() with these names, and their variables: {where}"
+            "this port speaks plain text, and the client expects TLS: name the broker's port for TLS, its "
+            "tls_listen, or remove the settings that enable TLS: --context, --ca, --token-file and --certificate, "
+            f"the arguments of connect() with these names, and their variables ({where})"
         )
     if tls is None:
-        return f"this port expects TLS: name the ca.crt of the cluster with ca= or --ca: {where}"
+        return f"this port expects TLS: name the ca.crt of the cluster with ca= or --ca ({where})"
     return await _refused_certificate(host, port, context, certificate)
 
 
@@ -121,12 +121,12 @@ async def _refused_certificate(host: str, port: int, context: ssl.SSLContext, ce
     where = f"address=`{host}:{port}`"
     if certificate is None:
         return (
-            "this port is for servers and operators, who have certificates: connect to the broker's port for clients, "
-            f"or name the folder of a certificate with certificate= or --certificate: {where}"
+            "this port is for servers and operators, who have certificates: connect to the broker's port for "
+            f"clients, or name the folder of a certificate with certificate= or --certificate ({where})"
         )
     return (
-        "the server does not accept the client's certificate: issue one by the CA of this cluster: "
-        f"{where} certificate=`{certificate}` cause=`{cause.lower().replace('_', ' ')}`"
+        f"the server does not accept the client's certificate: issue one by the CA of this cluster ({where} "
+        f"certificate=`{certificate}` cause=`{cause.lower().replace('_', ' ')}`)"
     )
 
 
