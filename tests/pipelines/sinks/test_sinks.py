@@ -226,7 +226,7 @@ def test_what_waiting_does_not_change_is_refused_without_the_password(postgres):
     for dsn, reason in (
         (f"{postgres.dsn} user=nobody password=secret", "role .* does not exist"),
         (f"{postgres.dsn} dbname=none password=secret", "database .* does not exist"),
-        ("host=/tmp password=very secret", "the dsn is not as libpq takes it"),
+        ("host=/tmp password=very secret", "the dsn is not a valid libpq connection string"),
     ):
         with pytest.raises(SinkRejected, match=reason) as refused:
             Postgres(dsn, "orders").last("shop.1")
@@ -238,7 +238,7 @@ def test_what_waiting_does_not_change_is_refused_without_the_password(postgres):
 @pytest.mark.parametrize("table", ["", "a.b.c", ".a", None, "a\0"])
 def test_a_table_has_a_name(table):
     for make in (lambda: DuckDB("x.duckdb", table), lambda: Postgres("dbname=x", table)):
-        with pytest.raises(InvalidArgument, match=r"a table is `name` or `schema\.name`"):
+        with pytest.raises(InvalidArgument, match=r"table must be `name` or `schema\.name`"):
             make()
 
 

@@ -7,20 +7,36 @@ store duplicates if another instance had written the same rows in the meantime.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkUnavailable
-from magnetar.pipelines.sinks.fitting import fitted, in_utc, newest, one_line
+from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, RowsRejected, SinkRejected, SinkUnavailable, checked_key
+from magnetar.pipelines.sinks.column_types import INTERVAL, TIME, Column, columns_of, needed_columns, schema_of
+from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
+from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
+from magnetar.pipelines.sinks.values import to_text
 
 if TYPE_CHECKING:
     from deltalake import CommitProperties, DeltaTable
 
-_FASTER = re.compile("Failed to commit transaction|Tried committing existing table version")
-_REFUSED = re.compile("append-only|[Tt]able features")
-"""Patterns that classify failed commits by message, because the library uses one exception for all causes."""
+HISTORY_MAX = 1000
+"""Number of commits after a writer's last commit that are searched for a restore."""
+
+_SUBSTITUTES = {str(type): pa.string() for type in (TIME, INTERVAL, pa.uuid(), pa.json_())}
+_SUBSTITUTES["uint64"] = pa.decimal128(20, 0)
+
+_CONFLICT = re.compile("Failed to commit transaction|Tried committing existing table version")
+_REJECTED = re.compile("append-only|([Tt]able|[Ww]riter|[Rr]eader) features|Schema error")
+_INVALID_ROWS = re.compile("Invalid data found|[Ii]nvariant|failed validation|declared as non-nullable")
+"""Patterns that classify failures by message, because the library uses one exception for many causes."""
+
+_ACTION = "_magnetar_action"
+_UPSERT, _DELETE, _RECREATE = range(3)
+"""What a merge does with a source row. A recreated row was deleted first, so it keeps no value of the stored row."""
 
 
 class Delta:
@@ -33,19 +49,19 @@ class Delta:
     widens = False
     pause_s = LAKE_PAUSE_S
 
-    def __init__(self, uri: str, key: str | None = None) -> None:
+    def __init__(self, uri: str, key: str | Sequence[str] | None = None) -> None:
         """Creates the sink.
 
         Args:
             uri: The URI or local folder of the table.
-            key: The column by which a row replaces an earlier row. By default, rows are appended.
+            key: The column or columns by which rows are replaced and deleted. By default, rows are appended.
 
         Raises:
-            InvalidArgument: `uri` is empty or not a string.
+            InvalidArgument: `uri` is empty or not a string, or the key is not valid.
         """
         if not isinstance(uri, str) or not uri:
-            raise InvalidArgument(f"a Delta table is a folder or an address such as s3://lake/clicks: uri=`{uri}`")
-        self._uri, self.key = uri, key
+            raise InvalidArgument(f"uri must be a folder or an address such as s3://lake/clicks (uri=`{uri}`)")
+        self._uri, self.key = uri, checked_key(key)
         self.name = f"delta:{uri}"
 
     def __repr__(self) -> str:
@@ -55,48 +71,48 @@ class Delta:
         """Returns the number of the writer's last stored result, or 0. See `Sink.last`."""
         try:
             table = self._table()
-            return 0 if table is None else table.transaction_version(writer) or 0
+            return 0 if table is None else self._number(table, writer)
         except Exception as error:
             raise self._failure(error) from error
 
-    def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
-        """Stores the rows and the result number in one commit. See `Sink.write`."""
-        from deltalake import CommitProperties, Transaction
-
-        rows = in_utc(rows)
-        commit = CommitProperties(app_transactions=[Transaction(writer, last)], max_commit_retries=0)
+    def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
+        """Stores the rows, the deletions and the result number in one commit. See `Sink.write`."""
         try:
             table = self._table() or self._created(rows.schema)
-            if (table.transaction_version(writer) or 0) != after:
-                raise Conflict(f"another write was faster: {self.name}")
-            rows = fitted(self.name, rows, pa.schema(table.schema().to_arrow()))
-            self._commit(table, rows, commit)
+            if self._number(table, writer) != after:
+                raise conflict(self.name)
+            columns = needed_columns(_columns(table), rows.schema, _SUBSTITUTES)
+            _commit(table, changes_of(self.name, self.key, rows, deleted, columns), writer, last)
         except Exception as error:
             raise self._failure(error) from error
 
-    def _commit(self, table: DeltaTable, rows: pa.Table, commit: CommitProperties) -> None:
-        from deltalake import write_deltalake
+    def _number(self, table: DeltaTable, writer: str) -> int:
+        """Returns the number of the writer's last result that is in the table.
 
-        if self.key is None:
-            write_deltalake(table, rows, mode="append", schema_mode="merge", commit_properties=commit)
-            return
-        key = f"`{self.key}`"
-        merge = table.merge(
-            newest(rows, self.key),
-            f"old.{key} = new.{key}",
-            source_alias="new",
-            target_alias="old",
-            merge_schema=True,
-            commit_properties=commit,
-        )
-        merge.when_matched_update_all().when_not_matched_insert_all().execute()
+        A restore keeps transaction identifiers. If the table was restored after the writer's last commit, the number of
+        the restored version applies instead.
+        """
+        number = table.transaction_version(writer) or 0
+        restore = _last_restore(table, writer) if number else None
+        if restore is None or self._version(restore["version"]).transaction_version(writer) != number:
+            return number
+        restored = _restored_version(restore.get("operationParameters", {}))
+        older = None if restored is None else self._version(restored)
+        return number if older is None or older.version() >= restore["version"] else self._number(older, writer)
+
+    def _version(self, version: int | datetime) -> DeltaTable:
+        from deltalake import DeltaTable
+
+        table = DeltaTable(self._uri)
+        table.load_as_version(version)
+        return table
 
     def _table(self) -> DeltaTable | None:
         try:
             from deltalake import DeltaTable
             from deltalake.exceptions import TableNotFoundError
         except ImportError:
-            raise SinkRejected("Delta() needs deltalake: pip install 'magnetar[delta]'") from None
+            raise missing_library("Delta", "deltalake", "delta") from None
         try:
             return DeltaTable(self._uri)
         except TableNotFoundError:
@@ -105,7 +121,7 @@ class Delta:
     def _created(self, columns: pa.Schema) -> DeltaTable:
         from deltalake import DeltaTable
 
-        return DeltaTable.create(self._uri, columns.remove_metadata(), mode="ignore")
+        return DeltaTable.create(self._uri, schema_of(needed_columns([], columns, _SUBSTITUTES)), mode="ignore")
 
     def _failure(self, error: Exception) -> Exception:
         """Maps any exception to a sink error. The library raises plain exceptions as well as its own types."""
@@ -114,12 +130,99 @@ class Delta:
         from deltalake.exceptions import CommitFailedError, DeltaError, DeltaProtocolError, SchemaMismatchError
 
         match error:
-            case CommitFailedError() if _FASTER.match(str(error)):
-                return Conflict(f"another write was faster: {self.name}")
-            case CommitFailedError() if _REFUSED.search(str(error)):
+            case CommitFailedError() if _CONFLICT.match(str(error)):
+                return conflict(self.name)
+            case _ if _INVALID_ROWS.search(str(error)):
+                return RowsRejected(f"{self.name}: {one_line(error)}")
+            case DeltaError() if _REJECTED.search(str(error)):
                 return SinkRejected(f"{self.name}: {one_line(error)}")
             case DeltaProtocolError() | SchemaMismatchError():
                 return SinkRejected(f"{self.name}: {one_line(error)}")
             case OSError() | DeltaError():
                 return SinkUnavailable(f"{self.name}: {one_line(error)}")
         return SinkRejected(f"{self.name}: {one_line(error)}")
+
+
+def _columns(table: DeltaTable) -> list[Column]:
+    partitions = table.metadata().partition_columns
+    return [
+        column._replace(convert=_partition_text) if column.name in partitions and column.type == pa.string() else column
+        for column in columns_of(pa.schema(table.schema().to_arrow()))
+    ]
+
+
+def _partition_text(value: object) -> str:
+    if not (text := to_text(value)):
+        raise ValueError("Delta reads an empty partition value as NULL")
+    return text
+
+
+def _marker(writer: str) -> str:
+    """Returns the key that marks a writer's commits in the table's history."""
+    return f"magnetar.{writer}"
+
+
+def _last_restore(table: DeltaTable, writer: str) -> Mapping[str, Any] | None:
+    """Returns the newest restore in the history, unless the writer is known to have committed after it."""
+    for limit in (1, 30, HISTORY_MAX):  # Each commit is a file to read, and the newest is usually the writer's.
+        history = list(table.history(limit))
+        for commit in history:
+            if commit["version"] > table.version():
+                continue
+            if _marker(writer) in commit:
+                return None
+            if commit.get("operation") == "RESTORE":
+                return commit
+        if len(history) < limit:
+            break
+    return None
+
+
+def _restored_version(parameters: Mapping[str, Any]) -> int | datetime | None:
+    """Returns the version or time that a restore went back to, as deltalake or Spark records it."""
+    if str(version := parameters.get("version")).isdigit():
+        return int(str(version))
+    if str(milliseconds := parameters.get("datetime")).isdigit():
+        return datetime.fromtimestamp(int(str(milliseconds)) / 1000, UTC)
+    return None
+
+
+def _commit(table: DeltaTable, changes: Changes, writer: str, last: int) -> None:
+    from deltalake import CommitProperties, Transaction, write_deltalake
+
+    commit = CommitProperties(
+        custom_metadata={_marker(writer): str(last)}, app_transactions=[Transaction(writer, last)], max_commit_retries=0
+    )
+    if changes.key and len(changes.keys):
+        _merge(table, changes, commit)
+        if table.transaction_version(writer) == last:
+            return
+        assert not len(changes.rows)  # A merge commits nothing if it only deletes keys that the table lacks.
+    write_deltalake(table, changes.rows, mode="append", schema_mode="merge", commit_properties=commit)
+
+
+def _merge(table: DeltaTable, changes: Changes, commit: CommitProperties) -> None:
+    stored, deleted = key_values(changes.rows.select(changes.key)), key_values(changes.deleted)
+    recreated = set(stored) & set(deleted)
+    gone = changes.deleted.filter(pa.array([key not in recreated for key in deleted], pa.bool_()))
+    actions = [_RECREATE if key in recreated else _UPSERT for key in stored] + [_DELETE] * len(gone)
+    source = pa.concat_tables([changes.rows, gone], promote_options="default")
+    values = {_quoted(name): f"new.{_quoted(name)}" for name in changes.rows.column_names}
+    merge = table.merge(
+        source.append_column(_ACTION, pa.array(actions, pa.int8())),
+        " AND ".join(f"old.{name} = new.{name}" for name in map(_quoted, changes.key)),
+        source_alias="new",
+        target_alias="old",
+        merge_schema=True,
+        commit_properties=commit,
+    )
+    if len(gone):
+        merge = merge.when_matched_delete(f"new.{_ACTION} = {_DELETE}")
+    if recreated:
+        nulls = {_quoted(field.name): "NULL" for field in table.schema().fields}
+        merge = merge.when_matched_update(nulls | values, f"new.{_ACTION} = {_RECREATE}")
+    merge.when_matched_update(values).when_not_matched_insert(values, f"new.{_ACTION} <> {_DELETE}").execute()
+
+
+def _quoted(name: str) -> str:
+    return "`" + name.replace("`", "``") + "`"

@@ -9,17 +9,30 @@ from __future__ import annotations
 import os
 import secrets
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
-from magnetar.pipelines.sinks import JSON_TYPE, Conflict, SinkRejected, SinkUnavailable
-from magnetar.pipelines.sinks.fitting import fitted, newest, one_line, quoted, quoted_table
+from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key
+from magnetar.pipelines.sinks.column_types import Column, needed_columns, wider_columns
+from magnetar.pipelines.sinks.duckdb_types import arrow_type, sql_type
+from magnetar.pipelines.sinks.fitting import Changes, changes_of
+from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
+from magnetar.pipelines.sinks.sql import (
+    NUMBERS,
+    ResultNumbers,
+    delete_keys,
+    find_inexact,
+    quoted,
+    quoted_list,
+    quoted_table,
+)
 
 if TYPE_CHECKING:
     import duckdb
+    from duckdb.sqltypes import DuckDBPyType
 
 OFFLINE: dict[str, str | bool | int | float | list[str]] = {
     "autoinstall_known_extensions": False,
@@ -28,13 +41,6 @@ OFFLINE: dict[str, str | bool | int | float | list[str]] = {
 """Settings that stop DuckDB from loading anything from the network."""
 
 _one_at_a_time = threading.Lock()
-
-
-NUMBERS = (
-    "CREATE TABLE IF NOT EXISTS _magnetar_results "
-    "(writer VARCHAR, target VARCHAR, number BIGINT, PRIMARY KEY (writer, target))"
-)
-"""Creates the table that stores the last result number for each target table and writer."""
 
 
 class DuckDB:
@@ -47,18 +53,18 @@ class DuckDB:
     widens = True
     pause_s = 0.0
 
-    def __init__(self, file: str | os.PathLike[str], table: str, key: str | None = None) -> None:
+    def __init__(self, file: str | os.PathLike[str], table: str, key: str | Sequence[str] | None = None) -> None:
         """Creates the sink.
 
         Args:
             file: The path of the database file.
             table: The table, as `name` or `schema.name`.
-            key: The column by which a row replaces an earlier row. By default, rows are appended.
+            key: The column or columns by which rows are replaced and deleted. By default, rows are appended.
 
         Raises:
-            InvalidArgument: The table name is not valid.
+            InvalidArgument: The table name or the key is not valid.
         """
-        self._file, self.key = os.fspath(file), key
+        self._file, self.key = os.fspath(file), checked_key(key)
         self._table = quoted_table(table)
         self.name = f"duckdb:{self._file}/{table}"
 
@@ -70,59 +76,91 @@ class DuckDB:
         if not os.path.exists(self._file):
             return 0
         with self._opened() as database:
-            database.execute(NUMBERS)
-            found = database.execute(
-                "SELECT number FROM _magnetar_results WHERE writer = ? AND target = ?", [writer, self._table]
-            ).fetchone()
-            return 0 if found is None else int(found[0])
+            return self._numbers(database).last(writer)
 
-    def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
-        """Stores the rows and the result number in one transaction. See `Sink.write`."""
+    def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
+        """Stores the rows, the deletions and the result number in one transaction. See `Sink.write`."""
         with self._opened(create=True) as database:
-            database.execute(NUMBERS)
+            numbers = self._numbers(database)
             database.execute("BEGIN")
-            self._move(database, writer, after, last)
-            database.execute(f"CREATE TABLE IF NOT EXISTS {self._table} ({_columns(database, rows.schema)})")
-            rows = self._shaped(database, rows)
-            database.register("_results", rows)
-            names = ", ".join(map(quoted, rows.column_names))
-            if self.key is not None:
-                key = quoted(self.key)
-                database.execute(f"DELETE FROM {self._table} WHERE {key} IN (SELECT {key} FROM _results)")
-            database.execute(f"INSERT INTO {self._table} ({names}) SELECT {names} FROM _results")
-            database.execute("COMMIT")
+            types = self._types(database)
+            if not types:
+                numbers.mark_created_by_sink()
+            elif not after and not numbers.has_writers():
+                numbers.mark_created_by_user()
+            if not numbers.advance(writer, after, last):
+                raise conflict(self.name)
+            if self._prepare_table(database, types, rows, numbers):
+                types = self._types(database)
+            self._apply(database, types, changes_of(self.name, self.key, rows, deleted, self._columns(database, types)))
 
-    def _move(self, database: duckdb.DuckDBPyConnection, writer: str, after: int, last: int) -> None:
-        """Advances the result number in the transaction that writes the rows. Raises Conflict unless it is `after`."""
-        database.execute("INSERT INTO _magnetar_results VALUES (?, ?, 0) ON CONFLICT DO NOTHING", [writer, self._table])
-        moved = database.execute(
-            "UPDATE _magnetar_results SET number = ? WHERE writer = ? AND target = ? AND number = ? RETURNING number",
-            [last, writer, self._table, after],
-        )
-        if not moved.fetchall():
-            raise Conflict(f"another write was faster: {self.name}")
+    def _numbers(self, database: duckdb.DuckDBPyConnection) -> ResultNumbers:
+        numbers = ResultNumbers(database.execute, NUMBERS, self._table)
+        numbers.create()
+        return numbers
 
-    def _shaped(self, database: duckdb.DuckDBPyConnection, rows: pa.Table) -> pa.Table:
-        """Adds missing columns to the table, and returns the rows cast to the table's types."""
-        if self.key is not None:
-            rows = newest(rows, self.key)
-        table = self._schema(database)
-        for field in rows.schema:
-            if field.name not in table.names:
-                database.execute(f"ALTER TABLE {self._table} ADD COLUMN {_columns(database, [field])}")
-            elif pa.types.is_int64(table.field(field.name).type) and pa.types.is_float64(field.type):
-                database.execute(f"ALTER TABLE {self._table} ALTER {quoted(field.name)} TYPE DOUBLE")
-        return fitted(self.name, rows, self._schema(database))
+    def _types(self, database: duckdb.DuckDBPyConnection) -> dict[str, DuckDBPyType]:
+        """Returns the type of each column, or an empty dict if the table does not exist."""
+        import duckdb
 
-    def _schema(self, database: duckdb.DuckDBPyConnection) -> pa.Schema:
-        return database.sql(f"SELECT * FROM {self._table} LIMIT 0").to_arrow_table().schema
+        try:
+            table = database.sql(f"FROM {self._table}")
+        except duckdb.CatalogException:
+            return {}
+        return dict(zip(table.columns, table.types, strict=True))
+
+    def _columns(self, database: duckdb.DuckDBPyConnection, types: dict[str, DuckDBPyType]) -> list[Column]:
+        described = database.execute(f"DESCRIBE {self._table}").fetchall() if types else []
+        return [Column(name, arrow_type(types[name]), null == "YES", None, type) for name, type, null, *_ in described]
+
+    def _prepare_table(
+        self,
+        database: duckdb.DuckDBPyConnection,
+        types: dict[str, DuckDBPyType],
+        rows: pa.Table,
+        numbers: ResultNumbers,
+    ) -> bool:
+        """Creates or alters the table as the rows require. Returns whether it changed anything."""
+        existing = self._columns(database, types)
+        needed = needed_columns(existing, rows.schema, {})
+        if not existing:
+            columns = ", ".join(f"{quoted(column.name)} {sql_type(column.type)}" for column in needed)
+            database.execute(f"CREATE TABLE {self._table} ({columns})")
+            return True
+        changed = [column for column in needed if column not in existing] + [
+            column
+            for column in wider_columns(existing, rows)
+            if numbers.is_created_by_sink()
+            and not (
+                column.type == pa.float64() and database.execute(find_inexact(self._table, column.name)).fetchall()
+            )
+        ]
+        for column in changed:
+            name, type = quoted(column.name), sql_type(column.type, types.get(column.name))
+            change = f"ALTER {name} TYPE {type}" if column.name in types else f"ADD COLUMN {name} {type}"
+            database.execute(f"ALTER TABLE {self._table} {change}")
+        return bool(changed)
+
+    def _apply(self, database: duckdb.DuckDBPyConnection, types: dict[str, DuckDBPyType], changes: Changes) -> None:
+        """Applies the changes and commits. Raises RowsRejected."""
+        import duckdb
+
+        try:
+            if changes.key:
+                keys = _registered(database, "_magnetar_keys", changes.keys, types)
+                database.execute(delete_keys(self._table, f"({keys})", changes.key))
+            rows = _registered(database, "_magnetar_rows", changes.rows, types)
+            database.execute(f"INSERT INTO {self._table} ({quoted_list(changes.rows.column_names)}) {rows}")
+        except (duckdb.DataError, duckdb.IntegrityError, duckdb.InvalidInputException) as error:
+            raise RowsRejected(f"{self.name}: {one_line(error)}") from None
+        database.execute("COMMIT")
 
     @contextmanager
     def _opened(self, *, create: bool = False) -> Iterator[duckdb.DuckDBPyConnection]:
         try:
             import duckdb
         except ImportError:
-            raise SinkRejected("DuckDB() needs duckdb: pip install 'magnetar[pipelines]'") from None
+            raise missing_library("DuckDB", "duckdb", "pipelines") from None
         try:
             with _one_at_a_time:
                 if create and not os.path.exists(self._file):
@@ -149,10 +187,8 @@ class DuckDB:
                 os.unlink(aside)
 
 
-def _columns(database: duckdb.DuckDBPyConnection, fields: pa.Schema | list[pa.Field]) -> str:
-    """Returns the column definitions for CREATE TABLE."""
-    types = database.from_arrow(pa.schema(fields).empty_table()).types
-    return ", ".join(
-        f"{quoted(field.name)} {'JSON' if field.metadata == JSON_TYPE else type}"
-        for field, type in zip(fields, types, strict=True)
-    )
+def _registered(database: duckdb.DuckDBPyConnection, view: str, rows: pa.Table, types: dict[str, DuckDBPyType]) -> str:
+    """Registers rows as a view, and returns the query that selects them with the types of the table's columns."""
+    database.register(view, rows)
+    columns = ", ".join(f"CAST({quoted(name)} AS {types[name]}) AS {quoted(name)}" for name in rows.column_names)
+    return f"SELECT {columns} FROM {view}"

@@ -6,23 +6,30 @@ library would store duplicates if another instance had written the same rows in 
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkUnavailable
-from magnetar.pipelines.sinks.fitting import fitted, in_utc, newest, one_line
+from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkUnavailable, checked_key
+from magnetar.pipelines.sinks.column_types import INTERVAL, columns_of, needed_columns, schema_of
+from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
+from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
 
 if TYPE_CHECKING:
+    from pyiceberg.expressions import BooleanExpression
     from pyiceberg.io import FileIO, OutputFile
     from pyiceberg.table import Table, Transaction
 
 NO_RETRIES = {"commit.retry.num-retries": "0"}
 """Disables commit retries. Applied only to this process's copy of the table properties."""
+
+REWRITE_BYTES_MAX = 128 << 20
+"""Rows of rewritten files are written out once this many bytes of them are in memory."""
+
+_SUBSTITUTES = {"uint64": pa.decimal128(20, 0), str(INTERVAL): pa.string(), str(pa.json_()): pa.string()}
 
 
 class Iceberg:
@@ -35,19 +42,19 @@ class Iceberg:
     widens = False
     pause_s = LAKE_PAUSE_S
 
-    def __init__(self, table: str, key: str | None = None) -> None:
+    def __init__(self, table: str, key: str | Sequence[str] | None = None) -> None:
         """Creates the sink.
 
         Args:
             table: The table, as `namespace.name`.
-            key: The column by which a row replaces an earlier row. By default, rows are appended.
+            key: The column or columns by which rows are replaced and deleted. By default, rows are appended.
 
         Raises:
-            InvalidArgument: The table name is not valid.
+            InvalidArgument: The table name or the key is not valid.
         """
         if not isinstance(table, str) or "." not in table.strip("."):
-            raise InvalidArgument(f"a table of Iceberg is `namespace.name`: table=`{table}`")
-        self._table, self.key = table, key
+            raise InvalidArgument(f"an Iceberg table must be `namespace.name` (table=`{table}`)")
+        self._table, self.key = table, checked_key(key)
         self.name = f"iceberg:{table}"
 
     def __repr__(self) -> str:
@@ -61,24 +68,25 @@ class Iceberg:
         except Exception as error:
             raise self._failure(error) from error
 
-    def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
-        """Stores the rows and the result number in one commit. See `Sink.write`."""
-        rows = in_utc(rows)
+    def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
+        """Stores the rows, the deletions and the result number in one commit. See `Sink.write`."""
         try:
             table = self._loaded(rows.schema)
             assert table is not None
             if _number(table, writer) != after:
-                raise Conflict(f"another write was faster: {self.name}")
+                raise conflict(self.name)
             table.metadata.properties.update(NO_RETRIES)
-            rows = _with_partitions(table, fitted(self.name, rows, table.schema().as_arrow()))
+            existing = columns_of(table.schema().as_arrow())
+            columns = needed_columns(existing, rows.schema, _SUBSTITUTES)
+            changes = changes_of(self.name, self.key, rows, deleted, columns, complete=True)
             with table.transaction() as transaction, _tidy(table.io):
-                if set(rows.column_names) - set(table.schema().column_names):
-                    with transaction.update_schema() as columns:
-                        columns.union_by_name(rows.schema)
-                if self.key is None:
-                    transaction.append(rows)
-                else:
-                    _replace(transaction, self.key, newest(rows, self.key))
+                if columns != existing:
+                    with transaction.update_schema() as schema:
+                        schema.union_by_name(_without_ids(changes.rows.schema))
+                if changes.key and len(changes.keys):
+                    _delete(table, transaction, changes)
+                summary = {_property(writer): f"{after}-{last}"}
+                transaction.append(changes.rows.cast(_without_ids(changes.rows.schema)), snapshot_properties=summary)
                 transaction.set_properties({_property(writer): str(last)})
         except Exception as error:
             raise self._failure(error) from error
@@ -89,13 +97,13 @@ class Iceberg:
             from pyiceberg.catalog import load_catalog
             from pyiceberg.exceptions import NoSuchTableError
         except ImportError:
-            raise SinkRejected("Iceberg() needs pyiceberg: pip install 'magnetar[iceberg]'") from None
+            raise missing_library("Iceberg", "pyiceberg", "iceberg") from None
         try:
             catalog = load_catalog()
         except ValueError as error:
             raise SinkRejected(
-                f"{self.name}: pyiceberg has no address of a catalogue: set PYICEBERG_CATALOG__DEFAULT__URI to one "
-                "that begins with http, thrift, postgresql or sqlite"
+                f"{self.name}: pyiceberg has no default catalog: set PYICEBERG_CATALOG__DEFAULT__URI to an address "
+                "that starts with http, thrift, postgresql or sqlite"
             ) from error
         try:
             return catalog.load_table(self._table)
@@ -103,7 +111,7 @@ class Iceberg:
             if columns is None:
                 return None
         catalog.create_namespace_if_not_exists(self._table.rpartition(".")[0])
-        return catalog.create_table_if_not_exists(self._table, columns.remove_metadata())
+        return catalog.create_table_if_not_exists(self._table, schema_of(needed_columns([], columns, _SUBSTITUTES)))
 
     def _failure(self, error: Exception) -> Exception:
         """Maps an exception to a sink error.
@@ -117,7 +125,7 @@ class Iceberg:
 
         match error:
             case exceptions.CommitFailedException():
-                return Conflict(f"another write was faster: {self.name}")
+                return conflict(self.name)
             case (
                 exceptions.ValidationError()
                 | exceptions.ForbiddenError()
@@ -157,23 +165,82 @@ def _property(writer: str) -> str:
 
 
 def _number(table: Table, writer: str) -> int:
-    return int(table.metadata.properties.get(_property(writer), 0))
+    """Returns the number of the writer's last result that is in the table.
+
+    A rollback keeps the table's properties. The summary of each snapshot therefore records which results it added, and
+    the results of snapshots that are no longer ancestors of the current one do not count.
+    """
+    from pyiceberg.table.snapshots import ancestors_of
+
+    number = int(table.metadata.properties.get(_property(writer), 0))
+    ancestors = list(ancestors_of(table.current_snapshot(), table.metadata))
+    current = {snapshot.snapshot_id for snapshot in ancestors}
+    oldest_ms = ancestors[-1].timestamp_ms if ancestors else 0  # Older snapshots may be ancestors of an expired one.
+    for snapshot in sorted(table.snapshots(), key=lambda one: (one.timestamp_ms, one.sequence_number), reverse=True):
+        after, _, last = ((snapshot.summary and snapshot.summary[_property(writer)]) or "").partition("-")
+        if last == str(number):
+            if snapshot.snapshot_id in current or snapshot.timestamp_ms < oldest_ms:
+                break
+            number = int(after)
+    return number
 
 
-def _with_partitions(table: Table, rows: pa.Table) -> pa.Table:
-    """Adds missing partition columns as nulls. The library requires them even if no row has a value for them."""
-    columns = table.schema().as_arrow()
-    for part in table.spec().fields:
-        name = table.schema().find_field(part.source_id).name
-        if name in columns.names and name not in rows.column_names:
-            rows = rows.append_column(name, pa.nulls(len(rows), columns.field(name).type))
-    return rows
+def _without_ids(schema: pa.Schema) -> pa.Schema:
+    """Removes Iceberg's field ids at any depth. The library matches fields by name only if none of them has an id."""
+
+    def plain(field: pa.Field) -> pa.Field:
+        type = field.type
+        if pa.types.is_struct(type):
+            type = pa.struct(map(plain, type))
+        elif pa.types.is_map(type):
+            type = pa.map_(plain(type.key_field), plain(type.item_field))
+        elif pa.types.is_nested(type):
+            type = pa.large_list(plain(type.value_field))
+        return pa.field(field.name, type, field.nullable)
+
+    return pa.schema(map(plain, schema))
 
 
-def _replace(transaction: Transaction, key: str, rows: pa.Table) -> None:
-    from pyiceberg.expressions import In, Reference
+def _delete(table: Table, transaction: Transaction, changes: Changes) -> None:
+    """Rewrites the files that contain a replaced or deleted key, without the rows of those keys.
 
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Delete operation did not match any records")  # All keys are new.
-        known = In(term=Reference(key), values=rows.column(key).to_pylist())
-        transaction.overwrite(rows, overwrite_filter=known)
+    The library's own deletion takes a filter, which cannot express many keys of several columns.
+    """
+    from pyiceberg.expressions import AlwaysTrue
+    from pyiceberg.io.pyarrow import ArrowScan
+
+    if not set(changes.key) <= set(table.schema().as_arrow().names):
+        return
+    keys, metadata = set(key_values(changes.keys)), transaction.table_metadata
+    scan = ArrowScan(metadata, table.io, metadata.schema(), AlwaysTrue())
+    schema = _without_ids(changes.rows.schema)
+    files, kept = [], []
+    for task in table.scan(row_filter=_candidates(changes.keys)).plan_files():
+        stored = scan.to_table([task])
+        stays = [key not in keys for key in key_values(stored.select(changes.key))]
+        if not all(stays):
+            files.append(task.file)
+            kept.append(stored.filter(stays).cast(schema))
+        if sum(rows.nbytes for rows in kept) >= REWRITE_BYTES_MAX:
+            transaction.append(pa.concat_tables(kept))
+            kept = []
+    if any(map(len, kept)):
+        transaction.append(pa.concat_tables(kept))
+    if files:
+        with transaction.update_snapshot().overwrite() as overwrite:
+            for file in files:
+                overwrite.delete_data_file(file)
+
+
+def _candidates(keys: pa.Table) -> BooleanExpression:
+    """Returns a filter by which the statistics of files rule out most files that contain none of the keys."""
+    from pyiceberg.expressions import AlwaysTrue, GreaterThanOrEqual, In, LessThanOrEqual, Reference
+
+    found: BooleanExpression = AlwaysTrue()
+    for name, column in zip(keys.column_names, keys.columns, strict=True):
+        type = column.type
+        if not (pa.types.is_nested(type) or pa.types.is_floating(type) or type == pa.uuid()):
+            term, values = Reference(name), set(column.to_pylist())
+            found &= In(term=term, values=values)  # The library ignores this for statistics if there are many values.
+            found &= GreaterThanOrEqual(term=term, value=min(values)) & LessThanOrEqual(term=term, value=max(values))
+    return found

@@ -12,13 +12,18 @@ import os
 import re
 import secrets
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkUnavailable
+from magnetar.client.errors import InvalidArgument
+from magnetar.pipelines.sinks import JSON_TYPE, LAKE_PAUSE_S, SinkRejected, SinkUnavailable
+from magnetar.pipelines.sinks.column_types import INTERVAL, columns_of, is_json, needed_columns
+from magnetar.pipelines.sinks.fitting import changes_of
+from magnetar.pipelines.sinks.messages import conflict
 
 LAST = b"magnetar.last"
 ABANDONED_S = 3600.0
@@ -26,6 +31,10 @@ ABANDONED_S = 3600.0
 
 _FINAL = {errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EEXIST, errno.ENAMETOOLONG, errno.ENOTSUP}
 """Errors for which retrying does not help."""
+
+_ADDRESS = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+://")
+_FILE = re.compile(r"(?P<writer>.+)-(?P<first>\d+)\.parquet")
+_SUBSTITUTES = {str(INTERVAL): pa.string()}
 
 
 class Parquet:
@@ -38,7 +47,10 @@ class Parquet:
         Parquet("out/clicks")
 
     Args:
-        folder: The folder that receives the files.
+        folder: The local or mounted folder that receives the files.
+
+    Raises:
+        InvalidArgument: `folder` is an address such as `s3://lake/clicks`.
     """
 
     key: str | None = None
@@ -46,6 +58,11 @@ class Parquet:
     pause_s = LAKE_PAUSE_S
 
     def __init__(self, folder: str | os.PathLike[str]) -> None:
+        if _ADDRESS.match(os.fspath(folder)):
+            raise InvalidArgument(
+                f"Parquet() writes only to a local or mounted folder: use Delta() or Iceberg() for an object store "
+                f"(folder=`{folder}`)"
+            )
         self._folder = Path(folder)
         self.name = f"parquet:{os.fspath(folder)}"
 
@@ -54,24 +71,56 @@ class Parquet:
 
     def last(self, writer: str) -> int:
         """Returns the number of the writer's last stored result, or 0. See `Sink.last`."""
-        named = re.compile(re.escape(writer) + r"-\d+\.parquet")
-        try:
-            files = [name for name in os.listdir(self._folder) if named.fullmatch(name)]
-            newest = max(files, key=lambda name: int(name[len(writer) + 1 : -len(".parquet")]), default=None)
-            if newest is None:
-                return 0
-            return int((pq.read_schema(self._folder / newest).metadata or {})[LAST])
-        except FileNotFoundError:
+        newest = self._newest_files().get(writer)
+        if newest is None:
             return 0
+        number = (self._schema(newest).metadata or {}).get(LAST, b"")
+        if not number.isdigit():
+            raise SinkRejected(f"{self.name}: another program wrote the file {newest}: move it out of the folder")
+        return int(number)
+
+    def _newest_files(self) -> dict[str, str]:
+        """Returns the name of each writer's newest file."""
+        try:
+            files = [found for name in os.listdir(self._folder) if (found := _FILE.fullmatch(name))]
+        except FileNotFoundError:
+            return {}
         except OSError as error:
             raise self._failure(error) from error
-        except (KeyError, ValueError, pa.ArrowException) as error:
-            raise SinkRejected(f"a file is damaged, or of another program: {newest}: {self.name}: {error}") from None
+        return {file["writer"]: file[0] for file in sorted(files, key=lambda file: int(file["first"]))}
+
+    def _schema(self, file: str) -> pa.Schema:
+        try:
+            return pq.read_schema(self._folder / file)
+        except pa.ArrowException as error:
+            raise SinkRejected(f"{self.name}: the file {file} is damaged: restore it ({error})") from None
+        except OSError as error:
+            raise self._failure(error) from error
+
+    def _fitted(self, writer: str, rows: pa.Table) -> pa.Table:
+        """Converts rows to the types of the writer's newest file, or of other writers' files for its first write."""
+        newest = self._newest_files()
+        schemas = [self._schema(newest[writer])] if writer in newest else self._schemas_of_sinks(newest.values())
+        existing = {column.name: column for schema in schemas for column in columns_of(schema)}
+        columns = needed_columns(list(existing.values()), rows.schema, _SUBSTITUTES)
+        rows = changes_of(self.name, None, rows, None, columns, complete=True).rows
+        fields = [
+            pa.field(one.name, pa.string(), metadata=JSON_TYPE) if is_json(one.type) else one for one in rows.schema
+        ]
+        return rows.cast(pa.schema(fields))
+
+    def _schemas_of_sinks(self, files: Iterable[str]) -> list[pa.Schema]:
+        schemas = []
+        for file in sorted(files):
+            with suppress(SinkRejected):  # The file of another program may have a similar name.
+                schemas.append(self._schema(file))
+        return [schema for schema in schemas if LAST in (schema.metadata or {})]
 
     def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
         """Stores the rows and the result number in one new file. See `Sink.write`."""
         if self.last(writer) != after:
-            raise Conflict(f"another write was faster: {self.name}")
+            raise conflict(self.name)
+        rows = self._fitted(writer, rows)
         aside = self._folder / f".{writer}-{secrets.token_hex(8)}"
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
@@ -83,7 +132,7 @@ class Parquet:
             os.link(aside, self._folder / f"{writer}-{after + 1:012d}.parquet")
             self._sync()
         except FileExistsError:
-            raise Conflict(f"another write was faster: {self.name}") from None
+            raise conflict(self.name) from None
         except OSError as error:
             raise self._failure(error) from error
         finally:

@@ -6,9 +6,9 @@ targets with different names number their results separately even if they refer 
 
 from __future__ import annotations
 
-import json
+import hashlib
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -17,8 +17,20 @@ import pyarrow as pa
 
 from magnetar.client._core.names import checked_name
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines.sinks import JSON_TYPE, Conflict, SinkRejected, SinkUnavailable
-from magnetar.pipelines.sinks.fitting import in_utc, newest, one_line, quoted, quoted_table
+from magnetar.pipelines.sinks import RowsRejected, SinkRejected, SinkUnavailable, checked_key, key_columns
+from magnetar.pipelines.sinks.column_types import Column, matching_names, needed_columns, wider_columns
+from magnetar.pipelines.sinks.fitting import Changes, changes_of
+from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
+from magnetar.pipelines.sinks.postgres_types import SUBSTITUTES, column_of, sql_type
+from magnetar.pipelines.sinks.sql import (
+    NUMBERS,
+    ResultNumbers,
+    delete_keys,
+    find_inexact,
+    quoted,
+    quoted_list,
+    quoted_table,
+)
 
 if TYPE_CHECKING:
     import psycopg
@@ -33,14 +45,29 @@ _REFUSED = ("28", "3D", "54")
 """SQLSTATE classes for which retrying does not help: bad credentials, unknown database, limit exceeded."""
 _REFUSED_AT_LOGIN = re.compile(r"authentication failed|no password supplied|(database|role) .* does not exist")
 
-_TYPES = {
-    pa.bool_(): "boolean",
-    pa.int32(): "integer",
-    pa.int64(): "bigint",
-    pa.float64(): "double precision",
-    pa.string(): "text",
-    pa.date32(): "date",
-}
+_ROW_ERRORS = ("22", "23", "54000", "P0001")
+"""SQLSTATEs that a single row can cause: a bad value, a constraint, an oversized index entry, a trigger's exception."""
+
+_COLUMNS = """
+WITH RECURSIVE columns AS (
+    SELECT attnum, attname, atttypid AS type, atttypmod AS modifier FROM pg_attribute
+    WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped
+    UNION ALL
+    SELECT attnum, attname, typbasetype, typtypmod FROM columns JOIN pg_type ON oid = type WHERE typtype = 'd'
+)
+SELECT attname, format_type(type, modifier) FROM columns JOIN pg_type ON oid = type WHERE typtype <> 'd' ORDER BY attnum
+"""
+"""Lists the names and types of a table's columns. A domain is replaced by its base type."""
+
+_NUMBERS_ACCESS = """
+SELECT
+    to_regclass($1) IS NOT NULL,
+    has_table_privilege(to_regclass($2), 'SELECT'),
+    coalesce((SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = to_regclass($3)), true)
+"""
+"""Whether the target has a table of result numbers to itself, whether the role may read the shared one (NULL if that is
+missing), and whether the role owns the target table or is about to create it.
+"""
 
 
 class Postgres:
@@ -53,28 +80,30 @@ class Postgres:
     widens = True
     pause_s = 0.0
 
-    def __init__(self, dsn: str, table: str, key: str | None = None, *, name: str | None = None) -> None:
+    def __init__(
+        self, dsn: str, table: str, key: str | Sequence[str] | None = None, *, name: str | None = None
+    ) -> None:
         """Creates the sink.
 
         Args:
             dsn: A libpq connection string. If it has no password, libpq reads PGPASSWORD and ~/.pgpass.
             table: The table, as `name` or `schema.name`.
-            key: The column by which a row replaces an earlier row. It must be unique in the table. By default, rows are
-                appended.
+            key: The column or columns by which rows are replaced and deleted. The table must have a primary key or a
+                unique index on them. By default, rows are appended.
             name: A name for the database within this pipeline. Needed if the pipeline writes to two databases that have
                 the same name on different servers. Stored results are counted under this name, so keep it when the
                 database moves.
 
         Raises:
-            InvalidArgument: `dsn` is not a string, or `table` or `name` is not valid.
+            InvalidArgument: `dsn` is not a string, or `table`, `key` or `name` is not valid.
         """
         if not isinstance(dsn, str):
             raise InvalidArgument(
-                f"a dsn is text, such as postgresql://ann@db.example/shop: type=`{type(dsn).__name__}`"
+                f"dsn must be a string such as postgresql://ann@db.example/shop (type=`{type(dsn).__name__}`)"
             )
-        self._dsn, self.key = dsn, key
+        self._dsn, self.key = dsn, checked_key(key)
         self._table = quoted_table(table)
-        self._numbers = quoted_table(f"{table.rpartition('.')[0]}._magnetar_results".lstrip("."))
+        self._name_parts = table.split(".")
         database = _database(dsn) if name is None else checked_name("database", name)
         self.name = "postgres:" + "/".join(filter(None, (database, table)))
 
@@ -84,91 +113,127 @@ class Postgres:
     def last(self, writer: str) -> int:
         """Returns the number of the writer's last stored result, or 0. See `Sink.last`."""
         with self._connected() as database:
-            if not self._types(database, self._numbers):
-                return 0
-            found = database.execute(
-                f"SELECT number FROM {self._numbers} WHERE writer = %s AND target = %s", (writer, self.name)
-            ).fetchone()
-            return 0 if found is None else int(found[0])
+            numbers, exists = self._numbers(database)
+            return numbers.last(writer) if exists else 0
 
-    def write(self, writer: str, after: int, last: int, rows: pa.Table) -> None:
-        """Stores the rows and the result number in one transaction. See `Sink.write`."""
-        rows = in_utc(rows)
-        with self._connected() as database:
-            self._shape_table(database, rows.schema)
-            with database.transaction():
-                self._move(database, writer, after, last)
-                if self.key is None:
-                    _copy(database, self._table, rows)
-                else:
-                    self._merge(database, newest(rows, self.key), self.key)
+    def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
+        """Stores the rows, the deletions and the result number in one transaction. See `Sink.write`."""
+        with self._connected() as database, database.transaction():
+            numbers, has_numbers = self._numbers(database)
+            columns = self._columns(database)
+            is_ready = has_numbers and not self._alterations(database, columns, rows, numbers)
+            if not is_ready:
+                database.execute("SELECT pg_advisory_xact_lock(hashtext('magnetar'))")  # IF NOT EXISTS alone has races.
+                numbers, has_numbers = self._numbers(database)
+                columns = self._columns(database)
+            if not has_numbers:
+                numbers.create()
+            if not columns or (not after and not numbers.has_writers()):
+                self._check_names(self._name_parts)
+                (numbers.mark_created_by_user if columns else numbers.mark_created_by_sink)()
+            if not numbers.advance(writer, after, last):  # A concurrent writer blocks here until this one has finished.
+                raise conflict(self.name)
+            if not is_ready:
+                for statement in self._alterations(database, columns, rows, numbers):
+                    database.execute(statement)
+                columns = self._columns(database)
+            self._apply(database, changes_of(self.name, self.key, rows, deleted, columns))
 
-    def _move(self, database: psycopg.Connection[Any], writer: str, after: int, last: int) -> None:
-        """Advances the result number in the transaction that writes the rows. Raises Conflict unless it is `after`.
+    def _numbers(self, database: psycopg.Connection[Any]) -> tuple[ResultNumbers, bool]:
+        """Returns the target's result numbers, and whether their table exists.
 
-        A concurrent writer blocks until this transaction finishes.
+        If the shared table belongs to another role, the owner of the target table uses a separate table. Any other role
+        needs access to the shared table, which may hold numbers that were stored for the target under another role.
         """
-        at = (writer, self.name)
-        database.execute(f"INSERT INTO {self._numbers} VALUES (%s, %s, 0) ON CONFLICT DO NOTHING", at)
-        moved = database.execute(
-            f"UPDATE {self._numbers} SET number = %s WHERE writer = %s AND target = %s AND number = %s",
-            (last, *at, after),
-        )
-        if moved.rowcount == 0:
-            raise Conflict(f"another write was faster: {self.name}")
+        names = f"{NUMBERS}_{hashlib.sha256(self.name.encode()).hexdigest()[:12]}", NUMBERS
+        separate, shared = (".".join(map(quoted, [*self._name_parts[:-1], name])) for name in names)
+        [(has_separate, may_read, is_owner)] = database.execute(_NUMBERS_ACCESS, (separate, shared, self._table))
+        if has_separate or (may_read is False and is_owner):
+            return ResultNumbers(database.execute, separate, self.name), has_separate
+        if may_read is False:
+            raise SinkRejected(
+                f"{self.name}: permission denied for the table of result numbers: "
+                f"run GRANT SELECT, INSERT, UPDATE ON {shared} TO {quoted(database.info.user)}"
+            )
+        return ResultNumbers(database.execute, shared, self.name), may_read is not None
 
-    def _merge(self, database: psycopg.Connection[Any], rows: pa.Table, key: str) -> None:
-        names = list(map(quoted, rows.column_names))
-        changes = ", ".join(f"{name} = EXCLUDED.{name}" for name in names)
-        columns = ", ".join(names)
-        database.execute(
-            f"CREATE TEMP TABLE _magnetar_rows ON COMMIT DROP AS SELECT {columns} FROM {self._table} LIMIT 0"
-        )
-        _copy(database, "_magnetar_rows", rows)
-        database.execute(
-            f"INSERT INTO {self._table} ({columns}) SELECT {columns} FROM _magnetar_rows "
-            f"ON CONFLICT ({quoted(key)}) DO UPDATE SET {changes}"
-        )
+    def _columns(self, database: psycopg.Connection[Any]) -> list[Column]:
+        """Returns the table's columns, or an empty list if the table does not exist.
 
-    def _shape_table(self, database: psycopg.Connection[Any], columns: pa.Schema) -> None:
-        """Creates the target table and the table of result numbers if they are missing, and adds missing columns."""
-        known = self._types(database, self._table)
-        changes = [
-            f"ADD COLUMN IF NOT EXISTS {quoted(field.name)} {_type(field)}"
-            for field in columns
-            if field.name not in known
-        ] + [
-            f"ALTER COLUMN {quoted(field.name)} TYPE double precision"
-            for field in columns
-            if pa.types.is_float64(field.type) and known.get(field.name) in ("bigint", "integer")
+        PostgreSQL checks NOT NULL itself, because a trigger may fill in the value.
+        """
+        return [column_of(name, type) for name, type in database.execute(_COLUMNS, (self._table,))]
+
+    def _alterations(
+        self, database: psycopg.Connection[Any], existing: Sequence[Column], rows: pa.Table, numbers: ResultNumbers
+    ) -> list[str]:
+        """Returns the statements that create or alter the table as the rows require."""
+        added = needed_columns(existing, rows.schema, SUBSTITUTES)[len(existing) :]
+        self._check_names([column.name for column in added])
+        definitions = [f"{quoted(column.name)} {sql_type(column.type)}" for column in added]
+        if not existing:
+            names = matching_names(key_columns(self.key), rows.column_names)
+            key = [f"PRIMARY KEY ({quoted_list(names[one] for one in key_columns(self.key) if one in names)})"]
+            return [f"CREATE TABLE {self._table} ({', '.join(definitions + key if names else definitions)})"]
+        changes = [f"ADD COLUMN {definition}" for definition in definitions] + [
+            f"ALTER COLUMN {quoted(column.name)} TYPE {sql_type(column.type)}"
+            for column in wider_columns(existing, rows)
+            if numbers.is_created_by_sink() and self._keeps_values(database, column)
         ]
-        if known and not changes and self._types(database, self._numbers):
-            return
-        for name in columns.names:
+        return [f"ALTER TABLE {self._table} {change}" for change in changes]
+
+    def _keeps_values(self, database: psycopg.Connection[Any], column: Column) -> bool:
+        """Returns whether the stored values of a column fit its wider type. The lock keeps other values out."""
+        if column.type != pa.float64():
+            return True
+        database.execute(f"LOCK TABLE {self._table} IN SHARE ROW EXCLUSIVE MODE")
+        return not database.execute(find_inexact(self._table, column.name)).fetchall()
+
+    def _check_names(self, names: Sequence[str]) -> None:
+        for name in names:
             if len(name.encode()) > NAME_BYTES_MAX:
                 raise SinkRejected(
-                    f"a name of PostgreSQL has at most {NAME_BYTES_MAX} bytes: {self.name} column=`{name}`"
+                    f"{self.name}: PostgreSQL truncates names to {NAME_BYTES_MAX} bytes: "
+                    f"use a shorter name (name=`{name}`)"
                 )
-        key = "" if self.key is None else f", PRIMARY KEY ({quoted(self.key)})"
-        types = ", ".join(f"{quoted(field.name)} {_type(field)}" for field in columns)
-        with database.transaction():
-            database.execute("SELECT pg_advisory_xact_lock(hashtext('magnetar'))")  # IF NOT EXISTS alone has races.
-            database.execute(
-                f"CREATE TABLE IF NOT EXISTS {self._numbers} "
-                "(writer text, target text, number bigint, PRIMARY KEY (writer, target))"
-            )
-            database.execute(f"CREATE TABLE IF NOT EXISTS {self._table} ({types}{key})")
-            if known and changes:
-                database.execute(f"ALTER TABLE {self._table} {', '.join(changes)}")
 
-    def _types(self, database: psycopg.Connection[Any], table: str) -> dict[str, str]:
-        """Returns the type of each column, or an empty dict if the table does not exist."""
-        found = database.execute(
-            "SELECT attname, format_type(atttypid, NULL) FROM pg_attribute "
-            "WHERE attrelid = to_regclass(%s) AND attnum > 0 AND NOT attisdropped",
-            (table,),
+    def _apply(self, database: psycopg.Connection[Any], changes: Changes) -> None:
+        """Applies the changes. Raises RowsRejected."""
+        import psycopg
+
+        try:
+            if len(changes.deleted):
+                keys = self._staged(database, "_magnetar_keys", changes.deleted)
+                database.execute(delete_keys(self._table, keys, changes.key))
+            if len(changes.rows):
+                self._insert(database, changes.rows, changes.key)
+            database.execute("SET CONSTRAINTS ALL IMMEDIATE")  # Otherwise deferred constraints fail at the commit.
+        except psycopg.Error as error:
+            if (error.sqlstate or "").startswith(_ROW_ERRORS):
+                raise RowsRejected(f"{self.name}: {one_line(error)}") from None
+            raise
+
+    def _insert(self, database: psycopg.Connection[Any], rows: pa.Table, key: Sequence[str]) -> None:
+        # COPY is the fastest way, but it can neither replace rows nor apply row-level security.
+        if not key and database.execute("SELECT row_security_active($1)", (self._table,)).fetchone() == (False,):
+            _copy(database, self._table, rows)
+            return
+        names, staged = quoted_list(rows.column_names), self._staged(database, "_magnetar_rows", rows)
+        updates = ", ".join(
+            f"{quoted(name)} = EXCLUDED.{quoted(name)}" for name in rows.column_names if name not in key
         )
-        return dict(found.fetchall())
+        action = f"UPDATE SET {updates}" if updates else "NOTHING"
+        replacing = f"ON CONFLICT ({quoted_list(key)}) DO {action}" if key else ""
+        database.execute(
+            f"INSERT INTO {self._table} ({names}) OVERRIDING SYSTEM VALUE SELECT {names} FROM {staged} {replacing}"
+        )
+
+    def _staged(self, database: psycopg.Connection[Any], name: str, rows: pa.Table) -> str:
+        """Copies rows to a temporary table with the types of the target table, and returns its name."""
+        columns = quoted_list(rows.column_names)
+        database.execute(f"CREATE TEMP TABLE {name} ON COMMIT DROP AS SELECT {columns} FROM {self._table} LIMIT 0")
+        _copy(database, name, rows)
+        return name
 
     @contextmanager
     def _connected(self) -> Iterator[psycopg.Connection[Any]]:
@@ -176,17 +241,19 @@ class Postgres:
             import psycopg
             from psycopg.conninfo import conninfo_to_dict, make_conninfo
         except ImportError:
-            raise SinkRejected("Postgres() needs psycopg: pip install 'magnetar[postgres]'") from None
+            raise missing_library("Postgres", "psycopg", "postgres") from None
         try:
             given = {name: str(value) for name, value in conninfo_to_dict(self._dsn).items()}
             options = make_conninfo(**{**DEFAULTS, **given})
         except psycopg.Error:  # The error message may contain part of the password.
-            raise SinkRejected(f"{self.name}: the dsn is not as libpq takes it") from None
+            raise SinkRejected(f"{self.name}: the dsn is not a valid libpq connection string") from None
         try:
-            with psycopg.connect(options, autocommit=True) as database:
+            with psycopg.connect(
+                options, autocommit=True, prepare_threshold=None, cursor_factory=psycopg.RawCursor
+            ) as database:
                 yield database
         except (psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected):
-            raise Conflict(f"another write was faster: {self.name}") from None
+            raise conflict(self.name) from None
         except (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction) as error:
             text = one_line(error)
             refused = (error.sqlstate or "").startswith(_REFUSED) or _REFUSED_AT_LOGIN.search(text)
@@ -203,27 +270,8 @@ def _database(dsn: str) -> str:
     return named[1].strip("'") if named else ""
 
 
-def _type(field: pa.Field) -> str:
-    """PostgreSQL's type for a column."""
-    if field.metadata == JSON_TYPE or pa.types.is_nested(field.type):
-        return "jsonb"
-    if pa.types.is_timestamp(field.type):
-        return "timestamptz"
-    if pa.types.is_decimal(field.type):
-        return f"numeric({field.type.precision}, {field.type.scale})"
-    return _TYPES.get(field.type, "text")
-
-
 def _copy(database: psycopg.Connection[Any], table: str, rows: pa.Table) -> None:
-    columns = [_values(rows.column(name)) for name in rows.column_names]
-    names = ", ".join(map(quoted, rows.column_names))
-    with database.cursor().copy(f"COPY {table} ({names}) FROM STDIN") as copy:
+    columns = [column.to_pylist() for column in rows.columns]
+    with database.cursor().copy(f"COPY {table} ({quoted_list(rows.column_names)}) FROM STDIN") as copy:
         for row in zip(*columns, strict=True):
             copy.write_row(row)
-
-
-def _values(column: pa.ChunkedArray) -> list[Any]:
-    values: list[Any] = column.to_pylist()
-    if not pa.types.is_nested(column.type):
-        return values
-    return [None if value is None else json.dumps(value, default=str) for value in values]

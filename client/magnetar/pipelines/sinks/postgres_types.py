@@ -1,0 +1,128 @@
+"""Maps between the types of PostgreSQL's columns and Arrow's types.
+
+PostgreSQL silently rounds numbers and times to the precision of their column, and truncates trailing spaces. The
+converters of this module reject such values instead.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+import pyarrow as pa
+
+from magnetar.pipelines.sinks import values
+from magnetar.pipelines.sinks.column_types import DECIMAL_DIGITS_MAX, INTERVAL, TIME, TIMESTAMP, TIMESTAMP_UTC, Column
+from magnetar.pipelines.sinks.values import Converter
+
+SUBSTITUTES = {"uint64": pa.decimal128(20, 0)}
+
+_TYPES: dict[str, pa.DataType] = {
+    "boolean": pa.bool_(),
+    "smallint": pa.int16(),
+    "integer": pa.int32(),
+    "bigint": pa.int64(),
+    "real": pa.float32(),
+    "double precision": pa.float64(),
+    "uuid": pa.uuid(),
+    "date": pa.date32(),
+    "time without time zone": TIME,
+    "timestamp without time zone": TIMESTAMP,
+    "timestamp with time zone": TIMESTAMP_UTC,
+}
+_NAMES = {str(type): name for name, type in _TYPES.items()}
+_NAMES |= {"string": "text", "binary": "bytea", str(INTERVAL): "interval"}
+
+_MODIFIERS = re.compile(r"\((\d+)(?:,(-?\d+))?\)")
+_ESCAPED_NUL = re.compile(r"(?<!\\)(\\\\)*\\u0000")
+
+
+def sql_type(type: pa.DataType) -> str:
+    """Returns PostgreSQL's name for the type of a new column. Nested values are stored as JSON."""
+    if pa.types.is_decimal(type):
+        return f"numeric({type.precision},{type.scale})"
+    return _NAMES.get(str(type), "jsonb")
+
+
+def column_of(name: str, declared: str, *, nullable: bool = True) -> Column:
+    """Describes a column whose type is `declared`, as `format_type` prints it.
+
+    PostgreSQL parses values of other types, such as enums and intervals, from text.
+    """
+    found = _MODIFIERS.search(declared)
+    size, scale = (int(found[1]), int(found[2] or 0)) if found else (None, 0)
+    kind = _MODIFIERS.sub("", declared)
+    type = _TYPES.get(kind, pa.string())
+    convert: Converter | None = None
+    if kind.endswith("[]"):
+        item = column_of(name, declared.removesuffix("[]"))
+        convert = partial(_array, values.converter(item.type, convert=item.convert), item.type)
+    elif kind == "numeric" and size is not None and 0 <= scale <= size <= DECIMAL_DIGITS_MAX:
+        type = pa.decimal128(size, scale)
+    elif kind == "numeric":
+        convert = partial(_numeric, size, scale)
+    elif kind in ("json", "jsonb"):
+        convert = _jsonb if kind == "jsonb" else values.to_json
+    elif kind == "bytea":
+        type, convert = pa.binary(), _bytea
+    elif type == pa.string():
+        convert = partial(_text, size if kind.startswith("character") else None)
+    elif size is not None:
+        convert = partial(_time, type, size)
+    return Column(name, type, nullable, convert, declared)
+
+
+def _text(length: int | None, value: Any) -> str:
+    text = value if value.__class__ is str else values.to_text(value)
+    if "\0" in text or (length is not None and len(text) > length):
+        raise ValueError("the text is too long or contains NUL")
+    return text
+
+
+def _jsonb(value: Any) -> str:
+    text = values.to_json(value)
+    if "\\u0000" in text and _ESCAPED_NUL.search(text):
+        raise ValueError("the text contains NUL")
+    return text
+
+
+def _numeric(precision: int | None, scale: int, value: Any) -> str | None:
+    if (value := values.parsed(value)) is None:
+        return None
+    return str(values.to_number(value) if precision is None else values.to_decimal(precision, scale, value))
+
+
+def _time(type: pa.DataType, digits: int, value: Any) -> Any:
+    if (value := values.parsed(value)) is None:
+        return None
+    return values.to_time(digits, value) if type == TIME else values.to_timestamp(digits, type.tz is not None, value)
+
+
+def _bytea(value: Any) -> bytes | None:
+    value = values.parsed(value)
+    if isinstance(value, str) and value.startswith("\\x"):  # PostgreSQL's own notation.
+        return bytes.fromhex(value[2:])
+    return None if value is None else values.to_bytes(value)
+
+
+def _array(convert: Converter, type: pa.DataType, value: Any) -> str | None:
+    """Converts a list to an array literal. Text is taken to be a literal already."""
+    value = values.parsed(value)
+    if value is None or isinstance(value, str):
+        return None if value is None else _text(None, value)
+    if value.__class__ is not list:
+        raise TypeError("not a list")
+    items = [_array(convert, type, one) if one.__class__ is list else _item(type, convert(one)) for one in value]
+    return "{" + ",".join(map(str, items)) + "}"
+
+
+def _item(type: pa.DataType, value: Any) -> str:
+    if value is None:
+        return "NULL"
+    text = values.to_text(UUID(bytes=value) if type == pa.uuid() else value)
+    text = "\\x" + text if type == pa.binary() else text
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
