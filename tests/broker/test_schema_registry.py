@@ -36,7 +36,7 @@ from magnetar.metadata.model.schema_records import (
     SubjectVersion,
 )
 from magnetar.metadata.store import MetadataUnavailable, Put
-from magnetar.node.authorization import Caller, Resource, Rule
+from magnetar.node.authorization import Caller, PortKind, Resource, Rule
 from magnetar.node.rpc import Context, RpcError
 from magnetar.node.telemetry import HttpServer
 from magnetar.schema_registry.checker import CHECKS_MAX, REFERENCES_MAX
@@ -454,3 +454,8 @@ async def test_serialisers_send_their_token_as_a_password(cluster: Cluster) -> N
     assert await code(basic) == await code(f"Bearer {secret}") == 200
     assert await code(basic, "invoices-value") == await code("") == await code(basic, is_encrypted=False) == 40301
     assert await code("Bearer mgt_wrong_one") == 40101
+    foreign = await broker.schemas.register(ANYONE, "acme/shop/orders-value", schema("a"))
+    app = Context(Caller("token:app", port=PortKind.CLIENTS), broker.access.authorize)
+    assert (await broker.schemas.schemas(app, [1, foreign.schema_id])).keys() == {1, foreign.schema_id}
+    broker.schemas.isolate_tenants(broker.access)
+    assert (await broker.schemas.schemas(app, [1, foreign.schema_id])).keys() == {1}

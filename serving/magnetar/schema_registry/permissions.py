@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
+from magnetar.auth.authorizer import AccessView
 from magnetar.auth.grants import part_covers
-from magnetar.node.authorization import Caller, Resource, Rule
+from magnetar.node.authorization import Caller, PortKind, Resource, Rule
 from magnetar.node.rpc import Context
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.schema_registry.store import SchemaStore
@@ -16,13 +17,20 @@ TenantsOf = Callable[[Caller], Collection[str] | None]
 """Returns the patterns of the tenants whose schemas a caller may read by id, or None if it may read all schemas."""
 
 
+def isolated_tenants(access: AccessView, caller: Caller) -> Collection[str] | None:
+    """Implements `TenantsOf` for a cluster that isolates tenants. Certificates name operators and servers."""
+    if not access.is_enforced or caller.port is PortKind.SERVERS:
+        return None
+    return {grant.topics.partition("/")[0] for grant in access.grants_of(caller.principal)}
+
+
 class SubjectPermissions:
     """Checks what a caller may do. `namespace` is the namespace that Kafka clients use."""
 
     def __init__(self, store: SchemaStore, namespace: str, tenants_of: TenantsOf) -> None:
         self._store = store
         self._namespace = namespace
-        self._tenants_of = tenants_of
+        self.tenants_of = tenants_of
 
     def check(self, context: Context, rule: Rule, name: str) -> str:
         """Returns the subject's stored name. Raises RpcError unless the caller has this permission on its topic."""
@@ -43,8 +51,8 @@ class SubjectPermissions:
         permission on any topic of the tenant suffices, because dead letters keep the schema id of their first topic.
         """
         context.check(Rule.DESCRIBE, Resource())
-        wanted, tenants = set(ids), self._tenants_of(context.caller)
-        if tenants is None:
+        wanted, tenants = set(ids), self.tenants_of(context.caller)
+        if tenants is None or "*" in tenants:
             return wanted
         seen: set[int] = set()
         async for subject, versions in self._store.subjects(with_deleted=True):

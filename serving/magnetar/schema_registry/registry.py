@@ -13,7 +13,9 @@ from __future__ import annotations
 import uuid
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
+from magnetar.auth.authorizer import AccessView
 from magnetar.catalog.errors import too_many_changes
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
 from magnetar.metadata.model.keyspace import Keyspace
@@ -33,7 +35,7 @@ from magnetar.schema_registry.checker import SchemaChecker, check_size
 from magnetar.schema_registry.configuration import CONFIG, Configuration, check_writable
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem, no_schema
 from magnetar.schema_registry.identity import CheckedSchema, Match, guid_digest, guid_of, id_in_guid
-from magnetar.schema_registry.permissions import SubjectPermissions, TenantsOf
+from magnetar.schema_registry.permissions import SubjectPermissions, TenantsOf, isolated_tenants
 from magnetar.schema_registry.store import SchemaStore
 from magnetar.schema_registry.subjects import is_topic_name
 from magnetar.schema_registry.versions import (
@@ -74,6 +76,10 @@ class SchemaRegistry:
         self._checker = SchemaChecker(self._store)
         self._permissions = SubjectPermissions(self._store, namespace, tenants_of)
         self.configuration = Configuration(self._store, self._permissions)
+
+    def isolate_tenants(self, access: AccessView) -> None:
+        """Lets callers read by id only the schemas of their own tenants while access is enforced."""
+        self._permissions.tenants_of = partial(isolated_tenants, access)
 
     # --- registering ---
 

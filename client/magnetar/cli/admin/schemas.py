@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import enum
+import graphlib
+import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -53,10 +55,15 @@ class EngineOption(enum.StrEnum):
 
 SubjectArgument = Annotated[str, typer.Argument(help="Usually TOPIC-value, or TOPIC-key for keys.")]
 FileArgument = Annotated[
-    Path, typer.Argument(help="With the schema: .avsc, .json or .proto.", exists=True, dir_okay=False)
+    Path, typer.Argument(help="The file with the schema: .avsc, .json or .proto.", exists=True, dir_okay=False)
 ]
-TypeOption = Annotated[SchemaTypeOption | None, typer.Option("--type", help="Without it, the file's ending decides.")]
-VersionOption = Annotated[int | None, typer.Option("--version", min=1, help="One version instead of the newest.")]
+TypeOption = Annotated[
+    SchemaTypeOption | None,
+    typer.Option("--type", help="The schema type. By default, the file extension determines it."),
+]
+VersionOption = Annotated[
+    int | None, typer.Option("--version", min=1, help="The version to show. The default is the newest.")
+]
 
 _TYPES = {
     ".avsc": SchemaTypeOption.avro,
@@ -71,7 +78,7 @@ async def _subjects(client: Client) -> list[SchemaSubject]:
 
 add_list(
     app,
-    "Lists the subjects of topics on which you have a right.",
+    "Lists the subjects of topics on which you have a permission.",
     _subjects,
     ["subject", "type", "versions", "newest", "schema id"],
     lambda one: (one.subject, one.type, one.versions, one.version, one.id),
@@ -86,7 +93,7 @@ def show(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Prints a schema. What else is known about it goes to stderr."""
+    """Prints a schema to stdout, and its version, id and compatibility level to stderr."""
 
     async def body(client: Client) -> SubjectDescription:
         return await client.admin.schemas.describe(subject, version)
@@ -112,7 +119,7 @@ def register(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Makes a schema the newest version of a subject, if it fits the earlier ones."""
+    """Registers a schema as the newest version of a subject, if it is compatible with the earlier versions."""
     schema = _schema(file, type)
 
     async def body(client: Client) -> RegisteredSchema:
@@ -127,6 +134,60 @@ def register(
     emit_facts([("subject", subject), ("version", found.version), ("schema id", found.id or "-")])
 
 
+@app.command("import")
+def import_schemas(
+    file: Annotated[
+        Path, typer.Argument(help="The other registry's response to GET /schemas.", exists=True, dir_okay=False)
+    ],
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Imports the schemas of another registry with their ids and versions. It is safe to run this again."""
+    exported = _exported(file)
+
+    async def body(client: Client) -> int:
+        new = await _import_all(client, exported, dry_run=True)  # Find conflicts before anything is stored.
+        return new if dry_run else await _import_all(client, exported, dry_run=False)
+
+    new = run_with_client(server, timeout, body)
+    if output is Output.json:
+        emit_json({"imported": new, "already_present": len(exported) - new, "dry_run": dry_run})
+        return
+    if dry_run:
+        note("dry run, nothing was changed")
+    emit_facts([("imported versions", new), ("already present", len(exported) - new)])
+
+
+async def _import_all(client: Client, exported: list[dict[str, Any]], *, dry_run: bool) -> int:
+    """Returns the number of new versions."""
+    from magnetar.client import InvalidArgument
+
+    new = 0
+    for item in exported:
+        try:
+            new += await client.admin.schemas._import_version(item, dry_run=dry_run)
+        except InvalidArgument as error:
+            raise CommandFailed(f"cannot import version {item['version']} of {item['subject']!r}: {error}") from None
+    return new
+
+
+def _exported(file: Path) -> list[dict[str, Any]]:
+    """Returns the exported versions, each after those that it references. Raises typer.BadParameter."""
+    try:
+        items = {(item["subject"], item["version"]): item for item in json.loads(file.read_bytes())}
+        references = {
+            key: [(one["subject"], one["version"]) for one in items[key].get("references") or ()]
+            for key in sorted(items)
+        }
+        return [items[key] for key in graphlib.TopologicalSorter(references).static_order() if key in items]
+    except (ValueError, TypeError, KeyError, RecursionError):
+        raise typer.BadParameter(
+            f"{file.name} is not a list of schemas: save the other registry's response to GET /schemas?deleted=true"
+        ) from None
+
+
 @app.command()
 def check(
     subject: SubjectArgument,
@@ -136,7 +197,7 @@ def check(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Whether a schema fits the earlier ones of a subject. The exit code is 1 if it does not."""
+    """Checks whether a schema is compatible with a subject's versions. The exit code is 1 if it is not."""
     schema = _schema(file, type)
 
     async def body(client: Client) -> list[str]:
@@ -147,19 +208,21 @@ def check(
         if output is Output.json:
             emit_json({"subject": subject, "fits": not problems, "problems": problems})
         else:
-            print("\n".join(problems) or "it fits")
+            print("\n".join(problems) or "the schema is compatible")
 
 
 @app.command()
 def delete(
     subject: SubjectArgument,
-    version: Annotated[int | None, typer.Option("--version", min=1, help="One version instead of all.")] = None,
+    version: Annotated[
+        int | None, typer.Option("--version", min=1, help="The version to delete. The default is all.")
+    ] = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Takes versions away, so that new ones are no longer compared with them. Messages stay readable."""
+    """Deletes versions, so that new schemas are no longer compared with them. Messages stay readable."""
 
     async def body(client: Client) -> tuple[int, ...]:
         return await client.admin.schemas.delete(subject, version, dry_run=dry_run)
@@ -173,11 +236,16 @@ def delete(
 
 @app.command()
 def compatibility(
-    compatibility: Annotated[CompatibilityOption | None, typer.Argument(help="Without it, it is shown.")] = None,
+    compatibility: Annotated[
+        CompatibilityOption | None, typer.Argument(help="The new level. If omitted, the current level is shown.")
+    ] = None,
     subject: Annotated[
         str | None,
         typer.Option(
-            "--subject", parser=not_empty, metavar="SUBJECT", help="Without it, for all that have no own one."
+            "--subject",
+            parser=not_empty,
+            metavar="SUBJECT",
+            help="The subject. If omitted, the cluster's default applies.",
         ),
     ] = None,
     dry_run: DryRunOption = False,
@@ -185,7 +253,7 @@ def compatibility(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows or sets which changes of schemas are accepted."""
+    """Shows or sets which schema changes are accepted."""
     wanted: Any = None if compatibility is None else compatibility.value
 
     async def body(client: Client) -> str:
@@ -200,15 +268,19 @@ def compatibility(
 
 @app.command()
 def ddl(
-    topic: Annotated[str, typer.Argument(help="With JSON objects as messages.")],
-    engine: Annotated[EngineOption, typer.Option("--for", help="Whose SQL.")] = EngineOption.flink,
-    time: Annotated[str | None, typer.Option(help="Column with the event time; else that of the message.")] = None,
+    topic: Annotated[str, typer.Argument(help="A topic whose messages are JSON objects.")],
+    engine: Annotated[
+        EngineOption, typer.Option("--for", help="The engine whose SQL dialect is printed.")
+    ] = EngineOption.flink,
+    time: Annotated[
+        str | None, typer.Option(help="The event time column. The default is the message's timestamp.")
+    ] = None,
     kafka: Annotated[str, typer.Option(help="Address of a broker for Kafka clients.")] = "localhost:9092",
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Prints the CREATE TABLE with which another engine reads a topic. The first rows decide about the columns."""
+    """Prints the CREATE TABLE statement with which another engine reads a topic, based on its first rows."""
     try:
         from magnetar.pipelines._runtime.rows import first_rows
         from magnetar.pipelines._tools.engine_columns import columns_of, flink_table
@@ -232,10 +304,10 @@ def _schema(file: Path, type: SchemaTypeOption | None) -> Schema:
 
     kind = type or _TYPES.get(file.suffix)
     if kind is None:
-        raise typer.BadParameter(f"{file.name} does not say which type it has: add --type avro, json or protobuf")
+        raise typer.BadParameter(f"{file.name} has an unknown extension: add --type avro, json or protobuf")
     try:
         text = file.read_text(encoding="utf-8-sig")
     except UnicodeDecodeError:
-        raise typer.BadParameter(f"{file.name} is not text in UTF-8") from None
+        raise typer.BadParameter(f"{file.name} is not UTF-8 text") from None
     makers = {"avro": Schema.avro, "json": Schema.json, "protobuf": Schema.protobuf}
     return makers[kind.value](text)

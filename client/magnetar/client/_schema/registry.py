@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
@@ -108,6 +109,43 @@ class Schemas(AdminCalls):
                 request = pb.RegisterSchemaRequest(subject=one.name, schema=message, dry_run=dry_run)
                 done[one.name] = (await self._call("RegisterSchema", request, pb.RegisterSchemaResponse)).version
         return [pb.SchemaReference(name=one.name, subject=one.name, version=done[one.name]) for one in imports]
+
+    async def _import_version(self, exported: Mapping[str, Any], *, dry_run: bool = False) -> bool:
+        """Stores a schema with the id and the version that it has in another registry.
+
+        Args:
+            exported: One item of the list that the other registry returns for `GET /schemas`. The versions that it
+                references must be imported first.
+            dry_run: If true, nothing is changed, and references may be missing.
+
+        Returns:
+            False if the subject already had this version.
+
+        Raises:
+            InvalidArgument: The item is invalid, or its id or version already belongs to another schema.
+        """
+        if exported.get("ruleSet"):
+            raise InvalidArgument("schema rules are not supported: remove `ruleSet`")
+        try:
+            schema = pb.Schema(
+                type=_TYPES[exported.get("schemaType") or "AVRO"],
+                text=exported["schema"],
+                metadata=json.dumps(exported["metadata"]) if exported.get("metadata") else "",
+                guid=exported.get("guid"),
+            )
+            for one in exported.get("references") or ():
+                schema.references.add(name=one["name"], subject=one["subject"], version=max(one["version"], 0))
+            request = pb.ImportSchemaRequest(
+                subject=exported["subject"],
+                version=exported["version"],
+                schema_id=exported["id"],
+                schema=schema,
+                deleted=bool(exported.get("deleted")),
+                dry_run=dry_run,
+            )
+        except (KeyError, TypeError, ValueError) as error:
+            raise InvalidArgument(f"an exported schema needs subject, version, id and schema ({error!r})") from None
+        return (await self._call("ImportSchema", request, pb.ImportSchemaResponse)).is_new
 
     async def check(self, subject: str, schema: SchemaLike) -> list[str]:
         """Returns the reasons why the schema is incompatible with earlier versions, or an empty list if it is
