@@ -108,6 +108,7 @@ def test_a_value_that_would_change_is_rejected_with_its_field(type, value, messa
         ([record("A", a="int"), record("B", a="int", b="int")], {"a": 1, "b": 2}, {"a": 1, "b": 2}),
         ([record("B", a="int", b=["null", "int"]), record("A", a="int")], {"a": 1}, {"a": 1}),
         ([record("A", a="long"), record("B", a="double")], {"a": 1, "-type": "B"}, {"a": 1.0}),
+        (record("record", a="int"), {"a": 1}, {"a": 1}),
         (record("Part", coupon=["null", "string"]), {}, {"coupon": None}),
     ],
 )

@@ -2,6 +2,7 @@
 
 import json
 import math
+from collections import OrderedDict
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -119,6 +120,7 @@ def test_unions_dataclasses_and_adapters_are_schemas(schema, value):
         (Order | Refund, Refund(id=1), "Refund would be read as Order"),
         (Point, Point(1.5), "x: Input should be a valid integer"),
         (Point, Point(1, "2030-01-31"), "seen: '2030-01-31' would be read as"),
+        (TypeAdapter(OrderedDict[str, Any]), OrderedDict(a=b"x"), "a: b'x' would be read as 'x'"),
         (Point, {"y": 1}, "x: Field required"),
     ],
 )

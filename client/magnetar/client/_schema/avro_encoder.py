@@ -27,6 +27,7 @@ Write: TypeAlias = Callable[[Any, bytearray], None]
 """Appends an encoded value to the buffer. Raises BadValue."""
 
 _RECORDS = ("record", "error")
+_COMPLEX = (*_RECORDS, "enum", "fixed", "array", "map")
 _TYPE_HINT = "-type"
 """The key with which fastavro lets a dict name its record type in a union."""
 
@@ -97,7 +98,9 @@ class AvroEncoder:
         if isinstance(schema, str):
             return self._named.get(schema) or {"type": schema}
         kind = schema["type"]
-        return schema if isinstance(kind, str) and kind not in self._named else self._resolve(kind)
+        return (
+            schema if isinstance(kind, str) and (kind in _COMPLEX or kind not in self._named) else self._resolve(kind)
+        )
 
     def _compile(self, schema: Any) -> Write:
         schema = self._resolve(schema)

@@ -149,7 +149,9 @@ class ModelValues(Values):
     def _dump(self, value: Any, **options: Any) -> bytes:
         if self._model is None:
             return bytes(self._adapter.dump_json(value, by_alias=True, warnings=False, **options))
-        return str(value.model_dump_json(by_alias=True, warnings=False, **options)).encode()
+        if hasattr(value, "__pydantic_extra__"):  # Other classes that implement `Model` may lack this argument.
+            options["warnings"] = False
+        return str(value.model_dump_json(by_alias=True, **options)).encode()
 
     def _failing_field(self, value: Any) -> str:
         """Returns the name of the first field that cannot be serialized, followed by a colon, or an empty string."""
@@ -182,9 +184,10 @@ def _is_plainly_equal(sent: Any, received: Any) -> bool:
     """Compares two objects quickly. Their own `__eq__` is not used, because it may ignore fields."""
     if type(sent) is not type(received):
         return False
-    if not hasattr(sent, "__dict__"):
-        return not hasattr(sent, "__dataclass_fields__") and is_equal(sent, received)
-    return is_equal(sent.__dict__, received.__dict__) and not getattr(sent, "__pydantic_extra__", None)
+    if not hasattr(sent, "__pydantic_extra__") and not hasattr(sent, "__dataclass_fields__"):
+        return is_equal(sent, received)
+    fields = getattr(sent, "__dict__", None)
+    return bool(fields) and is_equal(fields, received.__dict__) and not getattr(sent, "__pydantic_extra__", None)
 
 
 class AvroValues(Values):

@@ -118,7 +118,7 @@ def _fields(value: Any) -> dict[str, Any] | None:
     if dataclasses.is_dataclass(type(value)):
         names = [field.name for field in dataclasses.fields(value)]
     elif hasattr(type(value), "model_dump_json"):
-        names = list(declared)
+        names = list(declared or getattr(value, "__dict__", ()))
     else:
         return None
     kept = [name for name in names if not getattr(declared.get(name), "exclude", False) and hasattr(value, name)]
