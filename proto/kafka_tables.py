@@ -25,7 +25,7 @@ OFFERED = {
     "SyncGroup": (0, 5),
     "DescribeGroups": (0, 5),
     "ListGroups": (0, 4),
-    "SaslHandshake": (1, 1),
+    "SaslHandshake": (0, 1),
     "ApiVersions": (0, 3),
     "CreateTopics": (2, 7),
     "DeleteTopics": (1, 6),

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,48 +11,16 @@ from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.helpers import create_ssl_context
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient
-from prometheus_client import CollectorRegistry
 
-from magnetar.client import connect
 from magnetar.kafka.handlers.sasl import SaslHandler
 from magnetar.kafka.protocol.apis import RULES, ApiKey, KafkaConnection, KafkaRequest
 from magnetar.kafka.protocol.sasl import offered
-from magnetar.node.certificates import new_authority
-from magnetar.node.tls import ServerCertificate
 from magnetar.wire.kafka.tables import MESSAGES
-from testing.certificate_files import write_certificate
+from testing.secured_kafka import broker, ca, token, user
+
+__all__ = ["broker", "ca", "token"]
 
 PATIENCE_S = 10
-
-
-@pytest.fixture
-def ca(tmp_path: Path) -> Path:
-    authority = new_authority("test", days=1)
-    write_certificate(tmp_path / "tls", authority, "127.0.0.1")
-    (tmp_path / "ca.crt").write_bytes(authority.certificate)
-    return tmp_path / "ca.crt"
-
-
-@pytest.fixture
-async def broker(cluster, ca):
-    certificate = ServerCertificate(ca.parent / "tls", CollectorRegistry())
-    return await cluster.start_broker(
-        kafka_listen="127.0.0.1:0", encrypted=certificate, tls_dir="tls", tls_listen="127.0.0.1:0"
-    )
-
-
-@pytest.fixture
-async def token(broker) -> str:
-    """Of `app`, which may do everything with topics that begin with `app-`. All others are strangers."""
-    async with connect(f"127.0.0.1:{broker.port}") as client:
-        await client.admin.topics.create("secret")
-        access = client.admin.access
-        created = await access.tokens.create("app", expires=timedelta(hours=1))
-        await access.grant("token:app", "app-*", ["produce", "consume", "admin"])
-        await access.tokens.create("operator", expires=timedelta(hours=1))
-        await access.grant("token:operator", "*/*/*", ["operate"])
-        await access.mode("enforce")
-    return created.secret
 
 
 async def topics(bootstrap: str, **settings: Any) -> set[str]:
@@ -66,10 +32,6 @@ async def topics(bootstrap: str, **settings: Any) -> set[str]:
         return set(admin.list_topics(timeout=PATIENCE_S).topics)
 
     return await asyncio.to_thread(listed)
-
-
-def user(token: str) -> str:
-    return "_".join(token.split("_")[:2])
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])

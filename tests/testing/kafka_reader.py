@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING, Any
+from unittest.mock import AsyncMock, patch
 
 from magnetar.kafka.handlers.fetch import FetchRequests
 from magnetar.kafka.handlers.list_offsets import OffsetRequests
@@ -11,6 +12,7 @@ from magnetar.kafka.handlers.produce import ProduceRequests
 from magnetar.kafka.network.response_memory import UnreadResponses
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.lookup import ReadablePartitions
+from magnetar.kafka.partitions.validation import BatchValidator
 from magnetar.kafka.protocol.apis import ApiKey, KafkaConnection, KafkaRequest
 from testing.record_batches import KafkaRecord, read_records
 
@@ -44,6 +46,11 @@ class KafkaReader:
         assert partition_response["error_code"] == 0
         offset: int = partition_response["base_offset"]
         return offset
+
+    async def publish_unchecked(self, records: bytes) -> int:
+        """Stores a batch as releases did that validated only its header."""
+        with patch.object(BatchValidator, "validate", AsyncMock()):
+            return await self.publish(records)
 
     async def fetch(
         self,

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from aiokafka.record.default_records import DefaultRecordBatchBuilder as BuilderWithSnappy
+from fastcrc import crc32
 from kafka.record import MemoryRecords
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
@@ -42,3 +44,18 @@ def read_records(data: bytes) -> list[tuple[int, KafkaRecord]]:
         for one in batch:
             found.append((one.offset, KafkaRecord(one.value, one.key, tuple(one.headers), one.timestamp)))
     return found
+
+
+def altered(
+    batch: bytes, *, records: bytes | None = None, count: int | None = None, max_timestamp: int | None = None
+) -> bytes:
+    """Returns the batch as a faulty producer would send it: changed, but with the right length and checksum."""
+    changed = bytearray(batch if records is None else batch[:61] + records)
+    if count is not None:
+        struct.pack_into(">i", changed, 23, count - 1)
+        struct.pack_into(">i", changed, 57, count)
+    if max_timestamp is not None:
+        struct.pack_into(">q", changed, 35, max_timestamp)
+    struct.pack_into(">i", changed, 8, len(changed) - 12)
+    struct.pack_into(">I", changed, 17, crc32.iscsi(bytes(changed[21:])))
+    return bytes(changed)

@@ -172,13 +172,23 @@ def _sealed(first_offset: int, times: tuple[int, int, int, int], count: int, rec
     return bytes(sealed)
 
 
+def checksum_of(records: bytes | memoryview) -> int:
+    """Returns the checksum that is stored in the header of a record batch."""
+    return int(_CRC.unpack_from(records, _CRC_AT)[0])
+
+
 def with_append_time(records: bytes | memoryview, time_ms: int) -> bytes:
     """Returns the record batch changed to use its publish time instead of the producer's timestamps.
 
     The records must have been verified, because the new checksum would hide any corruption.
     """
+    return with_max_timestamp(records, time_ms, APPEND_TIME)
+
+
+def with_max_timestamp(records: bytes | memoryview, time_ms: int, added_attributes: int = 0) -> bytes:
+    """Returns a verified record batch with another maximum timestamp in its header."""
     attributes, last_delta, first_ms, _ = _TIMES.unpack_from(records, _CHECKED_FROM)
     changed = bytearray(records)
-    _TIMES.pack_into(changed, _CHECKED_FROM, attributes | APPEND_TIME, last_delta, first_ms, time_ms)
+    _TIMES.pack_into(changed, _CHECKED_FROM, attributes | added_attributes, last_delta, first_ms, time_ms)
     _CRC.pack_into(changed, _CRC_AT, crc32.iscsi(memoryview(changed)[_CHECKED_FROM:]))
     return bytes(changed)

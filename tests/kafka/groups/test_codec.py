@@ -49,3 +49,9 @@ def test_what_consumers_tell_each_other_is_shown_if_it_can_be_read():
     assert consumed_topics(GroupRecord()) == frozenset()
     for end in range(len(ASSIGNMENT) - 4):
         assert assigned_partitions(RECORD, ASSIGNMENT[:end]) in ({}, {"a": []})
+
+
+def test_an_offset_keeps_its_leader_epoch_or_the_lack_of_one():
+    for epoch in (None, 0, 2):
+        offset = GroupOffset("public/default/orders", 1, 5, leader_epoch=epoch)
+        assert decode_offset(encode_offset(offset)) == offset

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 
 import pytest
@@ -11,7 +12,7 @@ from magnetar.catalog.errors import not_owner
 from magnetar.catalog.partitions import Partitions
 from magnetar.kafka.handlers import fetch, list_offsets
 from magnetar.kafka.network.response_memory import RESPONSE_BYTES_LEAST, UNREAD_BYTES_MAX
-from magnetar.kafka.partitions import lookup
+from magnetar.kafka.partitions import lookup, time_index, time_search
 from magnetar.kafka.partitions import reader as partition_read
 from magnetar.kafka.partitions.conversion import BATCH_BYTES
 from magnetar.kafka.protocol.apis import ApiKey
@@ -23,7 +24,7 @@ from magnetar.wire.kafka_encoding import SLICE
 from testing.broker_world import PATIENCE_S, TOPIC, batch, eventually
 from testing.kafka_log import lose_entries, partition_at
 from testing.kafka_reader import KafkaReader
-from testing.record_batches import KafkaRecord, record_batch
+from testing.record_batches import KafkaRecord, altered, record_batch
 
 LONG_MS = 20_000
 
@@ -297,8 +298,18 @@ async def test_deleted_messages_are_out_of_range(reader, shard):
 
 
 async def test_sessions_are_not_offered(reader):
-    response = await reader.call(ApiKey.FETCH, session_id=5, topics=[])
+    response = await reader.call(ApiKey.FETCH, session_id=5, session_epoch=1, topics=[])
     assert response == {"error_code": ErrorCode.FETCH_SESSION_ID_NOT_FOUND, "responses": []}
+
+
+@pytest.mark.parametrize("epoch", [-1, 0])
+async def test_a_full_fetch_is_served_whatever_its_session_id_is(reader, epoch):
+    await reader.publish(record_batch([b"a"]))
+    topics = [{"topic": "orders", "partitions": [{"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1}]}]
+    response = await reader.call(
+        ApiKey.FETCH, session_id=-1, session_epoch=epoch, topics=topics, min_bytes=1, max_wait_ms=0, max_bytes=1
+    )
+    assert response["responses"][0]["partitions"][0]["records"]
 
 
 # --- ListOffsets ---
@@ -352,3 +363,58 @@ async def test_a_time_is_found_although_a_producer_s_clock_is_ahead(reader, shar
         await reader.publish(record_batch([KafkaRecord(b"x", timestamp=now_ms + ahead)]))
     found = [await reader.offset_at(now_ms + ahead) for ahead in (1, 601, 30_001, 1_800_001)]
     assert found == [(0, 1, now_ms + 600), (0, 2, now_ms + 30_000), (0, 4, now_ms + 1_800_000), (0, -1, -1)]
+
+
+@pytest.mark.parametrize("max_timestamp", [-1, 2_000, 99_000])
+@pytest.mark.parametrize("codec", [0, 3])
+async def test_a_time_is_found_in_batches_that_were_stored_with_a_wrong_maximum(reader, max_timestamp, codec):
+    for times in ([1_000], [2_000, 4_000, 3_000]):
+        records = record_batch([KafkaRecord(bytes(100), timestamp=time) for time in times], codec=codec)
+        await reader.publish_unchecked(altered(records, max_timestamp=max_timestamp))
+    found = [await reader.offset_at(time) for time in (5, 2_500, 4_001)]
+    assert found == [(0, 0, 1_000), (0, 2, 4_000), (0, -1, -1)]
+
+
+@pytest.fixture
+def reads(shard, monkeypatch):
+    """The offsets at which the shard was read. Each read returns a single entry, as if entries were large."""
+    offsets, read = [], shard.log.read
+
+    async def read_one(offset):
+        offsets.append(offset)
+        return await read(offset, max_bytes=1)
+
+    monkeypatch.setattr(shard.log, "read", read_one)
+    return offsets
+
+
+@pytest.mark.parametrize("spans_max", [3, 1_000])
+async def test_a_search_finds_the_first_match_whatever_the_timestamps_are(reader, shard, reads, spans_max, monkeypatch):
+    monkeypatch.setattr(time_index, "SPANS_MAX", spans_max)
+    rng, now_ms, times = random.Random(spans_max), time.time_ns() // 1_000_000, []
+    for number in range(15):
+        added = [now_ms + (number - 8 + rng.randint(-3, 3)) * 86_400_000 + rng.randrange(9) for _ in range(3)]
+        await reader.publish(record_batch([KafkaRecord(b"x", timestamp=time) for time in added]))
+        times += added
+    for start in (0, 7):
+        await shard.log.delete_below(start)
+        for wanted in rng.sample([*times, max(times) + 1], 20):
+            matches = [(offset, time) for offset, time in enumerate(times) if offset >= start and time >= wanted]
+            assert await reader.offset_at(wanted) == (0, *min(matches, default=(-1, -1)))
+
+
+async def test_a_search_does_not_read_again_what_an_earlier_search_has_ruled_out(reader, reads):
+    for number in range(10):
+        await reader.publish(record_batch([KafkaRecord(b"x", timestamp=number)]))
+    assert await reader.offset_at(6) == (0, 6, 6)
+    reads.clear()
+    assert await reader.offset_at(8) == (0, 8, 8)
+    assert reads == [6, 7, 8]
+
+
+async def test_a_search_of_older_messages_that_runs_out_of_time_is_continued_by_the_next(reader, reads, monkeypatch):
+    monkeypatch.setattr(list_offsets, "EARLIER_S", 0.0)
+    monkeypatch.setattr(time_search, "EARLIER_BYTES_MIN", 1)
+    for timestamp in (1, 2, 1 << 50):
+        await reader.publish(record_batch([KafkaRecord(b"x", timestamp=timestamp)]))
+    assert [(await reader.offset_at(1 << 50))[1] for _ in range(3)] == [-1, -1, 2]

@@ -493,3 +493,19 @@ async def test_commits_that_wait_together_do_not_hold_up_heartbeats_either(clust
 async def test_the_length_of_a_group_id_is_limited(client):
     joined = await client.join(group_id="g" * (GROUP_LENGTH_MAX + 1))
     assert joined["error_code"] == ErrorCode.INVALID_GROUP_ID
+
+
+@pytest.mark.parametrize("epoch", [-1, 0, 2])
+async def test_a_committed_leader_epoch_is_returned_with_its_offset(client, epoch):
+    partition = {"partition_index": 0, "committed_offset": 5, "committed_leader_epoch": epoch}
+    topics = [{"name": "orders", "partitions": [partition]}]
+    await client.ask(ApiKey.OFFSET_COMMIT, group_id=GROUP, member_id="", topics=topics)
+    asked = [{"name": "orders", "partition_indexes": [0]}]
+    (found,) = (await client.ask(ApiKey.OFFSET_FETCH, group_id=GROUP, topics=asked))["topics"][0]["partitions"]
+    assert found.items() >= partition.items()
+
+
+async def test_a_group_is_described_with_its_authorized_operations_on_request(client):
+    for is_requested, operations in ((True, 1 << 3 | 1 << 6 | 1 << 8), (False, -(1 << 31))):
+        found = await client.ask(ApiKey.DESCRIBE_GROUPS, groups=[GROUP], include_authorized_operations=is_requested)
+        assert found["groups"][0]["authorized_operations"] == operations

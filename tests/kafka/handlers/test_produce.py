@@ -12,20 +12,23 @@ from aiokafka.errors import MessageSizeTooLargeError
 
 from magnetar.catalog.partitions import Partitions
 from magnetar.kafka.handlers import produce
-from magnetar.kafka.handlers.produce import RESPONSE_S, ProduceRequests
-from magnetar.kafka.partitions import sequences
+from magnetar.kafka.handlers.produce import ProduceRequests
+from magnetar.kafka.partitions import sequences, validation
 from magnetar.kafka.partitions.configs import RECORDS_OVERHEAD_BYTES
 from magnetar.kafka.partitions.connection_producers import IDLE_S, PRODUCERS_MAX
 from magnetar.kafka.partitions.producer import ProducedBatch
 from magnetar.kafka.protocol.apis import ApiKey, KafkaConnection, KafkaRequest
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.node.rpc import unavailable
+from magnetar.wire.batch import kafka_records_of
+from magnetar.wire.kafka_records import parse_records_header
 from testing.broker_world import PATIENCE_S, TOPIC, eventually
 from testing.kafka_log import partition_at, records_in
-from testing.record_batches import KafkaRecord, record_batch
+from testing.record_batches import KafkaRecord, altered, record_batch
 
-TOO_LATE_MS = 1_000
-"""Half of this and the client is answered."""
+TOO_LATE_MS = 500
+PROMPT_S = 5.0
+"""Much less than the timeout of a request, which is 30 s."""
 
 
 class Connection:
@@ -134,14 +137,11 @@ async def test_a_shard_that_stores_nothing_answers_and_loses_nothing(cluster, cl
     assert [await client.publish(numbered(number)) for number in range(3)] == [(0, 0), (0, 1), (0, 2)]
 
 
-async def test_repetitions_for_a_shard_that_stores_nothing_take_no_memory(
-    cluster, client, shard, requests, monkeypatch
-):
+async def test_repetitions_for_a_shard_that_stores_nothing_take_no_memory(cluster, client, shard, requests):
     cluster.disk.clear()
     await result(await client.request((0, numbered(0)), timeout_ms=TOO_LATE_MS))
-    monkeypatch.setattr(produce, "CROWDED_S", 3_600.0)
     shard.pending.take(1 << 30)
-    async with asyncio.timeout(RESPONSE_S / 2):
+    async with asyncio.timeout(PROMPT_S):
         for _ in range(3):
             assert (await client.publish(numbered(0)))[0] == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
     shard.pending.release(1 << 30)
@@ -157,7 +157,7 @@ async def test_a_producer_that_cannot_be_opened_holds_up_its_connection_once(clu
     client.connection.end()
     again = Connection(requests)
     assert (await again.publish(numbered(0), timeout_ms=TOO_LATE_MS))[0] == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
-    async with asyncio.timeout(RESPONSE_S / 2):
+    async with asyncio.timeout(PROMPT_S):
         assert (await again.publish(numbered(0)))[0] == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
     cluster.disk.set()
     await eventually(lambda: shard.log.end_offset == 1)
@@ -176,7 +176,7 @@ async def test_a_shard_that_fails_to_open_again_and_again_holds_up_a_client_once
 
     monkeypatch.setattr(broker, "shard", opening)
     assert (await client.publish(numbered(0), timeout_ms=TOO_LATE_MS))[0] == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
-    async with asyncio.timeout(RESPONSE_S / 2):
+    async with asyncio.timeout(PROMPT_S):
         for _ in range(3):
             openings[-1].set_exception(unavailable("too few bookies answer"))
             await asyncio.sleep(0)
@@ -269,7 +269,7 @@ async def test_a_request_without_an_answer_ends_the_connection_if_it_fails(clien
 
 async def test_a_batch_without_an_answer_waits_until_its_shard_is_open(cluster, client, shard, requests, monkeypatch):
     """Its client sends it once."""
-    monkeypatch.setattr(produce, "RESPONSE_S", 0.0)
+    monkeypatch.setattr(produce, "TIMEOUT_MAX_S", 0.0)
     cluster.disk.clear()
     await client.request((0, numbered(0)))
     client.connection.end()
@@ -372,3 +372,118 @@ def test_the_records_of_a_refused_batch_are_freed_before_the_others_are_answered
     batch = ProducedBatch(0, b"records", None, lambda: answered.append(batch.records))
     batch.fail(ErrorCode.MESSAGE_TOO_LARGE)
     assert answered == [b""]
+
+
+# --- overload ---
+
+
+async def test_a_batch_waits_for_capacity_as_long_as_its_request_allows(broker, client, shard):
+    assert await client.publish(record_batch([b"0"])) == (0, 0)
+    for offset, budget in enumerate((shard.pending, broker.budget), 1):
+        budget.take(1 << 40)
+        waiting = asyncio.create_task(client.publish(record_batch([b"x"])))
+        await eventually(lambda budget=budget: budget._capacity._waiters)
+        budget.release(1 << 40)
+        budget.take(1 << 40)  # Another producer gets the capacity first.
+        assert await waiting == (0, offset)
+        budget.release(1 << 40)
+
+
+@pytest.mark.parametrize(
+    ("timeout_ms", "wait_s"), [(30_000, 29), (120_000, 119), (1_000, 0.9), (0, 0.5), (1 << 30, 300)]
+)
+def test_the_broker_responds_just_before_the_timeout_of_the_request(timeout_ms, wait_s):
+    assert produce._timeout_s(timeout_ms) == pytest.approx(wait_s)
+
+
+async def test_one_client_with_a_short_timeout_does_not_fail_the_batches_of_others(cluster, requests, client, shard):
+    cluster.disk.clear()
+    assert (await client.publish(numbered(0), timeout_ms=1))[0] == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
+    patient = await Connection(requests).request((0, numbered(0, producer=8)))
+    cluster.disk.set()
+    assert await result(patient) == (0, 1)
+
+
+@pytest.fixture
+async def failed(client, shard, monkeypatch):
+    """Three batches without sequence numbers, of which the first two were rejected for lack of capacity."""
+    batches = [record_batch([b"%d" % number]) for number in range(3)]
+    assert await client.publish(record_batch([b"before"])) == (0, 0)
+    shard.pending.take(1 << 30)
+    with monkeypatch.context() as patch:
+        patch.setattr(produce, "TIMEOUT_MAX_S", 0.0)
+        assert (await client.publish(batches[0]))[0] == ErrorCode.NOT_ENOUGH_REPLICAS
+    async with asyncio.timeout(PROMPT_S):
+        assert (await client.publish(batches[1]))[0] == ErrorCode.NOT_ENOUGH_REPLICAS
+    shard.pending.release(1 << 30)
+    return batches
+
+
+async def test_retries_in_their_original_order_are_accepted(client, failed):
+    assert [await client.publish(batch) for batch in failed] == [(0, 1), (0, 2), (0, 3)]
+
+
+@pytest.mark.parametrize("number", [1, 2])
+async def test_no_batch_overtakes_one_that_failed(requests, client, failed, number):
+    finished = []
+    client.connection.flow.finish = finished.append
+    assert (await client.publish(failed[number]))[0] == ErrorCode.NOT_ENOUGH_REPLICAS
+    assert finished
+    client.connection.end()
+    again = Connection(requests)
+    assert [await again.publish(batch) for batch in failed] == [(0, 1), (0, 2), (0, 3)]
+
+
+async def test_no_batch_overtakes_one_that_was_sent_before_its_topic_existed(broker, client):
+    first, second = record_batch([b"1"]), record_batch([b"2"])
+    assert (await client.publish(first, topic="late"))[0] == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    await broker.topics.create("public/default/late", 1, Partitions())
+    assert (await client.publish(second, topic="late"))[0] == ErrorCode.NOT_ENOUGH_REPLICAS
+
+
+async def test_a_producer_whose_batch_is_waiting_does_not_count_as_idle(cluster, requests, client, shard):
+    cluster.disk.clear()
+    waiting = await client.request((0, numbered(0)))
+    (used,) = requests._connections.values()
+    (producer,) = used._producers.values()
+    producer.used_s -= IDLE_S
+    used._close_idle()
+    cluster.disk.set()
+    await waiting
+    used._close_idle()
+    assert list(used._producers.values()) == [producer]
+
+
+# --- validation ---
+
+THREE = record_batch([b"a", b"b", b"c"])
+
+
+@pytest.mark.parametrize(
+    "records",
+    [
+        altered(THREE, records=THREE[61:-3]),
+        altered(THREE, count=1),
+        altered(THREE, count=4),
+        altered(record_batch([b"a" * 100] * 3, codec=4), count=2),
+        altered(record_batch([b"a" * 100], codec=1), records=b"not gzip"),
+    ],
+)
+async def test_a_batch_with_invalid_records_is_rejected_and_does_not_block_its_partition(client, records):
+    assert (await client.publish(records))[0] == ErrorCode.INVALID_RECORD
+    assert await client.publish(THREE) == (0, 0)
+
+
+@pytest.mark.parametrize("codec", [1, 2, 3, 4])
+async def test_a_batch_is_limited_by_its_decompressed_size(client, codec, monkeypatch):
+    monkeypatch.setattr(validation, "SMALL_BYTES_MAX", 1_000)
+    monkeypatch.setattr(validation, "BODY_BYTES_MAX", 10_000)
+    assert (await client.publish(record_batch([bytes(10_000)], codec=codec)))[0] == ErrorCode.MESSAGE_TOO_LARGE
+    assert await client.publish(record_batch([bytes(9_900)], codec=codec)) == (0, 0)
+
+
+async def test_a_missing_maximum_timestamp_is_filled_in(client, shard):
+    batch = record_batch([KafkaRecord(b"x", timestamp=time) for time in (5_000, 9_000, 1_000)])
+    assert await client.publish(altered(batch, max_timestamp=-1)) == (0, 0)
+    (entry,) = await shard.log.read(0)
+    assert parse_records_header(kafka_records_of(entry.batches[0].batch)).max_timestamp == 9_000

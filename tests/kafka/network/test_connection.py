@@ -382,3 +382,62 @@ async def test_what_a_client_publishes_behind_a_request_that_waits_is_handled_wh
         writer.close()
         async with asyncio.timeout(PATIENCE_S):
             await published.wait()
+
+
+@pytest.mark.parametrize("delays_responses", [False, True])
+async def test_a_throttled_connection_is_not_read_and_starts_no_request(delays_responses) -> None:
+    started, connections = [], set()
+
+    async def throttling(request: Any) -> dict[str, Any]:
+        started.append(request)
+        if len(started) == 1:
+            request.connection.flow.throttle(3_600, delays_responses=delays_responses)
+        return await named(request)
+
+    async with served({3: throttling}, connections) as (reader, writer):
+        writer.write(described(1) + described(2))
+        first = asyncio.create_task(response(reader))
+        await eventually(lambda: started and (delays_responses or first.done()))
+        (protocol,) = connections
+        assert (len(started), len(protocol._responses), protocol._transport.is_reading()) == (
+            1,
+            delays_responses,
+            False,
+        )
+        protocol._flow.end_throttle()
+        assert [(await first)[0], (await response(reader))[0]] == [1, 2]
+
+
+async def test_a_throttle_ends_by_itself() -> None:
+    times = []
+
+    async def throttling(request: Any) -> dict[str, Any]:
+        times.append(asyncio.get_running_loop().time())
+        request.connection.flow.throttle(0.05)
+        request.connection.flow.throttle(0.001)
+        return await named(request)
+
+    async with served({3: throttling}) as (reader, writer):
+        writer.write(described(1) + described(2))
+        assert [(await response(reader))[0] for _ in range(2)] == [1, 2]
+    assert times[1] - times[0] >= 0.045
+
+
+async def test_a_finished_connection_sends_its_responses_and_starts_no_later_request() -> None:
+    started, later = [], asyncio.get_running_loop().create_future()
+
+    async def finishing(request: Any) -> Any:
+        started.append(request)
+        if len(started) == 1:
+            return later
+        request.connection.flow.finish("the test is over")
+        return await named(request)
+
+    async with served({3: finishing}) as (reader, writer):
+        writer.write(b"".join(map(described, range(1, 5))))
+        await eventually(lambda: len(started) == 2)
+        writer.write(described(5))
+        later.set_result(await named(started[0]))
+        assert [(await response(reader))[0] for _ in range(2)] == [1, 2]
+        assert await reader.read() == b""
+    assert len(started) == 2

@@ -66,7 +66,7 @@ async def test_a_large_request_waits_until_another_one_is_handled() -> None:
 
 async def test_small_requests_go_on_without_memory() -> None:
     memory = RequestMemory(1)
-    memory.prompt.take(1)
+    memory.prompt.take("", 1)
     request_queue, sender = new_request_queue(memory)
     request_queue.received(frame(1_000) * 3)
     assert (len(request_queue.waiting), sender.reading) == (3, True)
@@ -163,3 +163,47 @@ async def test_a_client_that_alone_keeps_too_much_is_cut_off(hasty: None) -> Non
     await eventually(lambda: sender.is_cut)
     request_queue.handled(begun)
     assert (memory.prompt.used_bytes, memory.slow_bytes, len(request_queue.waiting)) == (0, 0, 0)
+
+
+async def test_a_host_that_announces_large_requests_does_not_hold_up_another_host() -> None:
+    memory = RequestMemory(8 * LARGE)
+    greedy = [new_request_queue(memory, "greedy") for _ in range(10)]
+    for request_queue, _ in greedy:
+        request_queue.received(frame(5 * LARGE)[:100])
+    other, sender = new_request_queue(memory, "other")
+    other.received(frame(LARGE)[:100])
+    assert ([one.reading for _, one in greedy].count(True), sender.reading) == (2, True)
+    for number in range(100):
+        greedy.append(new_request_queue(memory, f"host{number}"))
+        greedy[-1][0].received(frame(LARGE)[:100])
+    assert memory.prompt.used_bytes <= 17 * LARGE
+    for request_queue, _ in [*greedy, (other, sender)]:
+        request_queue.close()
+    assert memory.prompt.used_bytes == 0
+
+
+@pytest.mark.parametrize("size_bytes", [2, 100])
+async def test_a_client_that_does_not_finish_its_request_is_disconnected(monkeypatch, size_bytes) -> None:
+    monkeypatch.setattr(request_queue_module, "UNFINISHED_S", 0.0)
+    (idle, idle_sender), (paused, paused_sender), (stuck, sender) = (
+        new_request_queue(RequestMemory()) for _ in range(3)
+    )
+    idle.received(frame(10))
+    paused.pause()
+    for request_queue in (paused, stuck):
+        request_queue.received(frame(1_000)[:size_bytes])
+    await eventually(lambda: sender.is_cut)
+    assert (idle_sender.is_cut, paused_sender.is_cut) == (False, False)
+    paused.resume()
+    await eventually(lambda: paused_sender.is_cut)
+
+
+async def test_a_large_request_has_no_deadline_while_it_makes_progress() -> None:
+    request_queue, sender = new_request_queue(RequestMemory())
+    request_queue.received(frame(LARGE)[:100])
+    request_queue.received(bytes(SMALL_BYTES))
+    request_queue._check_deadline(100)
+    assert not sender.is_cut
+    request_queue.received(b"x")
+    request_queue._check_deadline(100 + SMALL_BYTES)
+    assert sender.is_cut

@@ -133,3 +133,13 @@ def test_the_size_of_a_batch_is_limited_by_the_topic_and_the_broker():
     check_batch_size({"max.message.bytes": "5000012"}, 5_000_000)
     with pytest.raises(InvalidSetting, match="choose at most 5065536"):
         check_batch_size({"max.message.bytes": "6000000"}, 5_000_000)
+
+
+def test_settings_of_newer_kafka_releases_are_accepted_and_shown_once_they_are_set():
+    newer = {"message.timestamp.after.max.ms": "3600000", "remote.storage.enable": "false", "local.retention.ms": "-2"}
+    assert checked(newer.items()) == newer
+    for settings in ({}, newer):
+        shown = shown_topic(settings, RetentionPolicy(), 1 << 20)
+        assert {one.name: one.value for one in shown if one.name in newer} == settings
+    with pytest.raises(InvalidSetting, match="1 to 17"):
+        checked([("compression.lz4.level", "18")])

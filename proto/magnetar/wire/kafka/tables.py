@@ -579,7 +579,7 @@ MESSAGES = {
     ),
     17: Messages(
         "SaslHandshake",
-        1,
+        0,
         1,
         32767,
         (Field("mechanism", "string"),),

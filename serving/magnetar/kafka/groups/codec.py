@@ -90,4 +90,5 @@ def encode_offset(offset: GroupOffset) -> bytes:
 
 def decode_offset(data: bytes) -> GroupOffset:
     message = pb.StoredGroupOffset.FromString(data)
-    return GroupOffset(message.topic, message.partition, message.offset, message.metadata, message.time_us)
+    epoch = message.leader_epoch if message.HasField("leader_epoch") else None
+    return GroupOffset(message.topic, message.partition, message.offset, message.metadata, message.time_us, epoch)

@@ -52,6 +52,7 @@ class GroupOffset(NamedTuple):
     """A group's committed offset in one shard.
 
     `topic` is the topic's full name, and `metadata` is the string that the client committed with the offset.
+    `leader_epoch` is stored only so that the client gets it back, because partitions have no leader epochs here.
     """
 
     topic: str
@@ -59,6 +60,7 @@ class GroupOffset(NamedTuple):
     offset: int
     metadata: str = ""
     time_us: int = 0
+    leader_epoch: int | None = None
 
 
 class JoinRequest(NamedTuple):

@@ -14,8 +14,9 @@ from magnetar.kafka.partitions.configs import is_compacted
 from magnetar.kafka.partitions.lookup import ReadablePartitions
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.kafka.protocol.slices import in_slices, responses_for
+from magnetar.kafka.protocol.slices import in_slices
 from magnetar.managed_log.errors import LogReleased
+from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.shard import ServedShard
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class RecordDeletions:
         async def delete(number: int) -> Message:
             return await self._delete(number, shards[number], asked[number], due_s)
 
-        return await responses_for(list(asked), delete)
+        return await bounded_map(delete, asked)
 
     async def _delete(self, number: int, shard: ServedShard | ErrorCode, offset: int, due_s: float) -> Message:
         """Deletes the records of one partition and returns its part of the response."""

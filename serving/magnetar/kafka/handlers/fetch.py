@@ -30,6 +30,8 @@ from magnetar.kafka.protocol.slices import in_slices
 if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
 
+FULL_FETCH_EPOCHS = (-1, 0)
+"""The session epochs of a request that lists all of its partitions, whatever its session id is."""
 WAIT_S_MAX = 60.0
 LARGE_WAIT_S = 1.0
 """The longest wait for a large request, which holds memory that other requests need while it waits."""
@@ -71,7 +73,7 @@ class FetchRequests:
 
     async def _fetch(self, request: KafkaRequest) -> Response:
         body = request.body
-        if body.get("session_id", 0):
+        if body.get("session_id", 0) and body["session_epoch"] not in FULL_FETCH_EPOCHS:
             return {"error_code": ErrorCode.FETCH_SESSION_ID_NOT_FOUND, "responses": []}
         loop, connection = asyncio.get_running_loop(), request.connection
         wait_s_max, begin_s = LARGE_WAIT_S if request.is_large else WAIT_S_MAX, loop.time()

@@ -10,6 +10,7 @@ from magnetar.kafka.groups.events import GroupState
 from magnetar.kafka.handlers.groups import code_of, is_hidden, problem_of_group
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.kafka.protocol.operations import GROUP_OPERATIONS
 from magnetar.kafka.protocol.slices import in_slices
 
 UNKNOWN_STATE = "Dead"
@@ -53,7 +54,7 @@ class GroupList:
         return {"groups": [await self._description(request, group) async for group in in_slices(groups)]}
 
     async def _description(self, request: KafkaRequest, group: str) -> Message:
-        response = {
+        response: Message = {
             "group_id": group,
             "group_state": UNKNOWN_STATE,
             "protocol_type": "",
@@ -70,6 +71,8 @@ class GroupList:
             known = groups.groups.get(group)
         except Exception as problem:
             return response | {"error_code": code_of(problem)}
+        if request.body.get("include_authorized_operations"):
+            response["authorized_operations"] = GROUP_OPERATIONS
         if known is None:
             return response
         record, is_stable = known.core.record(), known.core.state is GroupState.STABLE
@@ -84,8 +87,7 @@ class GroupList:
             }
             for member in record.members
         ]
-        return {
-            "group_id": group,
+        return response | {
             "group_state": known.core.state.value,
             "protocol_type": record.protocol_type,
             "protocol_data": record.protocol if is_stable else "",

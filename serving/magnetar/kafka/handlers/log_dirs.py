@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from magnetar.broker.server.limits import for_each_shard
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.handlers.metadata import MetadataHandler
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
+from magnetar.runtime.bounded import bounded_map
 
 if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
@@ -46,7 +46,7 @@ class LogDirs:
                 and self._cluster.leader(shard_id, nodes) == self._node
             }
             if here:
-                sizes = await for_each_shard(map(self._bytes, here.values()))
+                sizes = await bounded_map(self._bytes, here.values())
                 topics.append({"name": name, "partitions": list(map(_partition, here, sizes))})
         return {"results": [{"log_dir": LOG_DIR, "topics": topics}]}
 

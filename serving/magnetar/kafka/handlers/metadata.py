@@ -15,6 +15,7 @@ from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.partitions import Partitions, partition_shards
 from magnetar.kafka.protocol.apis import ApiKey, Handler, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.kafka.protocol.operations import NOT_REQUESTED, cluster_operations, topic_operations
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.cluster.instance import cluster_instance
 from magnetar.metadata.model.keyspace import Keyspace
@@ -36,9 +37,6 @@ TOPICS_MAX = 10_000
 NO_LEADER = -1
 BROKERS = 1
 """The DescribeCluster endpoint type for brokers, as opposed to controllers."""
-NOT_COMPUTED = -(1 << 31)
-"""The value of an authorized operations field that the client did not ask for."""
-
 
 _NOT_FOUND = {
     common_pb2.ERROR_REASON_TOPIC_NOT_FOUND: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
@@ -104,7 +102,7 @@ class MetadataHandler:
             "cluster_id": await self._cluster_id(),
             "controller_id": min(node.number for node in nodes.values()),
             "brokers": _brokers(nodes, "broker_id"),
-            "cluster_authorized_operations": NOT_COMPUTED,
+            "cluster_authorized_operations": _cluster_operations(request),
         }
 
     async def _describe_acls(self, _request: KafkaRequest) -> Response:
@@ -120,7 +118,7 @@ class MetadataHandler:
         cluster_id, nodes = await self._cluster_id(), self.nodes(request.connection.local)
         asked = request.body["topics"]
         if asked is None or (not asked and request.version == 0):
-            topics = [self._topic(record, nodes) async for record in self.visible(request)]
+            topics = [self._topic(request, record, nodes) async for record in self.visible(request)]
         else:
             names = dict.fromkeys(topic["name"] for topic in asked)
             topics = [await self._asked(request, name, nodes) async for name in in_slices(names)]
@@ -129,6 +127,7 @@ class MetadataHandler:
             "cluster_id": cluster_id,
             "controller_id": min(node.number for node in nodes.values()),
             "topics": topics,
+            "cluster_authorized_operations": _cluster_operations(request),
         }
 
     async def _cluster_id(self) -> str:
@@ -207,7 +206,7 @@ class MetadataHandler:
             return _absent(name, _NOT_FOUND.get(refused.reason, ErrorCode.LEADER_NOT_AVAILABLE))
         if record.purpose is TopicPurpose.SCHEDULE:
             return _absent(name, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
-        return self._topic(record, nodes)
+        return self._topic(request, record, nodes)
 
     async def _find(self, request: KafkaRequest, topic: str) -> TopicRecord:
         """Returns the topic's record, creating the topic if that is allowed. Raises RpcError."""
@@ -228,18 +227,26 @@ class MetadataHandler:
         wanted = self._broker.settings.kafka_auto_create and request.body.get("allow_auto_topic_creation", True)
         return wanted and request.connection.allows(Rule.PRODUCE, topic)
 
-    def _topic(self, record: TopicRecord, nodes: Mapping[str, KafkaNode]) -> Message:
+    def _topic(self, request: KafkaRequest, record: TopicRecord, nodes: Mapping[str, KafkaNode]) -> Message:
         leaders = [self.leader(shard_id, nodes) for shard_id in partition_shards(record)]
+        operations = NOT_REQUESTED
+        if request.body.get("include_topic_authorized_operations"):
+            operations = topic_operations(request.connection, record.topic)
         return {
             "name": record.topic.rpartition("/")[2],
             "topic_id": _topic_id(self._instance, record),
             "partitions": [_partition(number, leader) for number, leader in enumerate(leaders)],
-            "topic_authorized_operations": NOT_COMPUTED,
+            "topic_authorized_operations": operations,
         }
 
     async def topic_id(self, record: TopicRecord) -> bytes:
         await self._cluster_id()
         return _topic_id(self._instance, record)
+
+
+def _cluster_operations(request: KafkaRequest) -> int:
+    is_requested = request.body.get("include_cluster_authorized_operations")
+    return cluster_operations(request.connection) if is_requested else NOT_REQUESTED
 
 
 def _node(number: int, address: str, local: str) -> KafkaNode:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 METADATA_LENGTH_MAX = 4096
 NO_OFFSET = -1
+NO_EPOCH = -1
 ASK_AGAIN = {
     "partition_index": -1,
     "committed_offset": NO_OFFSET,
@@ -113,7 +114,10 @@ class OffsetHandler:
             elif len(metadata) > METADATA_LENGTH_MAX:
                 errors.append(ErrorCode.OFFSET_METADATA_TOO_LARGE)
             else:
-                offsets[shards[index]] = GroupOffset(full_name, index, partition["committed_offset"], metadata)
+                offset, epoch = partition["committed_offset"], partition.get("committed_leader_epoch", NO_EPOCH)
+                offsets[shards[index]] = GroupOffset(
+                    full_name, index, offset, metadata, leader_epoch=None if epoch == NO_EPOCH else epoch
+                )
                 errors.append(ErrorCode.NONE)
         return errors
 
@@ -167,10 +171,12 @@ class OffsetHandler:
         partitions = []
         for index in topic["partition_indexes"]:
             offset = offsets.get(shards[index]) if 0 <= index < len(shards) else None
+            epoch = None if offset is None else offset.leader_epoch
             partitions.append(
                 {
                     "partition_index": index,
                     "committed_offset": NO_OFFSET if offset is None else offset.offset,
+                    "committed_leader_epoch": NO_EPOCH if epoch is None else epoch,
                     "metadata": "" if offset is None else offset.metadata,
                 }
             )

@@ -4,19 +4,20 @@
    are being stored.
 2. A batch counts as stored once it is on the disks of a quorum of bookies, regardless of `acks`. With `acks=0`, the
    client gets no response at all.
-3. A shard that is stalled or cannot be opened must not block other shards, whose responses are queued behind its
-   response. After `RESPONSE_S`, its batches therefore get a "possibly stored" error, and new batches fail immediately
-   until the shard stores data again. A shard that repeatedly fails to open after a long time delays each connection
-   only once.
+3. While a shard or the broker has no capacity, the batch waits and the connection is not read, which slows the client
+   down. A batch fails for that reason only when the request's own timeout expires.
+4. A shard that is stalled or cannot be opened must not keep blocking other shards, whose responses are queued behind
+   its response. After a request has timed out, the connection's further batches for that shard therefore fail
+   immediately until the shard recovers.
+5. After a batch has failed, no later batch of that producer and partition is stored before its retry.
+   `partitions/sequences.py` ensures this for idempotent producers, and `partitions/retries.py` for all others.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import suppress
 from typing import TYPE_CHECKING
-from weakref import WeakKeyDictionary
 
 import structlog
 
@@ -25,6 +26,7 @@ from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.partitions.configs import RECORDS_OVERHEAD_BYTES
 from magnetar.kafka.partitions.connection_producers import PRODUCERS_MAX, ConnectionProducers, UnnamedProducers
 from magnetar.kafka.partitions.producer import PartitionProducer, ProducedBatch
+from magnetar.kafka.partitions.validation import BatchValidator
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.metadata.model.keyspace import COUNTER_KAFKA_PRODUCER
@@ -43,16 +45,21 @@ from magnetar.wire.kafka_records import (
 if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
 
-RESPONSE_S = 10.0
-"""How long a batch may take to be stored. Half of the client's timeout applies if that is shorter."""
-RESPONSE_LEAST_S = 0.5
+PRODUCER_ID_S = 10.0
+"""The timeout for allocating a producer id."""
+TIMEOUT_MIN_S = 0.5
+TIMEOUT_MAX_S = 300.0
+"""Limits a request's timeout, because a waiting request holds its memory even after its client has disconnected."""
+MARGIN_S = 1.0
+"""How long before the request's timeout the broker responds. The margin is at most a tenth of the timeout.
+
+The Java client disconnects when the same timeout expires, and would then also resend the batches that are stored.
+"""
 NO_ACKS_S = 60.0
-"""Replaces RESPONSE_S for `acks=0`. The client sends each batch once and waits only for space in its socket."""
+"""The timeout for `acks=0`. The client sends each batch once and waits only for space in its socket."""
 OPEN_LATE_S = 1.0
 """If opening a producer fails after this long, later requests wait only OPEN_AGAIN_S for each further attempt."""
 OPEN_AGAIN_S = 0.1
-CROWDED_S = 1.0
-"""How long a connection waits for a shard whose budget for pending data is exhausted."""
 
 _ERRORS = {
     common_pb2.ERROR_REASON_TOPIC_NOT_FOUND: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
@@ -81,6 +88,7 @@ class PendingProduce:
     def add(self, producer: PartitionProducer, batch: ProducedBatch) -> None:
         self._incomplete += 1
         self.batches.append((producer, batch))
+        producer.last_batch = batch
 
     def batch_completed(self) -> None:
         self._incomplete -= 1
@@ -114,8 +122,7 @@ class ProduceRequests:
         self._newest: dict[int, KafkaConnection] = {}
         self._unnamed = UnnamedProducers()
         self._connections: dict[KafkaConnection, ConnectionProducers] = {}
-        self._stalled: WeakKeyDictionary[ServedShard, int] = WeakKeyDictionary()
-        """For each shard, the number of batches that it had stored when a batch last timed out."""
+        self._validator = BatchValidator()
 
     def handlers(self) -> Handlers:
         return {ApiKey.PRODUCE: self._produce, ApiKey.INIT_PRODUCER_ID: self._init_producer_id}
@@ -125,7 +132,7 @@ class ProduceRequests:
         if request.body["transactional_id"] is not None:
             return {"error_code": ErrorCode.INVALID_REQUEST, "producer_epoch": NO_PRODUCER}
         try:
-            async with asyncio.timeout(RESPONSE_S):
+            async with asyncio.timeout(PRODUCER_ID_S):
                 producer_id = await self._broker.ids.next_id(COUNTER_KAFKA_PRODUCER)
         except TimeoutError:
             return {"error_code": ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, "producer_epoch": NO_PRODUCER}
@@ -140,16 +147,20 @@ class ProduceRequests:
             )
             return None
         expects_response = request.body["acks"] != 0
-        limit_s = min(RESPONSE_S, max(request.body["timeout_ms"] / 2_000, RESPONSE_LEAST_S))
-        due_s = loop.time() + (limit_s if expects_response else NO_ACKS_S)
+        due_s = loop.time() + (_timeout_s(request.body["timeout_ms"]) if expects_response else NO_ACKS_S)
         problems = await self._open_producers(connection, response, due_s)
-        await self._wait_for_capacity(response, due_s)
         for producer, batch in response.batches:
             if problem := problems.get(producer):
                 producer.refuse(batch, *problem)
-            elif not batch.has_response and not self._take(producer, batch):
+                continue
+            if len(batch.records) <= self._broker.max_message_bytes + RECORDS_OVERHEAD_BYTES:
+                await self._validator.validate(batch, connection.host)
+            has_capacity = self._has_capacity(producer) or await self._wait_for_capacity(connection, producer, due_s)
+            if not self._take(producer, batch, has_capacity):
                 connection.disconnect("a newer connection uses the same producer id")
                 return None
+            if producer.must_reconnect:
+                connection.flow.finish("the client has to resend its failed batches in order")
         if not expects_response:
             if problems or response.has_errors:
                 connection.disconnect("a batch was rejected, and with acks=0 there is no response to report it in")
@@ -187,7 +198,7 @@ class ProduceRequests:
                 producer = producers.get(topic["name"], index, header.producer_id)
                 if producer is None:
                     return False
-                batch = ProducedBatch(index, records, header, response.batch_completed)
+                batch = ProducedBatch(index, records, header, response.batch_completed, producer.retries)
                 partitions.append(batch.response)
                 response.add(producer, batch)
         return True
@@ -222,7 +233,10 @@ class ProduceRequests:
             for producer, epoch in closed.items()
             if producer not in problems
         }
-        return problems | (await self._wait_for(openings, due_s) if openings else {})
+        if not openings:
+            return problems
+        with connection.flow.paused():
+            return problems | await self._wait_for(openings, due_s)
 
     async def _wait_for(
         self, openings: dict[PartitionProducer, asyncio.Task[Problem | None]], due_s: float
@@ -276,25 +290,32 @@ class ProduceRequests:
 
     # --- storing ---
 
-    async def _wait_for_capacity(self, response: PendingProduce, due_s: float) -> None:
-        """Waits a limited time for capacity in the broker and the shards. `_take` rejects batches that find none."""
-        budget = self._broker.budget
-        with suppress(TimeoutError):
-            if budget.exhausted:
-                async with asyncio.timeout_at(due_s):
-                    await budget.capacity()
-            openings = [producer.opening for producer, _ in response.batches if producer.opening is not None]
-            crowded = [
-                opening.shard.pending
-                for opening in openings
-                if opening.shard.pending.exhausted and not self._is_stalled(opening.shard)
-            ]
-            if crowded:
-                async with asyncio.timeout(CROWDED_S):
-                    for pending in crowded:
-                        await pending.capacity()
+    def _has_capacity(self, producer: PartitionProducer) -> bool:
+        opening = producer.opening
+        if opening is None:
+            return False
+        return not (opening.shard.pending.exhausted or self._broker.budget.exhausted or opening.is_stalled)
 
-    def _take(self, producer: PartitionProducer, batch: ProducedBatch) -> bool:
+    async def _wait_for_capacity(self, connection: KafkaConnection, producer: PartitionProducer, due_s: float) -> bool:
+        """Waits for capacity in the producer's shard and in the broker. Returns False if there is none by `due_s`.
+
+        The budgets are not checked again after the wait. Native producers do not check them again either, and could
+        otherwise take all capacity for as long as they keep the shard busy.
+        """
+        opening = producer.opening
+        if opening is None or opening.is_stalled or not opening.waits_for_capacity:
+            return False
+        try:
+            with connection.flow.paused():
+                async with asyncio.timeout_at(due_s):
+                    await opening.shard.pending.capacity()
+                    await self._broker.budget.capacity()
+        except TimeoutError:
+            opening.waits_for_capacity = False
+            return False
+        return True
+
+    def _take(self, producer: PartitionProducer, batch: ProducedBatch, has_capacity: bool) -> bool:
         """Passes the batch to its producer. Returns False if a newer connection has opened the producer."""
         opening = producer.opening
         if opening is None or not producer.is_open(batch.header.producer_epoch):
@@ -305,7 +326,6 @@ class ProduceRequests:
         if topic is not None:
             producer.follow(topic.kafka_settings)
         append_time_ms = time.time_ns() // 1_000_000 if producer.rules.has_append_time else None
-        has_capacity = not (shard.pending.exhausted or self._broker.budget.exhausted or self._is_stalled(shard))
         size_bytes_max = min(producer.rules.size_bytes_max, self._broker.max_message_bytes + RECORDS_OVERHEAD_BYTES)
         verdict = producer.take(
             batch, has_capacity=has_capacity, append_time_ms=append_time_ms, size_bytes_max=size_bytes_max
@@ -314,17 +334,19 @@ class ProduceRequests:
             self._broker.metrics.duplicate_batches.inc()
         return verdict is not Verdict.SUPERSEDED
 
-    def _is_stalled(self, shard: ServedShard) -> bool:
-        return self._stalled.get(shard) == shard.published_batches
-
     def _time_out(self, response: PendingProduce) -> None:
         """Times out the unconfirmed batches. They stay in their logs' queues and may still be stored."""
         for producer, batch in response.batches:
             if not batch.has_response:
                 if producer.opening is not None:
-                    shard = producer.opening.shard
-                    self._stalled[shard] = shard.published_batches
+                    producer.opening.timed_out()
                 batch.fail(ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "the batch is not stored yet")
+
+
+def _timeout_s(timeout_ms: int) -> float:
+    """Returns how long the broker works on a request with this timeout before it responds with errors."""
+    timeout_s = timeout_ms / 1_000
+    return min(max(timeout_s - min(MARGIN_S, timeout_s / 10), TIMEOUT_MIN_S), TIMEOUT_MAX_S)
 
 
 def _still_opening(producer: PartitionProducer) -> Problem:

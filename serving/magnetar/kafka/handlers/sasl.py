@@ -49,6 +49,7 @@ class SaslHandler:
         if mechanism is None:
             return {"error_code": ErrorCode.UNSUPPORTED_SASL_MECHANISM, "mechanisms": list(mechanisms)}
         self._exchanges[request.connection] = mechanism
+        request.connection.sends_raw_sasl = request.version == 0
         return {"mechanisms": list(mechanisms)}
 
     async def _authenticate(self, request: KafkaRequest) -> Response:
@@ -90,7 +91,7 @@ class SaslHandler:
         return {"error_message": None, "auth_bytes": scram.first(keys)}
 
     def _admitted(self, connection: KafkaConnection, caller: Caller, response: bytes) -> Response:
-        connection.caller = caller
+        connection.caller, connection.sends_raw_sasl = caller, False
         connection.on_permissions_changed()
         # The client reauthenticates before the session lifetime expires.
         return {"error_message": None, "auth_bytes": response, "session_lifetime_ms": self._access.left_ms(caller)}

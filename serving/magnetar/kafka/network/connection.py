@@ -5,8 +5,8 @@
 2. A response is sent once all earlier responses have been sent. While the client is not reading, no further requests
    are handled.
 3. A malformed request closes the connection, because the bytes after it cannot be interpreted.
-4. A client without permission for any topic must authenticate within `LOGIN_S`, using
-   only small requests. The broker responds to none of its other requests.
+4. A client without permission for any topic must authenticate within `LOGIN_S`, using only small requests. The
+   broker responds to none of its other requests.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any, TypeAlias, cast
 
 import structlog
 
+from magnetar.kafka.network.flow import ConnectionFlow
 from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.kafka.network.request_memory import RequestMemory
 from magnetar.kafka.network.request_queue import SMALL_BYTES, RequestQueue
@@ -40,6 +41,11 @@ RESPONSES_WAITING_MAX = 100
 """The maximum number of requests per connection that have been started but have no response yet."""
 STOP_S = 0.5
 LOGIN_S = 10.0
+LINGER_S = 1.0
+"""How long a finished connection waits for the client to close it.
+
+Closing a socket that has unread data resets the connection, and the client could then lose the last responses.
+"""
 MAY_WAIT = frozenset({ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP})
 """APIs whose requests may wait on other parties. They bypass `long_requests`, so as not to block other clients."""
 LONG_REQUEST_S = 60.0
@@ -93,6 +99,7 @@ class ConnectionProtocol(asyncio.Protocol):
         """Whether the task was cancelled only to abort the current request, and continues with the next request."""
         self._transport: asyncio.Transport
         self._request_queue: RequestQueue
+        self._flow: ConnectionFlow
         self._connection: KafkaConnection
         self._task: asyncio.Task[None]
         self._login_deadline: asyncio.TimerHandle | None = None
@@ -103,7 +110,8 @@ class ConnectionProtocol(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports are not subclasses of Transport
         peer, local = (_address(transport.get_extra_info(name)) for name in ("peername", "sockname"))
         self._request_queue = RequestQueue(self._transport, self._memory, self.disconnect, _host(peer), self._is_slow)
-        self._connection = KafkaConnection(peer, local, self.disconnect, self._authorizer, self._port)
+        self._flow = ConnectionFlow(self._request_queue, self._send_completed)
+        self._connection = KafkaConnection(peer, local, self.disconnect, self._authorizer, self._port, self._flow)
         self._connections.add(self)
         self._authorizer.streams.add(self)
         if self._connection.must_log_in:
@@ -113,8 +121,8 @@ class ConnectionProtocol(asyncio.Protocol):
         self._task = asyncio.create_task(self._run(), name=f"Kafka client {peer}")
 
     def _is_slow(self) -> bool:
-        """Returns whether the client is not reading its responses, or is waiting on a request other than Produce."""
-        return self._handled not in (-1, ApiKey.PRODUCE) or not self._writable.is_set()
+        """Returns whether the client is throttled, reads no responses, or waits on a request other than Produce."""
+        return self._handled not in (-1, ApiKey.PRODUCE) or not self._writable.is_set() or self._flow.is_throttled
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -138,6 +146,10 @@ class ConnectionProtocol(asyncio.Protocol):
         if self._handled not in (-1, ApiKey.PRODUCE):
             self._aborts_request = self._task.cancel()
 
+    async def closed(self) -> None:
+        """Waits until the socket is closed."""
+        await self._closed.wait()
+
     def disconnect(self, why: str) -> None:
         self._metrics.cut.inc()
         log.info("closed the connection of a Kafka client", client=self._connection.peer, reason=why)
@@ -150,6 +162,7 @@ class ConnectionProtocol(asyncio.Protocol):
         Without those responses, clients would resend batches that are already stored.
         """
         self._request_queue.stop_reading()
+        self._flow.end_throttle()
         with suppress(TimeoutError):
             async with asyncio.timeout(STOP_S):
                 while (self._responses or self._handled == ApiKey.PRODUCE) and not self._lost:
@@ -194,6 +207,8 @@ class ConnectionProtocol(asyncio.Protocol):
                     del frame  # Otherwise its bytes stay in memory until the next request arrives.
                     self._handled = -1
                     self._capacity.set()
+            if self._flow.finish_reason:
+                await self._finish()
         except MalformedMessage as malformed:
             self.disconnect(str(malformed))
         except Exception:
@@ -202,7 +217,21 @@ class ConnectionProtocol(asyncio.Protocol):
         finally:
             self._end()
 
+    async def _finish(self) -> None:
+        """Sends the outstanding responses, gives the client time to read them, and closes the connection."""
+        while self._responses and not self._lost:
+            self._capacity.clear()
+            await self._capacity.wait()
+        if self._transport.can_write_eof() and not self._transport.is_closing():
+            with suppress(OSError):  # The client has already reset the connection.
+                self._transport.write_eof()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LINGER_S):
+                await self._closed.wait()
+        self.disconnect(self._flow.finish_reason)
+
     def _end(self) -> None:
+        self._flow.end_throttle()
         if self._login_deadline is not None:
             self._login_deadline.cancel()
         self._request_queue.close()
@@ -212,11 +241,11 @@ class ConnectionProtocol(asyncio.Protocol):
         self._transport.abort()  # Without this task the client would wait for responses that never come.
 
     async def _next(self) -> bool:
-        """Waits for a request that can be started. Returns False if the client has disconnected and none is queued."""
-        while not self._lost:
+        """Waits for a request that can be started. Returns False if there will be no more requests."""
+        while not self._lost and not self._flow.finish_reason:
             if not self._writable.is_set():
                 await self._writable.wait()
-            elif len(self._responses) >= RESPONSES_WAITING_MAX:
+            elif len(self._responses) >= RESPONSES_WAITING_MAX or self._flow.is_throttled:
                 self._capacity.clear()
                 await self._capacity.wait()
             elif self._request_queue.waiting:
@@ -226,6 +255,9 @@ class ConnectionProtocol(asyncio.Protocol):
         return bool(self._request_queue.waiting)
 
     async def _handle(self, frame: Frame) -> None:
+        if self._connection.sends_raw_sasl:
+            await self._handle_raw_sasl(frame)
+            return
         header = read_header(frame)
         handler = self._handlers.get(header.key)
         if handler is None or not is_known(header.key, header.version):
@@ -259,7 +291,7 @@ class ConnectionProtocol(asyncio.Protocol):
             response = await self._long(frame, header, handler)
         self._admit()  # Before the response is sent, because the next request may be large.
         if not isinstance(response, asyncio.Future):
-            if not self._responses:
+            if not self._responses and not self._flow.delays_responses:
                 self._send(header, response)
                 return
             done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -267,6 +299,19 @@ class ConnectionProtocol(asyncio.Protocol):
             response = done
         self._responses.append((header, response))
         response.add_done_callback(self._send_completed)
+
+    async def _handle_raw_sasl(self, frame: Frame) -> None:
+        """Handles a SASL message that has no request header. A failure can be reported only by disconnecting."""
+        body = {"auth_bytes": bytes(frame.data[frame.start : frame.end])}
+        request = KafkaRequest(ApiKey.SASL_AUTHENTICATE, 0, "", body, self._connection)
+        response = await self._handlers[ApiKey.SASL_AUTHENTICATE](request)
+        if not isinstance(response, dict) or self._transport.is_closing():
+            return
+        if response.get("error_code"):
+            self.disconnect(response["error_message"])
+            return
+        self._admit()
+        self._transport.write(len(response["auth_bytes"]).to_bytes(4, "big") + response["auth_bytes"])
 
     def _request(self, header: RequestHeader, body: Message, is_large: bool) -> KafkaRequest:
         return KafkaRequest(header.key, header.version, header.client_id, body, self._connection, is_large)
@@ -295,8 +340,8 @@ class ConnectionProtocol(asyncio.Protocol):
             self._login_deadline = None
             self._request_queue.frames.frame_bytes_max = FRAME_BYTES_MAX
 
-    def _send_completed(self, _response: asyncio.Future[Any]) -> None:
-        while self._responses and self._responses[0][1].done():
+    def _send_completed(self, _response: asyncio.Future[Any] | None = None) -> None:
+        while self._responses and self._responses[0][1].done() and not self._flow.delays_responses:
             header, response = self._responses.popleft()
             if response.cancelled() or response.exception() is not None:
                 self._responses.clear()

@@ -11,10 +11,12 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 
 import structlog
 
 from magnetar.kafka.network.connection import ConnectionProtocol
+from magnetar.kafka.network.connection_limits import ConnectionLimits
 from magnetar.node.authorization import PortKind
 from magnetar.node.rpc import ListenError
 from magnetar.rpc.address import split_address
@@ -27,12 +29,16 @@ HANDSHAKE_S = 10.0
 CONNECTIONS_MAX = 10_000
 """The connection limit. It is also capped at half of the open file limit, so that storage can always open files."""
 RETRY_S = 0.1
+REJECTION_LOG_S = 10.0
+"""The minimum interval between two log lines about rejected connections."""
 SOCKET_OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
-    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 60),
-    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
-    (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
+    *(
+        (socket.IPPROTO_TCP, getattr(socket, name), value)
+        for name, value in (("TCP_KEEPIDLE", 60), ("TCP_KEEPALIVE", 60), ("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", 3))
+        if hasattr(socket, name)  # macOS has TCP_KEEPALIVE in place of TCP_KEEPIDLE.
+    ),
 )
 """With these keepalive settings, a client whose host has disappeared is detected within 90 s."""
 TLS_RECORD = b"\x16"
@@ -44,22 +50,24 @@ class KafkaPort:
     """Accepts connections from Kafka clients. `number` is the bound port number.
 
     Args:
-        connections: The open connections.
         context: Returns the TLS context for each new connection. None disables TLS.
+        per_host_max: The maximum number of connections from one host, or 0 for no limit.
     """
 
     def __init__(
         self,
         listen: str,
-        connections: set[ConnectionProtocol],
         new_connection: Callable[[PortKind], ConnectionProtocol],
         context: Callable[[], ssl.SSLContext] | None,
+        per_host_max: int = 0,
     ) -> None:
         """Binds the port. Connections are refused until `serve` is called. Raises ListenError."""
-        self._connections = connections
+        files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        total_max = CONNECTIONS_MAX if files_max == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, files_max // 2)
+        self._limits = ConnectionLimits(total_max, per_host_max)
         self._new_connection = new_connection
         self._context = context
-        self._connecting = TaskSet()
+        self._clients = TaskSet()
         self._accepting: asyncio.Task[None] | None = None
         host, port = split_address(listen)
         try:
@@ -81,8 +89,12 @@ class KafkaPort:
         self._socket.listen(BACKLOG)
         self._accepting = asyncio.create_task(self._accept(), name="accept Kafka clients")
 
+    def notices(self) -> list[str]:
+        """Returns the health notices about the port's connection limits."""
+        return self._limits.notices(asyncio.get_running_loop().time())
+
     async def stop(self) -> None:
-        tasks = [*self._connecting, *([self._accepting] if self._accepting else [])]
+        tasks = [*self._clients, *([self._accepting] if self._accepting else [])]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -90,50 +102,61 @@ class KafkaPort:
 
     async def _accept(self) -> None:
         loop = asyncio.get_running_loop()
-        files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        connections_max = min(CONNECTIONS_MAX, files_max // 2)
+        logged_s = -inf
         while True:
             try:
-                client, _address = await loop.sock_accept(self._socket)
+                client, address = await loop.sock_accept(self._socket)
             except OSError as error:  # The client disconnected, or the process is out of file descriptors.
                 log.warning("a Kafka client could not connect", problem=str(error))
                 await asyncio.sleep(RETRY_S)
                 continue
-            if len(self._connections) + len(self._connecting) >= connections_max:
-                log.warning(
-                    "rejected a Kafka client because the port has too many connections", connections=connections_max
-                )
+            if problem := self._limits.admit(address[0], loop.time()):
                 client.close()
-                continue
-            self._connecting.spawn(self._connect(client), name="set up a Kafka connection")
+                if loop.time() - logged_s >= REJECTION_LOG_S:
+                    logged_s = loop.time()
+                    log.warning("rejected the connection of a Kafka client", client=address[0], reason=problem)
+                await asyncio.sleep(0)  # `sock_accept` does not yield while more connections are waiting.
+            else:
+                self._clients.spawn(self._hold(client, address[0]), name="hold a Kafka connection")
 
-    async def _connect(self, client: socket.socket) -> None:
+    async def _hold(self, client: socket.socket, host: str) -> None:
+        """Sets up a connection, and counts it against the limits until it is closed."""
+        try:
+            if (protocol := await self._connect(client)) is not None:
+                await protocol.closed()
+        finally:
+            self._limits.release(host)
+
+    async def _connect(self, client: socket.socket) -> ConnectionProtocol | None:
         try:
             for level, option, value in SOCKET_OPTIONS:
                 client.setsockopt(level, option, value)
             async with asyncio.timeout(FIRST_BYTE_S):
                 first = await _first_byte(client)
             if first != TLS_RECORD:
-                await self._attach(client, PortKind.PLAIN, None)
-            elif self._context is not None:
-                await self._attach(client, PortKind.CLIENTS, self._context())
-            else:
-                log.warning("a Kafka client requested TLS, but this broker has no certificate: set tls_dir")
-                client.close()
+                return await self._attach(client, PortKind.PLAIN, None)
+            if self._context is not None:
+                return await self._attach(client, PortKind.CLIENTS, self._context())
+            log.warning("a Kafka client requested TLS, but this broker has no certificate: set tls_dir")
+            client.close()
         except (OSError, TimeoutError) as error:
             log.info("a Kafka client did not finish connecting", problem=str(error) or "the client sent nothing")
             client.close()
         except asyncio.CancelledError:
             client.close()
             raise
+        return None
 
-    async def _attach(self, client: socket.socket, kind: PortKind, context: ssl.SSLContext | None) -> None:
-        await asyncio.get_running_loop().connect_accepted_socket(
+    async def _attach(
+        self, client: socket.socket, kind: PortKind, context: ssl.SSLContext | None
+    ) -> ConnectionProtocol:
+        _, protocol = await asyncio.get_running_loop().connect_accepted_socket(
             lambda: self._new_connection(kind),
             client,
             ssl=context,
             ssl_handshake_timeout=HANDSHAKE_S if context else None,
         )
+        return protocol
 
 
 async def _first_byte(client: socket.socket) -> bytes:

@@ -1,7 +1,8 @@
 """The memory that large requests from Kafka clients share while they are received and handled.
 
 1. A request reserves its full size from the `prompt` budget before it is read. Every request that has started to arrive
-   can therefore be completed, and other requests wait.
+   can therefore be completed, and other requests wait. A host that holds less than an equal share of the budget does
+   not wait, so that one host cannot hold up the others by announcing large requests.
 2. A request that has not fully arrived after PROMPT_S releases its reservation, because a few slow clients would
    otherwise block all others. From then on, the bytes that have arrived count against the budget for slow requests.
 3. Complete requests also move to the slow budget if, for PROMPT_S, their client does not read its responses or a
@@ -16,16 +17,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable
 from typing import TypeAlias
 
 from magnetar.kafka.network.fair_semaphore import FairSemaphore
 from magnetar.kafka.network.response_memory import UnreadResponses
-from magnetar.shard.producers.budget import ByteBudget
 
 PROMPT_BYTES_MAX = 64 << 20
-"""The size of the `prompt` budget. It is exceeded by at most one request, and by slow requests once they complete."""
+"""The size of the `prompt` budget. Hosts below their equal share may fill it up to twice this size."""
 SLOW_BYTES_MAX = 64 << 20
 PROMPT_S = 1.0
 LONG_REQUESTS_MAX = 4
@@ -34,11 +35,45 @@ Disconnect: TypeAlias = Callable[[str], None]
 """Closes a connection with the given reason."""
 
 
+class PromptBudget:
+    """The bytes of large requests that are arriving or waiting to be handled, by client host."""
+
+    def __init__(self, size_bytes_max: int) -> None:
+        self.used_bytes = 0
+        self._size_bytes_max = size_bytes_max
+        self._hosts: Counter[str] = Counter()
+        self._released = asyncio.Event()
+
+    def admits(self, host: str, size_bytes: int) -> bool:
+        """Returns whether a request of this size from this host may be read now."""
+        if self.used_bytes < self._size_bytes_max:
+            return True
+        share_bytes = self._size_bytes_max // (len(self._hosts) + (host not in self._hosts))
+        return self._hosts[host] + size_bytes <= share_bytes and self.used_bytes < 2 * self._size_bytes_max
+
+    async def admission(self, host: str, size_bytes: int) -> None:
+        """Waits until `admits` is true."""
+        while not self.admits(host, size_bytes):
+            self._released.clear()
+            await self._released.wait()
+
+    def take(self, host: str, size_bytes: int) -> None:
+        self.used_bytes += size_bytes
+        self._hosts[host] += size_bytes
+
+    def release(self, host: str, size_bytes: int) -> None:
+        if size_bytes:
+            self.take(host, -size_bytes)
+            if not self._hosts[host]:
+                del self._hosts[host]
+            self._released.set()
+
+
 class RequestMemory:
     """The memory budgets that all connections share. A connection is identified by its `Disconnect` callback."""
 
     def __init__(self, prompt_bytes_max: int = PROMPT_BYTES_MAX, slow_bytes_max: int = SLOW_BYTES_MAX) -> None:
-        self.prompt = ByteBudget(prompt_bytes_max)
+        self.prompt = PromptBudget(prompt_bytes_max)
         self.long_requests = FairSemaphore(LONG_REQUESTS_MAX)
         self.unread_responses = UnreadResponses()
         self.slow_bytes = 0

@@ -4,6 +4,8 @@
 2. A large request reserves memory from a budget shared by all connections as soon as its length is known. If the budget
    is exhausted, the connection stops reading, which blocks the client. `request_memory.py` has the rules for clients
    that send slowly.
+3. A client that has begun a request must finish it, or send another SMALL_BYTES of it, within each UNFINISHED_S.
+   Intervals in which the broker stopped reading the connection do not count.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from magnetar.kafka.network.request_memory import PROMPT_S, Disconnect, RequestM
 from magnetar.kafka.protocol.requests import Frame, Frames
 
 WAITING_MAX = 16
+UNFINISHED_S = 30.0
 SMALL_BYTES = 64 << 10
 """Requests up to this size take no shared memory."""
 
@@ -59,6 +62,11 @@ class RequestQueue:
         """While large requests are held, the timer that checks whether the connection is making progress."""
         self._capacity: asyncio.Task[None] | None = None
         self._paused = self._stopped = self._closed = False
+        self._pauses = 0
+        """The number of `pause` calls that have not been followed by `resume`."""
+        self._deadline: asyncio.TimerHandle | None = None
+        self._is_excused = False
+        """Whether a request was completed, or reading was paused, since `_deadline` was set."""
 
     def received(self, data: bytes) -> None:
         """Processes received bytes and queues the complete requests. Raises MalformedMessage."""
@@ -66,17 +74,20 @@ class RequestQueue:
             return
         found = self.frames.feed(data)
         if found:
+            self._is_excused = True
             self._end_arrival()
             self.waiting.extend(found)
             self.arrived.set()
             if size_bytes := sum(map(_from_budget, found)):
                 self._keep(size_bytes)
+        if self._deadline is None and self.frames.arrived_bytes:
+            self._set_deadline()
         missing = self.frames.missing
         if self._slow_from is not None:
             if not self._taken_bytes:
                 self._count_slow()
         elif missing > SMALL_BYTES and self._capacity is None and not self._closed:
-            if self._memory.prompt.exhausted:
+            if not self._memory.prompt.admits(self._host, missing):
                 self._capacity = asyncio.create_task(self._wait_for_capacity(missing), name="wait for memory")
             else:
                 self._take(missing)
@@ -95,6 +106,15 @@ class RequestQueue:
             self._return(_from_budget(frame))
         self._read_or_pause()
 
+    def pause(self) -> None:
+        """Stops reading until `resume` is called."""
+        self._pauses += 1
+        self._read_or_pause()
+
+    def resume(self) -> None:
+        self._pauses -= 1
+        self._read_or_pause()
+
     def stop_reading(self) -> None:
         """Permanently stops reading, and discards the queued requests."""
         self.close()
@@ -107,11 +127,29 @@ class RequestQueue:
         self._end_arrival()
         if self._capacity is not None:
             self._capacity.cancel()
+            self._capacity = None
+        if self._deadline is not None:
+            self._deadline.cancel()
         if self._progress_check is not None:
             self._progress_check.cancel()
         self._return(self._held_bytes)
         self.waiting.clear()
         self.arrived.clear()
+
+    # --- the deadline for an unfinished request ---
+
+    def _set_deadline(self) -> None:
+        self._is_excused = self._paused
+        self._deadline = self._loop.call_later(UNFINISHED_S, self._check_deadline, self.frames.arrived_bytes)
+
+    def _check_deadline(self, before_bytes: int) -> None:
+        self._deadline = None
+        if not self.frames.arrived_bytes or self._closed:
+            return
+        if self._is_excused or self.frames.arrived_bytes - before_bytes >= SMALL_BYTES:
+            self._set_deadline()
+        else:
+            self._disconnect("the client did not finish sending its request in time")
 
     # --- large requests that have fully arrived ---
 
@@ -120,7 +158,7 @@ class RequestQueue:
         if self._counts_as_slow:
             self._count_slow()
             return
-        self._memory.prompt.take(size_bytes)
+        self._memory.prompt.take(self._host, size_bytes)
         if self._progress_check is None:
             self._handled_s = self._loop.time()
             self._progress_check = self._loop.call_later(PROMPT_S, self._check_progress)
@@ -130,7 +168,7 @@ class RequestQueue:
         if not self._held_bytes or self._counts_as_slow:
             return
         if self._is_slow() and self._loop.time() - self._handled_s >= PROMPT_S:
-            self._memory.prompt.release(self._held_bytes)
+            self._memory.prompt.release(self._host, self._held_bytes)
             self._counts_as_slow = True
             self._count_slow()
         else:
@@ -142,7 +180,7 @@ class RequestQueue:
             self._counts_as_slow = self._held_bytes > 0
             self._count_slow()
         else:
-            self._memory.prompt.release(size_bytes)
+            self._memory.prompt.release(self._host, size_bytes)
 
     def _count_slow(self) -> None:
         size_bytes = self._held_bytes if self._counts_as_slow else 0
@@ -154,7 +192,7 @@ class RequestQueue:
 
     def _take(self, size_bytes: int) -> None:
         self._taken_bytes = size_bytes
-        self._memory.prompt.take(size_bytes)
+        self._memory.prompt.take(self._host, size_bytes)
         self._slow_from = self._loop.call_later(PROMPT_S, self._arrives_slowly)
 
     def _arrives_slowly(self) -> None:
@@ -162,7 +200,7 @@ class RequestQueue:
         self._count_slow()
 
     def _release_taken(self) -> None:
-        self._memory.prompt.release(self._taken_bytes)
+        self._memory.prompt.release(self._host, self._taken_bytes)
         self._taken_bytes = 0
 
     def _end_arrival(self) -> None:
@@ -173,14 +211,14 @@ class RequestQueue:
             self._count_slow()
 
     async def _wait_for_capacity(self, size_bytes: int) -> None:
-        while self._memory.prompt.exhausted:  # Other waiters may have used up the freed memory.
-            await self._memory.prompt.capacity()
+        await self._memory.prompt.admission(self._host, size_bytes)
         self._capacity = None
         self._take(size_bytes)
         self._read_or_pause()
 
     def _read_or_pause(self) -> None:
-        pause = self._stopped or self._capacity is not None or len(self.waiting) > WAITING_MAX
+        pause = self._stopped or self._pauses > 0 or self._capacity is not None or len(self.waiting) > WAITING_MAX
+        self._is_excused |= pause
         if pause != self._paused and not self._transport.is_closing():
             self._paused = pause
             (self._transport.pause_reading if pause else self._transport.resume_reading)()

@@ -1,6 +1,7 @@
 """Topic and broker configurations, as Kafka clients see them.
 
 1. Clients receive every setting that a Kafka 2.8 topic has, because some programs fail if a setting is missing.
+   They receive the settings of later Kafka releases only for topics that have set them.
 2. Values that a client sets are validated, and are stored and returned verbatim.
 3. `retention.ms`, `retention.bytes` and `cleanup.policy` are translated into the topic's policy. The policy can also be
    changed outside the Kafka protocol, in which case clients see the policy's values. `max.message.bytes` and
@@ -112,6 +113,19 @@ TOPIC_SETTINGS: Mapping[str, TopicSetting] = {
     "segment.ms": TopicSetting("604800000", _LONG, (1, LONG_MAX)),
     "unclean.leader.election.enable": TopicSetting("false", *_BOOLEAN),
 }
+NEWER_SETTINGS: Mapping[str, TopicSetting] = {
+    "compression.gzip.level": TopicSetting("-1", _INT, (-1, 9)),
+    "compression.lz4.level": TopicSetting("9", _INT, (1, 17)),
+    "compression.zstd.level": TopicSetting("3", _INT, (-131072, 22)),
+    "local.retention.bytes": TopicSetting("-2", _LONG, (-2, LONG_MAX)),
+    "local.retention.ms": TopicSetting("-2", _LONG, (-2, LONG_MAX)),
+    "message.timestamp.after.max.ms": TopicSetting(str(LONG_MAX), _LONG, (0, LONG_MAX)),
+    "message.timestamp.before.max.ms": TopicSetting(str(LONG_MAX), _LONG, (0, LONG_MAX)),
+    "remote.log.copy.disable": TopicSetting("false", *_BOOLEAN),
+    "remote.log.delete.on.disable": TopicSetting("false", *_BOOLEAN),
+    "remote.storage.enable": TopicSetting("false", *_BOOLEAN),
+}
+"""The topic settings that Kafka 3 and 4 added."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,7 +227,7 @@ def is_compacted(settings: Mapping[str, str]) -> bool:
 
 
 def _known(name: str) -> TopicSetting:
-    known = TOPIC_SETTINGS.get(name)
+    known = TOPIC_SETTINGS.get(name) or NEWER_SETTINGS.get(name)
     if known is None:
         raise InvalidSetting(f"unknown topic setting {name[:100]!r}: remove it")
     return known
@@ -279,7 +293,8 @@ def shown_topic(settings: Mapping[str, str], applied: RetentionPolicy, message_b
         source = SettingSource.BROKER if name in policy else SettingSource.DEFAULT
         return ShownSetting(name, value, known.type, SettingSource.TOPIC if name in settings else source)
 
-    return [shown(name, known) for name, known in TOPIC_SETTINGS.items()]
+    newer = {name: known for name, known in NEWER_SETTINGS.items() if name in settings}
+    return [shown(name, known) for name, known in {**TOPIC_SETTINGS, **newer}.items()]
 
 
 def _decided_by_policy(wanted: RetentionPolicy, applied: RetentionPolicy) -> dict[str, str]:

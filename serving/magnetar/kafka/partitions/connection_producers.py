@@ -95,8 +95,14 @@ class ConnectionProducers:
                 producer.close_opening()
 
     def _close_idle(self) -> None:
-        unused_since_s = self._loop.time() - IDLE_S
-        self._drop([key for key, producer in self._producers.items() if producer.used_s <= unused_since_s])
+        now_s, idle = self._loop.time(), []
+        for key, producer in self._producers.items():
+            if producer.last_batch is not None and not producer.last_batch.has_response:
+                # If that batch fails, the producer must still be here to keep later batches behind its retry.
+                producer.kept_until_s = now_s + 2 * IDLE_S
+            elif now_s >= max(producer.used_s + IDLE_S, producer.kept_until_s):
+                idle.append(key)
+        self._drop(idle)
         self._idle_check = self._loop.call_later(IDLE_S, self._close_idle)
 
     def _drop(self, keys: list[tuple[str, int, int]]) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from magnetar.kafka.partitions.configs import BatchRules, batch_rules
+from magnetar.kafka.partitions.retries import RETRIABLE, ExpectedRetries
 from magnetar.kafka.partitions.sequences import SEQUENCES, ChainedBatch, KafkaSequences, ProducerOrder
 from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -22,7 +23,7 @@ from magnetar.node.rpc import RpcError
 from magnetar.shard.producers.dedup import NO_OFFSET, LastStored, Verdict
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.batch import COUNT_MAX, wrap_kafka_records
-from magnetar.wire.kafka_records import RecordsHeader, with_append_time
+from magnetar.wire.kafka_records import RecordsHeader, checksum_of, with_append_time
 
 _APPEND = Verdict.APPEND
 
@@ -33,15 +34,28 @@ class ProducedBatch:
     """A record batch from a request, with its part of the response.
 
     `on_response` is called once, when that part is final.
+
+    Attributes:
+        checksum: The checksum with which the client sent the batch.
+        problem: The error for a batch whose records failed validation.
+        retries: Records the batch if it fails. It is None for a batch with sequence numbers.
     """
 
-    __slots__ = ("_on_response", "has_response", "header", "records", "response")
+    __slots__ = ("_on_response", "checksum", "has_response", "header", "problem", "records", "response", "retries")
 
     def __init__(
-        self, index: int, records: memoryview | bytes, header: RecordsHeader, on_response: Callable[[], None]
+        self,
+        index: int,
+        records: memoryview | bytes,
+        header: RecordsHeader,
+        on_response: Callable[[], None],
+        retries: ExpectedRetries | None = None,
     ) -> None:
         self.records = records
         self.header = header
+        self.retries = retries
+        self.checksum = 0 if retries is None else checksum_of(records)
+        self.problem: tuple[ErrorCode, str] | None = None
         self.response: Message = {
             "index": index,
             "error_code": ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
@@ -61,7 +75,10 @@ class ProducedBatch:
             self.records = b""  # Lets the request be freed before its other batches complete.
             self.response["error_code"] = error
             self.response["error_message"] = why
-            self._on_response()
+            if self.retries is not None and error in RETRIABLE:
+                self.retries.failed(self.checksum)
+            on_response, self._on_response = self._on_response, _nothing  # Lets the rest of the request be freed.
+            on_response()
 
 
 class KafkaOpening:
@@ -79,7 +96,20 @@ class KafkaOpening:
         self.ended: RpcError | None = None
         self.in_flight: dict[int, list[ProducedBatch]] = {}
         """The unconfirmed batches and their retries, keyed by last sequence number."""
+        self.waits_for_capacity = True
+        """False from the time that a batch times out waiting for capacity until another batch is accepted."""
+        self._stalled_at = -1
+        """The number of batches that the shard had stored when a batch of this producer last timed out."""
         self._opened = asyncio.Event()
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the shard has stored nothing since a batch of this producer timed out."""
+        return self._stalled_at == self.shard.published_batches
+
+    def timed_out(self) -> None:
+        """Records that a batch in the log's queue was not stored within its request's timeout."""
+        self._stalled_at = self.shard.published_batches
 
     async def open(self) -> None:
         """Opens the producer, and returns once no batch sent earlier can still be stored. Raises RpcError."""
@@ -130,11 +160,17 @@ class PartitionProducer:
         self.opening: KafkaOpening | None = None
         self.used_s = 0.0
         """The event loop time at which the last batch arrived."""
+        self.last_batch: ProducedBatch | None = None
+        self.kept_until_s = 0.0
+        """The event loop time before which the producer does not count as idle, because a batch was waiting."""
         self.opens_late = False
         """Whether the last attempt to open the producer was slow, and either failed or is still in progress."""
         self.unavailable = ""
         """The reason why the last attempt to open the shard on this broker failed."""
         self.rules = BatchRules()
+        self.retries = None if has_sequences else ExpectedRetries()
+        self.must_reconnect = False
+        """Whether the client has to resend its failed batches on a new connection. See `retries.py`."""
         self._settings: tuple[tuple[str, str], ...] = ()
         self._being_opened: asyncio.Task[Any] | None = None
         self._has_sequences = has_sequences
@@ -209,11 +245,7 @@ class PartitionProducer:
             # Only for new batches: clients split a rejected batch, so a stored batch would be stored twice.
             self.refuse(batch, ErrorCode.MESSAGE_TOO_LARGE, _too_large(batch, size_bytes_max))
         elif verdict is _APPEND:
-            problem = shard.quota.problem if has_capacity else "the shard cannot store messages: try again later"
-            if problem:
-                self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, problem)
-            else:
-                _append(opening, batch, checked.batch, append_time_ms)
+            self._append_or_refuse(opening, batch, checked.batch, has_capacity, append_time_ms)
         elif verdict is Verdict.DUPLICATE:
             batch.stored(checked.offset)
         elif verdict is Verdict.PENDING and has_capacity:
@@ -231,9 +263,33 @@ class PartitionProducer:
             self.refuse(batch, ErrorCode.NOT_LEADER_OR_FOLLOWER)
         return verdict
 
+    def _append_or_refuse(
+        self,
+        opening: KafkaOpening,
+        batch: ProducedBatch,
+        place: ChainedBatch,
+        has_capacity: bool,
+        append_time_ms: int | None,
+    ) -> None:
+        problem = opening.shard.quota.problem if has_capacity else "the shard cannot store messages: try again later"
+        if batch.problem is not None:
+            self.refuse(batch, *batch.problem)
+        elif problem:
+            self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, problem)
+        elif self.retries is not None and not self.retries.admit(batch.checksum):
+            self.must_reconnect = True
+            self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, "an earlier batch failed: resend the batches in order")
+        else:
+            opening.waits_for_capacity = True
+            _append(opening, batch, place, append_time_ms)
+
     def _next(self, shard: ServedShard, records: int) -> KafkaSequences:
         """Returns the sequence numbers that follow those of the producer's last batch."""
         return KafkaSequences(0, (shard.producers.last_pushed(self._order.producer_id) + 1) % SEQUENCES, records)
+
+
+def _nothing() -> None:
+    pass
 
 
 def _too_large(batch: ProducedBatch, size_bytes_max: int) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Any, TypeAlias
@@ -98,12 +99,38 @@ OPEN = Authorizer("", _as_is, lambda *_: None)
 """An authorizer that allows every client to do everything."""
 
 
+class Flow:
+    """Lets a handler slow a connection down. This base class, for connections without a socket, does nothing."""
+
+    def paused(self) -> AbstractContextManager[None]:
+        """Returns a context in which the connection is not read."""
+        return nullcontext()
+
+    def throttle(self, delay_s: float, *, delays_responses: bool = False) -> None:
+        """Stops reading the connection and starting its requests for `delay_s` from now.
+
+        Args:
+            delay_s: The time to wait. A longer wait that is already in effect is not shortened.
+            delays_responses: Whether responses wait as well. Clients that use Produce before version 6 or Fetch before
+                version 8 expect this. Newer clients expect `throttle_time_ms` in an immediate response.
+        """
+
+    def finish(self, why: str) -> None:
+        """Closes the connection once the requests that have been started have their responses.
+
+        Later requests are discarded, and the client resends them on a new connection.
+        """
+
+
 class KafkaConnection:
     """A client's connection.
 
     Attributes:
         peer: The client's address, as `host:port`.
+        host: The client's host.
         local: The broker address that the client connected to.
+        flow: Pauses, throttles or finishes the connection.
+        sends_raw_sasl: Whether the next frame is a SASL message without a request header, as after SaslHandshake 0.
         number: A number that increases with each connection that this process accepts.
     """
 
@@ -114,10 +141,14 @@ class KafkaConnection:
         disconnect: Callable[[str], None] = lambda why: None,
         authorizer: Authorizer = OPEN,
         port: PortKind = PortKind.PLAIN,
+        flow: Flow | None = None,
     ) -> None:
         self.number = next(_connections)
         self.peer = peer
+        self.host = peer.rpartition(":")[0]
         self.local = local
+        self.flow = flow or Flow()
+        self.sends_raw_sasl = False
         self.caller = Caller(peer=peer, port=port, method="Kafka")
         self.ended = False
         self._authorizer = authorizer
@@ -164,9 +195,13 @@ class KafkaConnection:
     def administered(self, method: str, asked: Message) -> None:
         self._authorizer.administered(replace(self.caller, method=method), asked)
 
+    def has_permission(self, rule: Rule, topic: str = "") -> bool:
+        """Like `allows`, but writes nothing to the audit log."""
+        return self._authorizer.authorize(self.caller, rule, Resource(topic) if topic else None) is None
+
     def shows(self, topic: str) -> bool:
         """Returns whether the client may see this topic in a list of topics."""
-        return self._authorizer.authorize(self.caller, Rule.TOPIC, Resource(topic)) is None
+        return self.has_permission(Rule.TOPIC, topic)
 
     def shows_group(self, group: str, topic: str = "") -> bool:
         """Returns whether the client may see this consumer group, for the given topic or for any topic."""

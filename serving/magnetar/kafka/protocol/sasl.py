@@ -78,6 +78,7 @@ class ScramServer:
         if not separator or header not in (b"n", b"y") or not fields.get("n") or not fields.get("r"):
             raise _malformed(mechanism)
         self.user = fields["n"].replace("=2C", ",").replace("=3D", "=")
+        self._client_nonce = fields["r"]
         self._nonce = fields["r"] + nonce
         self._exchanged = bare
         self._keys: ScramKeys | None = None
@@ -98,7 +99,8 @@ class ScramServer:
         assert self._keys is not None
         without_proof, _, proof = message.rpartition(b",p=")
         fields = _fields(self.mechanism, without_proof)
-        if fields.get("r") != self._nonce or fields.get("c") not in _NOT_BOUND:
+        # librdkafka before 2.6.1 repeats its own nonce. The proof still covers the server's nonce, so this is safe.
+        if fields.get("r") not in (self._nonce, self._client_nonce + self._nonce) or fields.get("c") not in _NOT_BOUND:
             raise _malformed(self.mechanism)
         algorithm, exchanged = _HASHES[self.mechanism], self._exchanged + b"," + without_proof
         signature = hmac.digest(self._keys.stored_key, exchanged, algorithm)

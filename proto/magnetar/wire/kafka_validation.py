@@ -1,0 +1,172 @@
+"""Validates the records in a Kafka record batch without building an object for any of them.
+
+`kafka_messages.py` describes the format. Consumers cannot read past a record whose lengths are wrong, and they derive
+each record's offset from its offset delta, so a broker checks both before it stores a batch.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+
+from magnetar.wire.kafka_records import MalformedRecords
+
+SLICE = 2_000
+"""The number of records, or of headers, that `scan_records` checks between two yields."""
+
+_INVALID = 1 << 40
+"""Stands for a negative length. It moves the position past the end of any batch, which saves a branch per field."""
+
+# These tables decode zigzag lengths of one and two bytes. A list lookup is faster than a shift and a mask.
+_SHORT = [_INVALID if byte & 1 else byte >> 1 for byte in range(128)]
+_SHORT_OR_NULL = [0, 0, *_SHORT[2:]]
+_LOW = _SHORT * 2
+_HIGH = [byte << 6 for byte in range(128)]
+
+_INT_BITS = 35
+_LONG_BITS = 70
+_DELTA_MIN = -(1 << 69)
+
+
+def scan_records(data: bytes, count: int) -> Generator[None, None, int]:
+    """Checks that `data` is exactly `count` uncompressed records with the offset deltas 0, 1, 2 and so on.
+
+    The generator yields after each slice of work, so that its caller can let other tasks run.
+
+    Returns:
+        The largest timestamp delta.
+
+    Raises:
+        MalformedRecords: The records are invalid.
+    """
+    position, largest = 0, _DELTA_MIN
+    try:
+        index = 0
+        while index < count:
+            if index:
+                yield
+            position, index, largest, headers, end = _scan_slice(data, position, index, count, largest)
+            while headers:  # One record can have millions of headers.
+                position = _skip_headers(data, position, min(headers, SLICE))
+                headers -= min(headers, SLICE)
+                yield
+            if position != end:
+                raise _wrong_length(index - 1)
+    except IndexError:
+        raise MalformedRecords(f"a record is truncated or has a negative length (records=`{count}`)") from None
+    if position != len(data):
+        raise MalformedRecords(f"the records do not fill the batch (bytes=`{len(data)}` parsed=`{position}`)")
+    return largest
+
+
+def largest_timestamp_delta(data: bytes, count: int) -> int:
+    """Like `scan_records`, but checks all records at once."""
+    scan = scan_records(data, count)
+    try:
+        while True:
+            next(scan)
+    except StopIteration as done:
+        return int(done.value)
+
+
+def _scan_slice(data: bytes, at: int, first: int, count: int, largest: int) -> tuple[int, int, int, int, int]:
+    """Checks up to SLICE records, and stops early at the record whose headers would exceed SLICE in total.
+
+    This loop runs for every published record, so it decodes varints of one and two bytes inline.
+
+    Returns:
+        The position, the index of the next record, the largest timestamp delta, and for the last record the number of
+        unchecked headers and the position at which it must end.
+    """
+    short, short_or_null, low, high = _SHORT, _SHORT_OR_NULL, _LOW, _HIGH
+    stop, previous_delta, headers_left = min(first + SLICE, count), -1, SLICE
+    for index in range(first, stop):
+        if (byte := data[at]) < 128:
+            end = at + 1 + short[byte]
+            at += 2
+        elif (second := data[at + 1]) < 128:
+            end = at + 2 + low[byte] + high[second]
+            at += 3
+        else:
+            size, at = _length(data, at)
+            end, at = at + size, at + 1
+        if (delta := data[at]) < 128:
+            at += 1
+        elif (second := data[at + 1]) < 128:
+            delta += second * 128 - 128
+            at += 2
+        else:
+            delta, at = _varint(data, at, _LONG_BITS)
+        if delta != previous_delta:
+            previous_delta, largest = delta, max(largest, delta >> 1 ^ -(delta & 1))
+        if (byte := data[at]) < 128:
+            offset = short[byte]
+            at += 1
+        elif (second := data[at + 1]) < 128:
+            offset = low[byte] + high[second]
+            at += 2
+        else:
+            offset, at = _length(data, at)
+        if offset != index:
+            raise MalformedRecords(f"a record has the wrong offset delta (record=`{index}`)")
+        if (byte := data[at]) < 128:  # The key.
+            at += 1 + short_or_null[byte]
+        else:
+            size, at = _length(data, at)
+            at += size
+        if (byte := data[at]) < 128:  # The value.
+            at += 1 + short_or_null[byte]
+        elif (second := data[at + 1]) < 128:
+            at += 2 + low[byte] + high[second]
+        else:
+            size, at = _length(data, at)
+            at += size
+        if byte := data[at]:
+            headers, at = (short[byte], at + 1) if byte < 128 else _length(data, at)
+            if (headers_left := headers_left - headers) < 0:
+                return at, index + 1, largest, headers, end
+            at = _skip_headers(data, at, headers)
+        else:
+            at += 1
+        if at != end:
+            raise _wrong_length(index)
+    return at, stop, largest, 0, at
+
+
+def _skip_headers(data: bytes, at: int, count: int) -> int:
+    """Returns the position after `count` headers. A header's value may be null, but its name may not."""
+    for _ in range(count):
+        if (byte := data[at]) < 128:
+            at += 1 + _SHORT[byte]
+        else:
+            size, at = _length(data, at)
+            at += size
+        if (byte := data[at]) < 128:
+            at += 1 + _SHORT_OR_NULL[byte]
+        else:
+            size, at = _length(data, at)
+            at += size
+    return at
+
+
+def _length(data: bytes, at: int) -> tuple[int, int]:
+    """Returns the length at `at`, or _INVALID if it is negative, and the position after it."""
+    number, at = _varint(data, at, _INT_BITS)
+    return _INVALID if number & 1 else number >> 1, at
+
+
+def _varint(data: bytes, at: int, bits_max: int) -> tuple[int, int]:
+    """Returns the varint at `at`, without zigzag decoding, and the position after it."""
+    number = shift = 0
+    while (byte := data[at]) > 127:
+        number += byte - 128 << shift
+        shift += 7
+        at += 1
+        if shift == bits_max:
+            raise MalformedRecords(f"a varint is too long (position=`{at}`)")
+    return number + (byte << shift), at + 1
+
+
+def _wrong_length(index: int) -> MalformedRecords:
+    return MalformedRecords(f"a record does not have its declared length (record=`{index}`)")

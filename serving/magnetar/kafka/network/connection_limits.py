@@ -1,0 +1,57 @@
+"""Limits the connections to the Kafka port, in total and for each client host, and reports when a limit is reached.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from math import inf
+
+NOTICE_S = 600.0
+"""How long after the last rejected connection the health notice remains."""
+
+
+class ConnectionLimits:
+    """Counts the open connections. A `per_host_max` of 0 means that one host may use all of them."""
+
+    def __init__(self, total_max: int, per_host_max: int = 0) -> None:
+        self._total_max = total_max
+        self._per_host_max = per_host_max or total_max
+        self._total = 0
+        self._hosts: Counter[str] = Counter()
+        self._rejected_s = -inf
+        self._rejection = ""
+
+    def admit(self, host: str, now_s: float) -> str:
+        """Counts a new connection and returns "", or returns the reason why the connection is rejected."""
+        if self._total >= self._total_max:
+            self._rejection = "the Kafka port is full"
+        elif self._hosts[host] >= self._per_host_max:
+            self._rejection = f"the host {host} has reached its limit of Kafka connections"
+        else:
+            self._total += 1
+            self._hosts[host] += 1
+            return ""
+        self._rejected_s = now_s
+        return self._rejection
+
+    def release(self, host: str) -> None:
+        self._total -= 1
+        self._hosts[host] -= 1
+        if not self._hosts[host]:
+            del self._hosts[host]
+
+    def notices(self, now_s: float) -> list[str]:
+        """Returns a health notice if the port is full or has recently rejected a connection."""
+        if self._total >= self._total_max:
+            cause = "the Kafka port is full and rejects new connections"
+        elif now_s - self._rejected_s < NOTICE_S:
+            cause = f"connections were recently rejected because {self._rejection}"
+        else:
+            return []
+        host, count = max(self._hosts.items(), key=lambda one: one[1], default=("", 0))
+        return [
+            f"{cause}: check the clients for leaked connections, change kafka_connections_per_host, or add brokers "
+            f"(connections=`{self._total}` max=`{self._total_max}` busiest_host=`{host}` its_connections=`{count}`)"
+        ]

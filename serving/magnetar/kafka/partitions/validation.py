@@ -1,0 +1,102 @@
+"""Validates the records of published batches, in bounded memory and without blocking the event loop.
+
+Decompressed records take memory that no request budget covers. A compressed batch therefore needs a permit, and the
+permits are shared fairly among client hosts. A batch is first decompressed with a small limit, which nearly all batches
+meet. If it is larger, it waits for one of the few permits for large batches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import structlog
+
+from magnetar.kafka.network.fair_semaphore import FairSemaphore
+from magnetar.kafka.partitions.producer import ProducedBatch
+from magnetar.kafka.protocol.errors import ErrorCode
+from magnetar.wire.batch import BODY_BYTES_MAX, COUNT_MAX, MalformedBatch
+from magnetar.wire.kafka_compression import CodecMissing, RecordsTooLarge, decompress_records
+from magnetar.wire.kafka_records import RECORDS_HEADER_SIZE, MalformedRecords, with_max_timestamp
+from magnetar.wire.kafka_validation import scan_records
+
+SMALL_BYTES_MAX = 2 << 20
+"""The decompressed size up to which a batch counts as small. By default, clients send at most half of this."""
+SMALL_AT_ONCE = 16
+LARGE_AT_ONCE = 2
+INLINE_BYTES_MAX = 32 << 10
+"""The compressed size up to which a small batch is decompressed on the event loop, because a thread would cost more."""
+YIELD_BYTES = 16 << 10
+"""The event loop gets to run after this many bytes of records, however many batches and requests they came in."""
+
+_TIMESTAMPS = range(-(1 << 63), 1 << 63)
+_TOO_LARGE = f"the batch is too large when it is decompressed: send smaller batches (max=`{BODY_BYTES_MAX}`)"
+
+log = structlog.get_logger("magnetar.kafka")
+
+
+class BatchValidator:
+    """Validates the batches of all connections of a broker."""
+
+    def __init__(self) -> None:
+        self._small = FairSemaphore(SMALL_AT_ONCE)
+        self._large = FairSemaphore(LARGE_AT_ONCE)
+        self._unyielded_bytes = 0
+        self._has_warned = False
+
+    async def validate(self, batch: ProducedBatch, host: str) -> None:
+        """Sets `batch.problem` if the records are invalid, and otherwise corrects the header's maximum timestamp.
+
+        Some clients leave the maximum timestamp unset and rely on the broker to fill it in.
+        """
+        header = batch.header
+        if header.count > COUNT_MAX:
+            return  # The producer rejects the batch as too large.
+        data = memoryview(batch.records)[RECORDS_HEADER_SIZE:]
+        try:
+            if header.codec:
+                delta = await self._scan_compressed(header.codec, data, header.count, host)
+            else:
+                delta = await self._scan(bytes(data), header.count)
+            max_timestamp = header.first_timestamp + delta
+            if max_timestamp not in _TIMESTAMPS:
+                raise MalformedRecords("a record has a timestamp that does not fit in 64 bits")
+            if max_timestamp != header.max_timestamp and not header.has_append_time:
+                batch.records = with_max_timestamp(batch.records, max_timestamp)
+        except CodecMissing as missing:
+            if not self._has_warned:
+                self._has_warned = True
+                log.warning("storing Kafka batches without validating them", reason=str(missing))
+        except RecordsTooLarge:
+            batch.problem = ErrorCode.MESSAGE_TOO_LARGE, _TOO_LARGE
+        except MalformedBatch as error:
+            batch.problem = ErrorCode.INVALID_RECORD, str(error)
+        if batch.problem is not None or self._unyielded_bytes >= YIELD_BYTES:
+            self._unyielded_bytes = 0
+            await asyncio.sleep(0)
+
+    async def _scan_compressed(self, codec: int, data: memoryview, count: int, host: str) -> int:
+        async with self._small.permit(host):
+            try:
+                if len(data) <= INLINE_BYTES_MAX:
+                    return await self._scan(decompress_records(codec, data, SMALL_BYTES_MAX, strict=True), count)
+                return await self._scan_in_thread(codec, data, count, SMALL_BYTES_MAX)
+            except RecordsTooLarge:
+                pass  # Leaving the handler frees the partial output before the wait below.
+        async with self._large.permit(host):
+            return await self._scan_in_thread(codec, data, count, BODY_BYTES_MAX)
+
+    async def _scan_in_thread(self, codec: int, data: memoryview, count: int, size_bytes_max: int) -> int:
+        """Decompresses in a thread, then scans on the event loop, where the scan does not compete for the GIL."""
+        records = await asyncio.to_thread(decompress_records, codec, data, size_bytes_max, strict=True)
+        return await self._scan(records, count)
+
+    async def _scan(self, records: bytes, count: int) -> int:
+        """Returns the largest timestamp delta. Raises MalformedRecords."""
+        self._unyielded_bytes += len(records)
+        scan = scan_records(records, count)
+        try:
+            while True:
+                next(scan)
+                await asyncio.sleep(0)
+        except StopIteration as done:
+            return int(done.value)

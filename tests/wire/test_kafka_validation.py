@@ -1,0 +1,85 @@
+"""Validation accepts what a Kafka client writes, and rejects records that consumers would fail on."""
+
+import random
+
+import pytest
+
+from magnetar.wire.columns import MalformedBatch
+from magnetar.wire.kafka_compression import decompress_records
+from magnetar.wire.kafka_records import MalformedRecords
+from magnetar.wire.kafka_validation import SLICE, largest_timestamp_delta, scan_records
+from testing.record_batches import KafkaRecord, record_batch
+
+
+def records_of(records):
+    return record_batch(records)[61:]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_records_of_a_kafka_client_are_valid_and_their_largest_timestamp_is_found(seed):
+    rng = random.Random(seed)
+
+    def data():
+        return rng.choice([None, *(bytes(size) for size in (0, 63, 64, 8_191, 8_192))])
+
+    records = [
+        KafkaRecord(
+            data(),
+            data(),
+            tuple(("n" * rng.choice([0, 63, 64]), data()) for _ in range(rng.choice([0, 0, 1, 3]))),
+            (1 << 40) + rng.randint(-(1 << 4 * seed), 1 << 4 * seed),
+        )
+        for _ in range(rng.choice([1, 70]))
+    ]
+    expected = max(record.timestamp for record in records) - records[0].timestamp
+    assert largest_timestamp_delta(records_of(records), len(records)) == expected
+
+
+@pytest.mark.parametrize(
+    "records",
+    [
+        [b""] * (5 * SLICE),
+        [KafkaRecord(b"", headers=(("", None),) * (5 * SLICE)), b""],
+        [KafkaRecord(b"", headers=(("", None),) * 100)] * (SLICE // 20),
+    ],
+    ids=["records", "headers of one record", "headers of many records"],
+)
+def test_a_long_scan_yields_between_slices(records):
+    assert len(list(scan_records(records_of(records), len(records)))) >= 4
+
+
+@pytest.mark.parametrize(
+    ("data", "reason"),
+    [
+        (b"", "truncated"),
+        (b"\x0e\0\0\0\1\2x", "truncated"),
+        (b"\x0e\0\0\0\1\2x\0\0", "do not fill"),
+        (b"\x10\0\0\0\1\2x\0\0", "declared length"),
+        (b"\x0f\0\0\0\1\2x\0", "declared length"),
+        (b"\x0e\0\0\2\1\2x\0", "offset delta"),
+        (b"\x0e\0\0\0\3\2x\0", "negative length"),
+        (b"\x0e\0\0\0\1\2x\1", "negative length"),
+        (b"\x12\0\0\0\1\2x\2\1\1", "negative length"),
+        (b"\x8e\x80\x80\x80\x80\0\0\0\0\1\2x\0", "too long"),
+    ],
+)
+def test_an_invalid_record_is_rejected(data, reason):
+    assert largest_timestamp_delta(b"\x0e\0\0\0\1\2x\0", 1) == 0
+    with pytest.raises(MalformedRecords, match=reason):
+        largest_timestamp_delta(data, 1)
+
+
+@pytest.mark.parametrize("codec", [1, 2, 3, 4])
+def test_a_compressed_stream_of_a_new_batch_must_end_with_the_batch(codec):
+    records = [b"value" * 100] * 3
+    data = record_batch(records, codec=codec)[61:]
+    assert decompress_records(codec, memoryview(data), 10_000, strict=True) == records_of(records)
+    for damaged in (data + b"\0", *(data[:size] for size in range(17, len(data)))):
+        with pytest.raises(MalformedBatch):
+            decompress_records(codec, memoryview(damaged), 10_000, strict=True)
+
+
+def test_a_stored_batch_without_its_gzip_trailer_is_still_read():
+    records = [b"value" * 100]
+    data = record_batch(records, codec=1)[61:-8]
+    assert decompress_records(1, memoryview(data), 10_000) == records_of(records)
