@@ -14,7 +14,7 @@ from magnetar.shard.consume import LET_IN_AT_ONCE, ConsumeSession
 from magnetar.shard.dispatch.flow import CREDIT_MESSAGES_MAX
 from magnetar.shard.outbox import BUFFER_BYTES_MAX
 from magnetar.shard.shard import ServedShard
-from magnetar.shard.subscriptions import subscription
+from magnetar.shard.subscriptions import queue_subscription
 from magnetar.shard.subscriptions.shard_subscriptions import RECONNECT_GRACE_S, SubscribedShard
 from magnetar.v1 import admin_pb2, broker_pb2, common_pb2, metadata_pb2
 from magnetar.wire.batch import decode_batch
@@ -257,7 +257,7 @@ async def test_others_do_not_get_what_a_consumer_has_that_only_opens_its_shard_a
     consume: Consume, publish: Publish, shard: int, monkeypatch: pytest.MonkeyPatch, key_ordered: bool
 ) -> None:
     """Its client may have heard of a new owner that is none."""
-    monkeypatch.setattr(subscription, "DISCONNECTED_HOLD_S", 3600.0)
+    monkeypatch.setattr(queue_subscription, "DISCONNECTED_HOLD_S", 3600.0)
     await publish(10, keys=[b"a"] * 10)
     async with consume() as first, consume() as second:
         await first.open(shard, consumer="first", key_ordered=key_ordered)

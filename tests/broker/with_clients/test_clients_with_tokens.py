@@ -23,7 +23,7 @@ from magnetar.node.authorization import Authorizer, Caller, Resource, Rule
 from magnetar.node.certificates import KeyPair, issue, new_authority
 from magnetar.node.rpc import RpcError
 from magnetar.node.tls import ServerCertificate
-from magnetar.shard.subscriptions.subscription import Subscription
+from magnetar.shard.subscriptions.stream_subscription import StreamSubscription
 from magnetar.v1 import common_pb2
 from testing.bookie_cluster import KEYSPACE
 from testing.broker_world import Cluster
@@ -253,7 +253,7 @@ async def test_a_consumer_that_waits_for_its_turn_learns_at_once_that_its_grant_
         waits.set()
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(Subscription, "until_turn", until_turn)
+    monkeypatch.setattr(StreamSubscription, "until_turn", until_turn)
     operator, client = ann
     async with client.producer("a/x/t") as producer:
         await producer.send(b"1")

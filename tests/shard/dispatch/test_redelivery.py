@@ -10,7 +10,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.broker.broker import Broker
 from magnetar.shard.dispatch import queue, redelivery
-from magnetar.shard.subscriptions import subscription
+from magnetar.shard.subscriptions import queue_subscription
 from magnetar.v1 import broker_pb2, common_pb2, metadata_pb2
 from testing.broker_world import Calls, Cluster, ProduceClient, batch
 from testing.consume_world import ConsumeClient, ranges_of
@@ -218,7 +218,7 @@ async def test_a_consumer_keeps_a_message_that_came_back_to_it_before_a_takeover
 async def test_a_consumer_that_collects_messages_gets_them_also_after_others_died_with_them(
     consume: Consume, shard: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscription, "DISCONNECTED_HOLD_S", 0.01)
+    monkeypatch.setattr(queue_subscription, "DISCONNECTED_HOLD_S", 0.01)
     monkeypatch.setattr(redelivery, "TRUSTED_AFTER_S", 0.01)
     for name in ("first", "second"):
         async with consume() as client:

@@ -15,7 +15,7 @@ from magnetar.metadata.model.codec import decode_drained, decode_subscription, e
 from magnetar.metadata.model.records import Anchor, Drained, TopicRecord
 from magnetar.metadata.store import Put
 from magnetar.node.rpc import RpcError
-from magnetar.shard.subscriptions import lineage_task, subscription
+from magnetar.shard.subscriptions import lineage_task, stream_subscription
 from magnetar.shard.subscriptions.lineage import left_in, slots_of
 from magnetar.v1 import admin_pb2
 from magnetar.v1.metadata_pb2 import StartPosition
@@ -562,7 +562,7 @@ async def test_a_topic_that_was_never_cut_is_sought_without_the_metadata_store(
 async def test_parents_of_a_merge_pass_to_one_consumer_if_nobody_acknowledges_their_ends(
     topic: CutTopic, parent: int, calls: Calls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscription, "UNITED_AFTER_S", 0.0)
+    monkeypatch.setattr(stream_subscription, "UNITED_AFTER_S", 0.0)
     monkeypatch.setattr(lineage_task, "ASK_S", 0.05)
     await topic.subscribe()
     low, high = await topic.cut(parent, ranges=HALVES)
@@ -627,7 +627,7 @@ async def test_children_of_a_split_leave_the_parent_with_its_consumer(
     topic: CutTopic, parent: int, calls: Calls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each consumer is the first one at one child, and neither acknowledges."""
-    monkeypatch.setattr(subscription, "UNITED_AFTER_S", 0.0)
+    monkeypatch.setattr(stream_subscription, "UNITED_AFTER_S", 0.0)
     monkeypatch.setattr(lineage_task, "ASK_S", 0.01)
     await topic.subscribe()
     low, high = await topic.cut(parent, ranges=HALVES)

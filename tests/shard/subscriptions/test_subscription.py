@@ -20,6 +20,8 @@ from magnetar.shard.dispatch import dispatcher_task, redelivery
 from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.reader import ShardReader
 from magnetar.shard.shard import ServedShard
+from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
+from magnetar.shard.subscriptions.stream_subscription import StreamSubscription
 from magnetar.shard.subscriptions.subscription import Subscription
 from magnetar.v1 import common_pb2
 from magnetar.wire.batch import Columns, encode_batch
@@ -161,7 +163,8 @@ def opened() -> Iterator[list[Subscription]]:
 def subscription_of(
     log: ScriptedLog, opened: list[Subscription], kind: SubscriptionType = SubscriptionType.QUEUE
 ) -> Subscription:
-    opened.append(Subscription(cast(ManagedLog, log), "s", kind, 1))
+    create = QueueSubscription if kind is SubscriptionType.QUEUE else StreamSubscription
+    opened.append(create(cast(ManagedLog, log), "s", 1))
     return opened[-1]
 
 
@@ -361,7 +364,7 @@ async def test_a_subscription_that_failed_in_its_grace_period_serves_later_consu
 ) -> None:
     log, hour_s = ScriptedLog(1, SubscriptionType.QUEUE), 3600
     grace_ends_at = asyncio.get_running_loop().time() + hour_s
-    subscription = Subscription(cast(ManagedLog, log), "s", SubscriptionType.QUEUE, 1, grace_ends_at)
+    subscription = QueueSubscription(cast(ManagedLog, log), "s", 1, grace_ends_at)
     opened.append(subscription)
     attached(subscription, FakeConsumer())
     assert subscription.in_grace_period

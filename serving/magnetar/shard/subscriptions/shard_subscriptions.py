@@ -38,7 +38,9 @@ from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.subscriptions.backlog_quota import Quota
 from magnetar.shard.subscriptions.expiry_task import UnusedSubscriptions
 from magnetar.shard.subscriptions.lineage import ancestors, is_born_later, left_in, slots_of, was_sealed_before
+from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 from magnetar.shard.subscriptions.sealed_cursors import DrainedRecorder, DrainProgress
+from magnetar.shard.subscriptions.stream_subscription import StreamSubscription
 from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, Subscription
 from magnetar.shard.subscriptions.ttl import Expiry
 from magnetar.v1 import common_pb2
@@ -466,12 +468,8 @@ class SubscribedShard:
         self.check_served()
         known = self.subscriptions.get(record.name)
         if known is None:
-            grace_ends_at = self.grace_ends_at if record.name in self._former_cursors else 0.0
-            known = Subscription(
-                self.log, record.name, record.type, record.subscription_id, grace_ends_at, self._metrics.returned.add
-            )
+            known = self._new_subscription(record)
             known.record_changed(record)
-            known.share(self._topics, self._metrics.assignment_moves.inc)
             self.subscriptions[record.name] = known
             if self.log.record.parents:
                 known.follow_ancestors(self._topics, record)
@@ -480,6 +478,14 @@ class SubscribedShard:
             if self._expected is not None:
                 known.expect_consumers(self._expected.get(record.name, ()), self.grace_ends_at)
         return known
+
+    def _new_subscription(self, record: SubscriptionRecord) -> Subscription:
+        name, grace_ends_at = record.name, self.grace_ends_at if record.name in self._former_cursors else 0.0
+        if record.type is SubscriptionType.QUEUE:
+            return QueueSubscription(self.log, name, record.subscription_id, grace_ends_at, self._metrics.returned.add)
+        stream = StreamSubscription(self.log, name, record.subscription_id, grace_ends_at)
+        stream.share(self._topics, self._metrics.assignment_moves.inc)
+        return stream
 
     async def _drop_subscription(self, name: str) -> bool:
         """Closes a deleted subscription and deletes its cursor.
@@ -568,7 +574,7 @@ class SubscribedShard:
         backlog = 0 if cursor is None else cursor.backlog(self.log.end_offset)
         if subscription is None:
             return AncestorState("", backlog)
-        if consumer:
+        if consumer and isinstance(subscription, StreamSubscription):
             subscription.unite(consumer)
         return AncestorState(subscription.active_consumer, backlog)
 

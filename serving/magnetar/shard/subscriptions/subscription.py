@@ -4,21 +4,23 @@ Acknowledgements go first to the log, where they take effect in memory immediate
 completes, and then to the dispatcher. Messages that consumers nack or release take the same path if they are counted or
 delayed. A seek suspends dispatch until the seek is durable. Acknowledgements and nacks that arrive during that time are
 ignored, because they refer to messages delivered before the seek.
+
+This module has what both types of subscription share. See `stream_subscription.py` and `queue_subscription.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import NamedTuple, Protocol
+from typing import ClassVar, Protocol
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner, subscription_not_found
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.cursors.cursor import AckBeyondEnd, Cursor, CursorNotFound, InvalidAck
-from magnetar.managed_log.cursors.redeliveries import DELAY_MAX_US
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.model.records import (
@@ -34,12 +36,10 @@ from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.dispatch.dispatcher import Activated, CaughtUp, Deactivated, Deliver, EndReached, Notice
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, InvalidCredit
-from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
 from magnetar.shard.dispatch.queue import QueueDispatch
-from magnetar.shard.dispatch.redelivery import GivenBack, RedeliveryQueue, ReturnCause
-from magnetar.shard.dispatch.slot_assignment import CONSUMERS_MAX
+from magnetar.shard.dispatch.redelivery import GivenBack
 from magnetar.shard.dispatch.stream import StreamDispatch
-from magnetar.shard.subscriptions.assignment_task import AssignmentTask, SharingPort
+from magnetar.shard.subscriptions.assignment_task import SharingPort
 from magnetar.shard.subscriptions.grace_period import GracePeriod
 from magnetar.shard.subscriptions.lineage import ALL_SLOTS
 from magnetar.shard.subscriptions.lineage_task import LineageTask
@@ -48,14 +48,6 @@ from magnetar.v1 import common_pb2
 
 CONSUMERS_PER_SUBSCRIPTION_MAX = 10_000
 """Maximum number of consumers per subscription on one shard, including standby consumers."""
-
-DISCONNECTED_HOLD_S = 1.0
-"""How long a queue reserves a disconnected consumer's messages, so that the consumer can reconnect and continue."""
-
-UNITED_AFTER_S = 30.0
-"""How long the active consumer of a sealed shard may leave the last messages unacknowledged before the shard passes to
-another consumer that needs all parents of a merge.
-"""
 
 Range = tuple[int, int]
 
@@ -104,38 +96,22 @@ class Attached:
     start_offset: int = 0
 
 
-class LostConsumer(NamedTuple):
-    """A queue consumer whose connection broke. `timer` removes the consumer if it does not reconnect in time."""
-
-    consumer: int
-    opening: int
-    timer: asyncio.TimerHandle
-
-
-class Subscription:
+class Subscription(ABC):
     """Connects a subscription's consumers to its dispatcher and cursor on one shard.
 
     A dispatch task runs while consumers are attached.
 
     Args:
         grace_ends_at: The event loop time until which the former owner's consumers may reconnect. See GracePeriod.
-        on_returned: Called with a cause and a count when messages that count as delivered come back unacknowledged.
 
     Attributes:
         layout_epoch: The layout epoch in the subscription's record.
     """
 
-    def __init__(
-        self,
-        shard_log: ManagedLog,
-        name: str,
-        type: SubscriptionType,
-        subscription_id: int,
-        grace_ends_at: float = 0.0,
-        on_returned: Callable[[ReturnCause, int], None] = lambda cause, messages: None,
-    ) -> None:
+    type: ClassVar[SubscriptionType]
+
+    def __init__(self, shard_log: ManagedLog, name: str, subscription_id: int, grace_ends_at: float = 0.0) -> None:
         self.name = name
-        self.type = type
         self.subscription_id = subscription_id
         self._log = shard_log
         self._cursor: Cursor = shard_log.cursors[name]
@@ -149,31 +125,17 @@ class Subscription:
         self._seeks = 0
         self._lineage: LineageTask | None = None
         self._on_drained: Callable[[], None] | None = None
-        self._ended: tuple[int, float] | None = None
-        """In a sealed shard: the active consumer that has received every message, and the loop time when it did."""
         self._grace = GracePeriod(grace_ends_at, self._update_suspended)
-        self._lost: dict[str, LostConsumer] = {}
-        """Consumers of a queue whose connection broke, by name."""
-        self._assignment: AssignmentTask | None = None
-        """Decides which consumer of a stream has the shard."""
-        self._core: StreamDispatch | QueueDispatch
-        if type is SubscriptionType.QUEUE:
-            self._core = self._new_queue(key_ordered=False)
-        else:
-            self._assignment = AssignmentTask(shard_log, self._cursor, self._ports, lambda: self._task.wake())
-            self._core = self._assignment.core
+        self._core = self._first_dispatcher()
         self._task = DispatchTask(shard_log, self._core, self._send_effect, self._trimmed, self._pass, self.close, name)
-        self._returned = RedeliveryQueue(
-            shard_log,
-            name,
-            self._task,
-            on_returned,
-            has_consumers=lambda: bool(self._ports),
-            is_sought=lambda: self.is_sought,
-        )
+
+    @abstractmethod
+    def _first_dispatcher(self) -> StreamDispatch | QueueDispatch:
+        """Creates the dispatcher. The constructor calls this once the log and the cursor are set."""
 
     # --- consumers ---
 
+    @abstractmethod
     def attach(
         self,
         port: ConsumerPort,
@@ -200,48 +162,29 @@ class Subscription:
             RpcError: CONSUMER_BUSY if the attached consumers use a different ordering mode or there are too many of
                 them, or INVALID_ARGUMENT.
         """
-        assert not key_ordered or self.type is SubscriptionType.QUEUE
-        held = self._checked_held([*held, *(item for given in nacked for item in given.ranges)])
-        if self.is_sought:
-            held = []  # The dispatcher does not know the cursor's new position. It restarts after the seek.
+
+    def _begin_attach(self, port: ConsumerPort, held: Sequence[Range], nacked: Sequence[GivenBack]) -> list[Range]:
+        """Closes an older consumer with the same name, and returns the offsets that the new consumer holds."""
+        checked = self._checked_held([*held, *(item for given in nacked for item in given.ranges)])
+        # During a seek the dispatcher does not know the cursor's new position. It restarts after the seek.
+        checked = [] if self.is_sought else checked
         self._end_older(port)
-        self._admit(key_ordered)
-        former = self._lost.pop(port.name, None)
-        consumer = next(self._next_id) if former is None else former.consumer
+        return checked
+
+    def _register(self, port: ConsumerPort, consumer: int) -> None:
         self._ports[consumer] = port
         self._ids[port] = consumer
         if port.name:
             self._named[port.name] = port
-        if isinstance(self._core, StreamDispatch):
-            self._core.attach(consumer, held, followed)
-        else:
-            if self._cursor.returned.delays:
-                self._core.end_delays_of(held, self._log.time_us())
-            if former is None:
-                self._core.attach(consumer, held)
-            else:
-                former.timer.cancel()
-                self._core.rejoin(consumer, held)
-            for given in nacked:
-                delay_us = min(given.delay_us, DELAY_MAX_US) if self._log.stores_returned else 0
-                self._returned.add(self._core, consumer, replace(given, delay_us=delay_us))
-            self._returned.end_delays()
-            self._returned.watch_suspects()
-        self._core.pause(consumer, port.full)
-        self._grace.arrived(port.name)
-        if self.type is SubscriptionType.QUEUE:
-            self._grace.begin()
+
+    def _start_delivering(self) -> None:
         self._task.start()
         self._task.wake()
         if self._lineage is not None and self._keeps_order:
             self._lineage.start()
-        if self._on_drained is not None and key_ordered:
-            self._on_drained()
-        if self._assignment is not None:
-            if was_active:
-                self._assignment.came_back(port.name)
-            self._assignment.changed()
-        attached = self._attached(active=not isinstance(self._core, StreamDispatch) or self._core.active == consumer)
+
+    def _finish_attach(self, *, active: bool = True) -> Attached:
+        attached = self._attached(active=active)
         self.is_new = False
         return attached
 
@@ -260,33 +203,25 @@ class Subscription:
         )
 
     @property
+    @abstractmethod
     def consumers(self) -> list[str]:
         """The names of the consumers in attach order, except that a stream's active consumer is first.
 
         Recently disconnected consumers, which may still reconnect, are listed last.
         """
-        active = self._active_port
-        others = [*(port.name for port in self._ports.values() if port is not active), *self._lost]
-        return others if active is None else [active.name, *others]
 
     @property
     def active_consumer(self) -> str:
         """The name of a stream's active consumer, or "" if there is none or it has no name."""
-        return "" if self._active_port is None else self._active_port.name
-
-    @property
-    def _active_port(self) -> ConsumerPort | None:
-        core = self._core
-        return self._ports.get(core.active) if isinstance(core, StreamDispatch) and core.active is not None else None
+        return ""
 
     def expect_consumers(self, names: Iterable[str], until: float) -> None:
         """Sets the former owner's consumers, with a stream's active consumer first. See GracePeriod."""
         self._grace.expect([name for name in names if name not in self._named or not name], until)
 
     async def until_turn(self, consumer: str, *, stands_by: bool = False) -> None:
-        """Waits until this consumer may attach to a stream. See GracePeriod."""
-        if self.type is SubscriptionType.STREAM and not self._ports:
-            await self._grace.until_turn(consumer, lambda: not self._ports, stands_by=stands_by)
+        """Waits until this consumer may attach. Only the consumers of a stream ever have to wait. See GracePeriod."""
+        return
 
     def detach(self, port: ConsumerPort, taken: Sequence[Range] | None = None) -> None:
         """Detaches a consumer, if attached, and releases its unacknowledged messages to other consumers.
@@ -301,17 +236,7 @@ class Subscription:
             return
         del self._ports[consumer]
         self._named.pop(port.name, None)
-        core = self._core
-        if isinstance(core, StreamDispatch):
-            core.detach(consumer)
-        elif taken is None and port.name and core.consumers[consumer].pending:
-            core.lose(consumer)
-            timer = asyncio.get_running_loop().call_later(DISCONNECTED_HOLD_S, self._give_up, port.name)
-            self._lost[port.name] = LostConsumer(consumer, port.opening, timer)
-        else:
-            self._remove(core, consumer, taken)
-        if self._assignment is not None:
-            self._assignment.changed()
+        self._detached(port, consumer, taken)
         if self._ports:
             self._task.wake()
         else:
@@ -321,23 +246,9 @@ class Subscription:
         elif self._lineage is not None:
             self._lineage.stop()
 
-    def _remove(self, core: QueueDispatch, consumer: int, taken: Sequence[Range] | None) -> None:
-        """Removes a queue consumer and releases its messages. `taken` is as in `detach`; None means disconnected."""
-        with suppress(CursorNotFound, LogReleased):
-            if taken is None:
-                self._returned.add_lost(core, consumer)
-            else:
-                self._returned.add(core, consumer, GivenBack(taken), ReturnCause.CLOSE)
-        core.detach(consumer)
-        self._returned.end_delays()
-
-    def _give_up(self, name: str) -> None:
-        """Removes a disconnected consumer that has not reconnected."""
-        lost = self._lost.pop(name)
-        lost.timer.cancel()
-        assert isinstance(self._core, QueueDispatch)
-        self._remove(self._core, lost.consumer, None)
-        self._task.wake()
+    @abstractmethod
+    def _detached(self, port: ConsumerPort, consumer: int, taken: Sequence[Range] | None) -> None:
+        """Tells the dispatcher that the consumer has detached. `taken` is as in `detach`."""
 
     def credit(self, port: ConsumerPort, messages: int, size_bytes: int) -> None:
         """Adds flow control credit for a consumer. Raises RpcError(INVALID_ARGUMENT) if the credit is invalid."""
@@ -379,11 +290,7 @@ class Subscription:
         Raises:
             RpcError: INVALID_ARGUMENT, NOT_OWNER or SUBSCRIPTION_NOT_FOUND.
         """
-        if floor and self.type is SubscriptionType.QUEUE:
-            raise invalid_argument(
-                "queue subscriptions do not support cumulative acknowledgements: acknowledge ranges instead "
-                f"(subscription=`{self.name}`)"
-            )
+        self._check_floor(floor)
         is_old = seeks is not None and seeks < self._cursor.seeks
         if self._seeks or is_old or (positions is not None and positions < self.positions):
             floor, ranges = 0, ()
@@ -395,6 +302,11 @@ class Subscription:
         self._notice_drained()
         return durable
 
+    def _check_floor(self, floor: int) -> None:
+        """Raises RpcError(INVALID_ARGUMENT) if the subscription does not accept this cumulative acknowledgement."""
+        return
+
+    @abstractmethod
     def nack(self, port: ConsumerPort, given: GivenBack, positions: int | None = None) -> asyncio.Future[None]:
         """Schedules redelivery of the given messages, if the consumer holds them.
 
@@ -407,29 +319,6 @@ class Subscription:
         Raises:
             RpcError: INVALID_ARGUMENT, or any error that `ack` raises.
         """
-        if not isinstance(self._core, QueueDispatch):
-            raise invalid_argument(
-                "stream subscriptions do not support negative acknowledgements: use a queue subscription "
-                f"(subscription=`{self.name}`)"
-            )
-        for start, end in given.ranges:
-            if not start < end:
-                raise invalid_argument(f"the range is empty (start=`{start}` end=`{end}`)")
-        if given.delay_us > DELAY_MAX_US:
-            raise invalid_argument(f"messages can be delayed by at most 24 hours (delay_us=`{given.delay_us}`)")
-        if given.delay_us and not self._log.stores_returned:
-            raise invalid_argument(
-                "messages cannot be delayed at the cluster's current feature level: raise it with `magnetar cluster "
-                "level --raise`"
-            )
-        if positions is not None and positions < self.positions:
-            given = GivenBack(())  # The seek redelivers these messages, and they may already be in flight.
-        consumer = self._ids[port]
-        with self._translating_log_errors():
-            durable = self._returned.add(self._core, consumer, given)
-        self._returned.end_delays()
-        self._task.wake()
-        return durable
 
     def flushed(self) -> asyncio.Future[None]:
         """Completes when all earlier acknowledgements are durable. Raises as `ack`."""
@@ -486,18 +375,15 @@ class Subscription:
         The consumer's messages are redelivered, because it discards everything received before this response. Messages
         held by other consumers are not affected.
         """
-        consumer = self._ids.get(port)
-        if port is self._active_port:
-            self.restart()
-        elif consumer is not None and isinstance(self._core, QueueDispatch):
-            self._core.refund(consumer, *port.drop_deliveries())
-            self._core.nack(consumer, 0, self._log.end_offset)
-            self._task.wake()
+        self._redeliver_to(port)
         return replace(self._attached(), next_offset=self._cursor.floor)
+
+    @abstractmethod
+    def _redeliver_to(self, port: ConsumerPort) -> None:
+        """Delivers the messages that this consumer holds again."""
 
     def restart(self) -> Attached:
         """Delivers everything again that is not acknowledged."""
-        self._ended = None
         for port, consumer in self._ids.items():
             self._core.refund(consumer, *port.drop_deliveries())
         if self._lineage is not None:
@@ -542,17 +428,16 @@ class Subscription:
         """Skips all messages below the offset. With `spares_pending`, messages held by queue consumers are kept."""
         if self._seeks:
             return
-        pending = self._core.pending_below(offset) if spares_pending and isinstance(self._core, QueueDispatch) else ()
+        pending = self._spared_below(offset) if spares_pending else ()
         starts = [self._cursor.floor, *(held + 1 for held in pending)]
         self._pass_over([(start, end) for start, end in zip(starts, [*pending, offset], strict=True) if start < end])
         self._task.wake()
 
-    # --- splits, merges and shard assignment ---
+    def _spared_below(self, offset: int) -> Iterable[int]:
+        """Returns the offsets below this one that the TTL must not drop, in ascending order."""
+        return ()
 
-    def share(self, topics: TopicCatalog, on_move: Callable[[], None]) -> None:
-        """Enables balancing of a stream's shards across its consumers. `on_move` is called when this shard moves."""
-        if self._assignment is not None:
-            self._assignment.start(topics, on_move)
+    # --- splits and merges ---
 
     def follow_ancestors(self, topics: TopicCatalog, record: SubscriptionRecord) -> None:
         """Makes ordered delivery wait until the ancestors are fully consumed. For shards created by a reshard."""
@@ -570,8 +455,6 @@ class Subscription:
 
     def layout_changed(self, layout: TopicRecord) -> None:
         self._follow_layout(layout)
-        if self._assignment is not None:
-            self._assignment.changed()
 
     def _follow_layout(self, layout: TopicRecord) -> None:
         """Passes the layout to the lineage task, unless this is a queue that has never been key-ordered.
@@ -603,39 +486,28 @@ class Subscription:
     @property
     def has_ordered_keys(self) -> bool:
         """Whether this is a queue with attached consumers that receive the messages of each key in order."""
-        return bool(self._ports) and isinstance(self._core, KeyOrderedDispatch)
+        return False
 
     def slots_left(self) -> int | None:
         """Returns the slots with unacknowledged messages as a bit set, or None if some messages were not examined yet.
 
         Acknowledgements in the other slots may not be durable yet.
         """
-        return self._core.slots_left(self._log.end_offset) if isinstance(self._core, KeyOrderedDispatch) else None
+        return None
 
     def drained(self) -> None:
         """Notes that everything in the sealed shard is durably acknowledged and that the record of this is stored."""
         self._core.is_drained = True
         self._task.wake()
 
-    def unite(self, consumer: str) -> None:
-        """Moves the sealed shard to this consumer if the active one received the last message UNITED_AFTER_S ago."""
-        core, port = self._core, self._named.get(consumer)
-        if port is None or self._ended is None or not isinstance(core, StreamDispatch) or core.is_drained:
-            return
-        active, since = self._ended
-        if active == core.active and asyncio.get_running_loop().time() - since >= UNITED_AFTER_S:
-            core.appoint(self._ids[port])
-            self._task.wake()
-
     def _bar(self, slots: int) -> None:
         self._core.bar(slots)
         self._task.wake()
-        if self._assignment is not None:
-            self._assignment.changed()
 
     @property
+    @abstractmethod
     def _keeps_order(self) -> bool:
-        return isinstance(self._core, StreamDispatch | KeyOrderedDispatch)
+        """Whether delivery is ordered, and must therefore wait for the shard's ancestors."""
 
     @property
     def is_blocked(self) -> bool:
@@ -643,9 +515,8 @@ class Subscription:
         return bool(self.consumers) and self._holds_back()
 
     def _holds_back(self) -> bool:
-        """Returns whether consumers wait for ancestors. For a stream, none of them has read the ancestors to the
-        end."""
-        return self._core.is_blocked and (not isinstance(self._core, StreamDispatch) or self._core.active is None)
+        """Returns whether any consumers would have to wait for the shard's ancestors."""
+        return self._core.is_blocked
 
     # --- end ---
 
@@ -654,22 +525,12 @@ class Subscription:
         self._task.stop()
         if self._lineage is not None:
             self._lineage.end()
-        if self._assignment is not None:
-            self._assignment.stop()
         self._grace.end()
-        self._returned.stop()
-        lost, self._lost = self._lost, {}
-        for one in lost.values():
-            one.timer.cancel()
-            self._core.detach(one.consumer)
         self._ids, self._named = {}, {}
         while self._ports:
             consumer, port = self._ports.popitem()
             self._core.detach(consumer)
             port.end(refused)
-        if isinstance(self._core, KeyOrderedDispatch):
-            # Free the dispatcher's per-slot tables now, because a closed subscription is garbage collected late.
-            self._core = self._task.core = self._new_queue(key_ordered=False, replaced=self._core)
 
     # --- facts ---
 
@@ -694,22 +555,21 @@ class Subscription:
 
     def _send_effect(self, effect: Deliver | Notice) -> None:
         port = self._ports.get(effect.consumer)
-        if port is None:
-            return  # The consumer is disconnected, and is notified when it reconnects.
+        if port is not None:  # A disconnected consumer is notified when it reconnects.
+            self._send(port, effect)
+
+    def _send(self, port: ConsumerPort, effect: Deliver | Notice) -> None:
         match effect:
             case Deliver():
                 port.deliver(effect)
-                self._returned.watch_suspects()
             case CaughtUp():
                 port.caught_up(effect.offset)
             case Activated():
-                self._ended = None
                 port.activated(effect.next_offset)
             case Deactivated():
                 self._core.refund(effect.consumer, *port.drop_deliveries())
                 port.deactivated()
             case EndReached():
-                self._ended = (effect.consumer, asyncio.get_running_loop().time())
                 port.end_of_shard(effect.offset, self._cursor.seeks)
 
     def _end_older(self, port: ConsumerPort) -> None:
@@ -720,7 +580,7 @@ class Subscription:
         older request is then rejected. The rejected client may still be alive, in which case it reopens the consumer.
         """
         other = self._named.get(port.name)
-        newest = other or self._lost.get(port.name)
+        newest = self._opening_of(port.name)
         if newest is None:
             return
         replaced = unavailable(
@@ -728,50 +588,24 @@ class Subscription:
             f"(consumer=`{port.name}`)",
             retry_after_ms=RETRY_AFTER_MS,
         )
-        if newest.opening > port.opening:
+        if newest > port.opening:
             raise replaced
         if other is not None:
             self.detach(other)
             other.end(replaced)
 
-    def _admit(self, key_ordered: bool) -> None:
-        """Checks that another consumer may attach. Raises RpcError(CONSUMER_BUSY).
+    def _opening_of(self, name: str) -> int | None:
+        """Returns the opening number of the consumer with this name, or None if there is no such consumer."""
+        port = self._named.get(name)
+        return None if port is None else port.opening
 
-        The first consumer to attach decides whether the queue is key-ordered.
-        """
-        if isinstance(self._core, QueueDispatch) and key_ordered != isinstance(self._core, KeyOrderedDispatch):
-            if self._ports:
-                raise _busy(
-                    f"the subscription has consumers with key_ordered={not key_ordered}: use that setting or "
-                    f"another subscription (subscription=`{self.name}`)"
-                )
-            self._give_up_all()
-            self._core = self._task.core = self._new_queue(key_ordered, replaced=self._core)
-        limit = CONSUMERS_MAX if key_ordered else CONSUMERS_PER_SUBSCRIPTION_MAX
-        if len(self._core.consumers) >= limit:
-            self._give_up_all()
+    def _check_capacity(self, limit: int) -> None:
+        """Raises RpcError(CONSUMER_BUSY) if `limit` consumers are attached."""
         if len(self._ports) >= limit:
-            raise _busy(
+            raise consumer_busy(
                 f"the subscription has too many consumers: close some (subscription=`{self.name}` "
                 f"shard=`{self._log.shard_id}` max=`{limit}`)"
             )
-
-    def _give_up_all(self) -> None:
-        for name in list(self._lost):
-            self._give_up(name)
-
-    def _new_queue(self, key_ordered: bool, replaced: QueueDispatch | None = None) -> QueueDispatch:
-        """A dispatcher at the cursor's floor."""
-        core: QueueDispatch
-        if key_ordered:
-            core = KeyOrderedDispatch(self._cursor, self._log.record.first_slot, self._log.record.last_slot)
-        else:
-            core = QueueDispatch(self._cursor)
-        if replaced is not None:
-            core.cursor_epoch = replaced.cursor_epoch + 1
-            core.bar(replaced.barred)
-            core.is_drained = replaced.is_drained
-        return core
 
     def _checked_held(self, held: Sequence[Range]) -> list[Range]:
         """Returns the parts of the ranges that are in the log. Raises RpcError(INVALID_ARGUMENT) if too many remain."""
@@ -816,5 +650,5 @@ async def offset_of(shard_log: ManagedLog, position: StartPosition) -> int:
     return await shard_log.offset_at(position.time_us)
 
 
-def _busy(message: str) -> RpcError:
+def consumer_busy(message: str) -> RpcError:
     return RpcError(common_pb2.ERROR_REASON_CONSUMER_BUSY, message)

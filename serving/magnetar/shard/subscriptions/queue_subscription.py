@@ -1,0 +1,249 @@
+"""A queue subscription on one shard: its consumers share the messages, and acknowledge or nack them individually."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import NamedTuple
+
+from magnetar.managed_log.cursors.cursor import CursorNotFound
+from magnetar.managed_log.cursors.redeliveries import DELAY_MAX_US
+from magnetar.managed_log.errors import LogReleased
+from magnetar.managed_log.log import ManagedLog
+from magnetar.metadata.model.records import (
+    SubscriptionType,
+)
+from magnetar.node.rpc import RpcError, invalid_argument
+from magnetar.shard.dispatch.dispatcher import Deliver, Notice
+from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
+from magnetar.shard.dispatch.queue import QueueDispatch
+from magnetar.shard.dispatch.redelivery import GivenBack, RedeliveryQueue, ReturnCause
+from magnetar.shard.dispatch.slot_assignment import CONSUMERS_MAX
+from magnetar.shard.subscriptions.subscription import (
+    CONSUMERS_PER_SUBSCRIPTION_MAX,
+    Attached,
+    ConsumerPort,
+    Range,
+    Subscription,
+    consumer_busy,
+)
+
+DISCONNECTED_HOLD_S = 1.0
+"""How long a queue reserves a disconnected consumer's messages, so that the consumer can reconnect and continue."""
+
+
+class LostConsumer(NamedTuple):
+    """A queue consumer whose connection broke. `timer` removes the consumer if it does not reconnect in time."""
+
+    consumer: int
+    opening: int
+    timer: asyncio.TimerHandle
+
+
+class QueueSubscription(Subscription):
+    """A subscription that redelivers nacked messages, and optionally keeps the messages of each key in order.
+
+    Args:
+        on_returned: Called with a cause and a count when messages that count as delivered come back unacknowledged.
+    """
+
+    type = SubscriptionType.QUEUE
+    _core: QueueDispatch
+
+    def __init__(
+        self,
+        shard_log: ManagedLog,
+        name: str,
+        subscription_id: int,
+        grace_ends_at: float = 0.0,
+        on_returned: Callable[[ReturnCause, int], None] = lambda cause, messages: None,
+    ) -> None:
+        super().__init__(shard_log, name, subscription_id, grace_ends_at)
+        self._lost: dict[str, LostConsumer] = {}
+        """Consumers whose connection broke, by name."""
+        self._returned = RedeliveryQueue(
+            shard_log,
+            name,
+            self._task,
+            on_returned,
+            has_consumers=lambda: bool(self._ports),
+            is_sought=lambda: self.is_sought,
+        )
+
+    def _first_dispatcher(self) -> QueueDispatch:
+        return self._new_queue(key_ordered=False)
+
+    def _new_queue(self, key_ordered: bool, replaced: QueueDispatch | None = None) -> QueueDispatch:
+        """A dispatcher at the cursor's floor."""
+        core: QueueDispatch
+        if key_ordered:
+            core = KeyOrderedDispatch(self._cursor, self._log.record.first_slot, self._log.record.last_slot)
+        else:
+            core = QueueDispatch(self._cursor)
+        if replaced is not None:
+            core.cursor_epoch = replaced.cursor_epoch + 1
+            core.bar(replaced.barred)
+            core.is_drained = replaced.is_drained
+        return core
+
+    # --- consumers ---
+
+    def attach(
+        self,
+        port: ConsumerPort,
+        *,
+        key_ordered: bool = False,
+        held: Sequence[Range] = (),
+        followed: int | None = None,
+        nacked: Sequence[GivenBack] = (),
+        was_active: bool = False,
+    ) -> Attached:
+        held = self._begin_attach(port, held, nacked)
+        self._admit(key_ordered)
+        former = self._lost.pop(port.name, None)
+        consumer = next(self._next_id) if former is None else former.consumer
+        self._register(port, consumer)
+        if self._cursor.returned.delays:
+            self._core.end_delays_of(held, self._log.time_us())
+        if former is None:
+            self._core.attach(consumer, held)
+        else:
+            former.timer.cancel()
+            self._core.rejoin(consumer, held)
+        for given in nacked:
+            delay_us = min(given.delay_us, DELAY_MAX_US) if self._log.stores_returned else 0
+            self._returned.add(self._core, consumer, replace(given, delay_us=delay_us))
+        self._returned.end_delays()
+        self._returned.watch_suspects()
+        self._core.pause(consumer, port.full)
+        self._grace.arrived(port.name)
+        self._grace.begin()
+        self._start_delivering()
+        if self._on_drained is not None and key_ordered:
+            self._on_drained()
+        return self._finish_attach()
+
+    def _admit(self, key_ordered: bool) -> None:
+        """Checks that another consumer may attach. Raises RpcError(CONSUMER_BUSY).
+
+        The first consumer to attach decides whether the queue is key-ordered.
+        """
+        if key_ordered != isinstance(self._core, KeyOrderedDispatch):
+            if self._ports:
+                raise consumer_busy(
+                    f"the subscription has consumers with key_ordered={not key_ordered}: use that setting or "
+                    f"another subscription (subscription=`{self.name}`)"
+                )
+            self._give_up_all()
+            self._core = self._task.core = self._new_queue(key_ordered, replaced=self._core)
+        limit = CONSUMERS_MAX if key_ordered else CONSUMERS_PER_SUBSCRIPTION_MAX
+        if len(self._core.consumers) >= limit:
+            self._give_up_all()
+        self._check_capacity(limit)
+
+    def _opening_of(self, name: str) -> int | None:
+        newest = self._named.get(name) or self._lost.get(name)
+        return None if newest is None else newest.opening
+
+    @property
+    def consumers(self) -> list[str]:
+        return [*(port.name for port in self._ports.values()), *self._lost]
+
+    def _detached(self, port: ConsumerPort, consumer: int, taken: Sequence[Range] | None) -> None:
+        if taken is None and port.name and self._core.consumers[consumer].pending:
+            self._core.lose(consumer)
+            timer = asyncio.get_running_loop().call_later(DISCONNECTED_HOLD_S, self._give_up, port.name)
+            self._lost[port.name] = LostConsumer(consumer, port.opening, timer)
+        else:
+            self._remove(consumer, taken)
+
+    def _remove(self, consumer: int, taken: Sequence[Range] | None) -> None:
+        """Removes a queue consumer and releases its messages. `taken` is as in `detach`; None means disconnected."""
+        with suppress(CursorNotFound, LogReleased):
+            if taken is None:
+                self._returned.add_lost(self._core, consumer)
+            else:
+                self._returned.add(self._core, consumer, GivenBack(taken), ReturnCause.CLOSE)
+        self._core.detach(consumer)
+        self._returned.end_delays()
+
+    def _give_up(self, name: str) -> None:
+        """Removes a disconnected consumer that has not reconnected."""
+        lost = self._lost.pop(name)
+        lost.timer.cancel()
+        self._remove(lost.consumer, None)
+        self._task.wake()
+
+    def _give_up_all(self) -> None:
+        for name in list(self._lost):
+            self._give_up(name)
+
+    def close(self, refused: RpcError) -> None:
+        self._returned.stop()
+        lost, self._lost = self._lost, {}
+        for one in lost.values():
+            one.timer.cancel()
+            self._core.detach(one.consumer)
+        super().close(refused)
+        if isinstance(self._core, KeyOrderedDispatch):
+            # Free the dispatcher's per-slot tables now, because a closed subscription is garbage collected late.
+            self._core = self._task.core = self._new_queue(key_ordered=False, replaced=self._core)
+
+    # --- messages ---
+
+    def _send(self, port: ConsumerPort, effect: Deliver | Notice) -> None:
+        super()._send(port, effect)
+        if isinstance(effect, Deliver):
+            self._returned.watch_suspects()
+
+    def _check_floor(self, floor: int) -> None:
+        if floor:
+            raise invalid_argument(
+                "queue subscriptions do not support cumulative acknowledgements: acknowledge ranges instead "
+                f"(subscription=`{self.name}`)"
+            )
+
+    def nack(self, port: ConsumerPort, given: GivenBack, positions: int | None = None) -> asyncio.Future[None]:
+        for start, end in given.ranges:
+            if not start < end:
+                raise invalid_argument(f"the range is empty (start=`{start}` end=`{end}`)")
+        if given.delay_us > DELAY_MAX_US:
+            raise invalid_argument(f"messages can be delayed by at most 24 hours (delay_us=`{given.delay_us}`)")
+        if given.delay_us and not self._log.stores_returned:
+            raise invalid_argument(
+                "messages cannot be delayed at the cluster's current feature level: raise it with `magnetar cluster "
+                "level --raise`"
+            )
+        if positions is not None and positions < self.positions:
+            given = GivenBack(())  # The seek redelivers these messages, and they may already be in flight.
+        consumer = self._ids[port]
+        with self._translating_log_errors():
+            durable = self._returned.add(self._core, consumer, given)
+        self._returned.end_delays()
+        self._task.wake()
+        return durable
+
+    def _redeliver_to(self, port: ConsumerPort) -> None:
+        consumer = self._ids.get(port)
+        if consumer is not None:
+            self._core.refund(consumer, *port.drop_deliveries())
+            self._core.nack(consumer, 0, self._log.end_offset)
+            self._task.wake()
+
+    def _spared_below(self, offset: int) -> Iterable[int]:
+        return self._core.pending_below(offset)
+
+    # --- key order ---
+
+    @property
+    def _keeps_order(self) -> bool:
+        return isinstance(self._core, KeyOrderedDispatch)
+
+    @property
+    def has_ordered_keys(self) -> bool:
+        return bool(self._ports) and self._keeps_order
+
+    def slots_left(self) -> int | None:
+        return self._core.slots_left(self._log.end_offset) if isinstance(self._core, KeyOrderedDispatch) else None
