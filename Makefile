@@ -12,7 +12,7 @@ PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/etcd/*.proto)
 
 .DEFAULT_GOAL := help
 .PHONY: help demo screenshots test test-integration test-system test-all test-fast test-delayed test-other-python cluster-test kafka-clients kubernetes packaging lake-engines full-size sim sim-pipelines soak takeover tls-cost hand-off cuts repair rebalance bench bench-check bench-released bench-peers bench-pipelines bench-backlog allocations
-.PHONY: check tiers-check helm proto proto-check kafka-tables deploy-check clean
+.PHONY: fuzz check tiers-check helm proto proto-check kafka-tables deploy-check clean
 
 help: ## List the recipes
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-17s %s\n", $$1, $$2}'
@@ -63,6 +63,10 @@ full-size: $(VENV)/.dev ## Kafka clients through 1,000 lost answers and 500 move
 
 sim: $(VENV)/.dev ## Simulated clusters with faults: SEEDS=n (FIRST=x sets the first), or SEED=x to repeat one
 	$(BIN)/python tests/simulation/run.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))
+
+fuzz: $(VENV)/.dev ## Fuzz the decoders of batches, Kafka requests and Kafka records with atheris: FUZZ_S=300 seconds each
+	$(BIN)/python -m pip install -q 'atheris>=3,<4'
+	for target in $(or $(ONLY),batch requests records); do $(BIN)/python tests/fuzz/run.py $$target $(or $(FUZZ_S),300) || exit; done
 
 sim-pipelines: $(VENV)/.dev ## Simulated pipelines whose instances are killed, halted and replaced: SEEDS=n, or SEED=x to repeat one
 	$(BIN)/python tests/simulation/pipelines.py $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 
 from magnetar.catalog.partitions import Partitions
-from magnetar.client import EARLIEST
+from magnetar.client import EARLIEST, DeadLetter, MagnetarError
 from magnetar.v1 import common_pb2
 from testing.broker_world import TOPIC, batch
 from testing.consume_world import QUEUE, STREAM, ConsumeClient
@@ -56,3 +56,19 @@ async def test_a_queue_in_key_order_gives_a_partition_to_one_consumer_at_a_time(
                     found.append(message.payload)
                     await consumer.ack(message)
     assert found == [b"0", b"0", b"1", b"1", b"2", b"2", b"3", b"3"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size_mib", [6, 65], ids=["too large to copy", "too large to decode"])
+async def test_a_message_that_is_too_large_leaves_a_queue_as_a_dead_letter(broker, native, size_mib):
+    await broker.topics.create(TOPIC, 1, Partitions())
+    records = record_batch([bytes(size_mib << 20)], codec=4)
+    await KafkaReader(broker).publish_unchecked(records)
+    settings = {"subscription": "mail", "start": EARLIEST, "dead_letter": DeadLetter(after=1)}
+    while not (found := await native.admin.subscriptions.list("orders")) or found[0].backlog_messages:
+        with suppress(TimeoutError, MagnetarError):
+            async with native.queue_consumer("orders", **settings) as queue:
+                await queue.nack(await queue.receive(timeout=0.5))
+    async with native.reader("orders.mail.dead", start=EARLIEST) as reader:
+        letter = await reader.receive()
+    assert (letter.payload, letter.properties["dead-letter.kafka-record"]) == (records, "0")

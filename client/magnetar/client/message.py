@@ -25,6 +25,7 @@ from magnetar.wire.batch import (
     Columns,
     MalformedBatch,
     encode_batch,
+    kafka_records_of,
     parse_header,
     slots,
 )
@@ -460,7 +461,23 @@ class MessageBatch:
     @cached_property
     def indices(self) -> Sequence[int]:
         """The index of each message in the stored batch."""
-        return self.body.indices if self.chosen else range(self._length)
+        return selection.indices(self.chosen, self._header.count) if self.chosen else range(self._length)
+
+    @property
+    def kafka_records(self) -> memoryview | None:
+        """The stored Kafka record batch, or None if a native client published the messages."""
+        return kafka_records_of(self._data)
+
+    @cached_property
+    def has_undecodable_records(self) -> bool:
+        """Whether this is a Kafka record batch that no native client can decode, whichever packages it has."""
+        if self.kafka_records is None:
+            return False
+        try:
+            _ = self.body
+        except MagnetarError as error:
+            return not isinstance(error.__cause__, CodecMissing)
+        return False
 
     @cached_property
     def slots(self) -> Sequence[int]:
@@ -594,6 +611,10 @@ class BatchOfOne(MessageBatch):
     @cached_property
     def indices(self) -> Sequence[int]:
         return (self._index,)
+
+    @property
+    def kafka_records(self) -> None:
+        return None
 
     @property
     def payloads(self) -> list[bytes]:

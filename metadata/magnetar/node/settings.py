@@ -271,6 +271,7 @@ class BrokerSettings(Joining):
     kafka_namespace: Annotated[str, AfterValidator(_namespace)] = "public/default"
     kafka_auto_create: bool = Field(default=True, description="create topics that Kafka clients name")
     kafka_partitions: int = Field(default=1, ge=1, le=64, description="of a topic for which a client names no number")
+    kafka_connections_per_host: int = Field(default=0, ge=0, description="Kafka connections from one host; 0: no limit")
     audit_file: Annotated[str, Field(description="log of refused calls and changes; empty: stderr")] = ""
     isolate_tenants: Annotated[
         bool | None,

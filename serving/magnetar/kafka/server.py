@@ -89,7 +89,9 @@ class KafkaServer:
                 self._handlers, self._connections, self._memory, self._metrics, broker.authorizer, kind
             )
 
-        self._port = KafkaPort(settings.kafka_listen, new_connection, self._context)
+        self._port = KafkaPort(
+            settings.kafka_listen, new_connection, self._context, settings.kafka_connections_per_host
+        )
         self.address = settings.kafka_advertised_address or f"{settings.kafka_host}:{self.port}"
         return self.address, node
 

@@ -43,6 +43,12 @@ TIME = "dead-letter.time"
 PROPERTIES = frozenset({TOPIC, SUBSCRIPTION, ID, DELIVERIES, REASON, TIME})
 """The properties that a dead letter has in addition to those of the original message."""
 
+KAFKA_RECORD = "dead-letter.kafka-record"
+"""Marks a copy whose payload is not the message's value. It holds the message's index in its Kafka record batch.
+
+Unlike PROPERTIES, it stays on a republished message, whose payload is still not the original value.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:

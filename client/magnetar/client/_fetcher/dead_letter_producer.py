@@ -13,12 +13,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from magnetar.client._core.completion import Completion
-from magnetar.client._core.dead_letters import UNSEEN_AFTER_MIN, Attempt, DeadLetter, again_after_s, copied_properties
+from magnetar.client._core.dead_letters import (
+    KAFKA_RECORD,
+    UNSEEN_AFTER_MIN,
+    Attempt,
+    DeadLetter,
+    again_after_s,
+    copied_properties,
+)
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._fetcher.nacks import DELAY_S_MAX
 from magnetar.client._producer.batching import Batching, cost_of, properties_size
@@ -29,8 +36,16 @@ from magnetar.client._transport.features import check_delivery
 from magnetar.client._transport.lookup import Layout
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client._transport.rpc import ADMIN_SERVICE
-from magnetar.client.errors import AlreadyExists, ClusterUnavailable, MagnetarError, NotAuthorized, TopicNotFound
-from magnetar.client.message import Message, MessageBatch
+from magnetar.client.errors import (
+    AlreadyExists,
+    ClusterUnavailable,
+    MagnetarError,
+    MessageTooLarge,
+    NotAuthorized,
+    TopicNotFound,
+)
+from magnetar.client.message import MessageBatch
+from magnetar.client.message_id import MessageId
 from magnetar.client.positions import EARLIEST, start_position
 from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import admin_pb2, metadata_pb2
@@ -44,6 +59,16 @@ COPIES_AT_ONCE = 32
 LOST = "its consumers disconnected while holding it, or storing it as a dead letter failed"
 
 log = logging.getLogger("magnetar.client")
+
+
+class Letter(NamedTuple):
+    """The content of a dead letter, without the properties that every dead letter gets."""
+
+    id: MessageId
+    payload: bytes
+    properties: Mapping[str, str]
+    key: bytes | None = None
+    event_time_us: int | None = None
 
 
 class LetterSource(Protocol):
@@ -195,8 +220,7 @@ class DeadLetters:
         error: MagnetarError | None = _closed()
         try:
             async with asyncio.timeout(self._cluster.timeout_s), self._at_once:
-                [message] = batch.messages(index, index + 1)
-                await self._store(message, attempt, reason, deliveries)
+                await self._store_either(batch, index, attempt, reason, deliveries)
             acknowledged = source.acknowledge_aside(batch, index)
             await EndOf(acknowledged)
             error = acknowledged.error
@@ -217,28 +241,42 @@ class DeadLetters:
             self.topic, attempt.shard, attempt.offset, error,
         )  # fmt: skip
 
-    async def _store(self, message: Message, attempt: Attempt, reason: str, deliveries: int) -> None:
+    async def _store_either(
+        self, batch: MessageBatch, index: int, attempt: Attempt, reason: str, deliveries: int
+    ) -> None:
+        """Stores a copy of the message, or of its compressed Kafka record batch if the message cannot be copied."""
+        if batch.has_undecodable_records:
+            # Only the first message carries the batch, which may have very many. The lowest unacknowledged message of
+            # a stored batch is always the first of its delivery, so the last of them cannot leave without a copy.
+            await self._store(_undecoded(batch, index, with_records=index == 0), attempt, reason, deliveries)
+            return
         try:
-            await self._publish(message, attempt, reason, deliveries)
+            await self._store(_decoded(batch, index), attempt, reason, deliveries)
+        except MessageTooLarge:
+            if batch.kafka_records is None:
+                raise
+            await self._store(_undecoded(batch, index, with_records=True), attempt, reason, deliveries)
+
+    async def _store(self, letter: Letter, attempt: Attempt, reason: str, deliveries: int) -> None:
+        try:
+            await self._publish(letter, attempt, reason, deliveries)
         except TopicNotFound:
             # The dead-letter topic was deleted after this consumer was opened.
             await self.open()
-            await self._publish(message, attempt, reason, deliveries)
+            await self._publish(letter, attempt, reason, deliveries)
 
-    async def _publish(self, message: Message, attempt: Attempt, reason: str, deliveries: int) -> None:
+    async def _publish(self, letter: Letter, attempt: Attempt, reason: str, deliveries: int) -> None:
         """Publishes the copy and waits until it is stored."""
-        batch, index = message.batch, message.index
         properties = copied_properties(
-            message.properties,
+            letter.properties,
             topic=self._source,
             subscription=self._subscription,
-            id=message.id,
+            id=letter.id,
             deliveries=deliveries,
             reason=reason,
             time=datetime.fromtimestamp(time.time(), UTC).isoformat(timespec="milliseconds"),
         )
-        key = batch.key_column[index] if batch.key_column else None
-        event_time_us = batch.event_time_column[index] if batch.event_time_column else None
+        key, event_time_us = letter.key, letter.event_time_us
         router = Router(
             self._cluster,
             Lifetime("dead letter"),
@@ -255,12 +293,24 @@ class DeadLetters:
         try:
             await router.open()
             slot = router.slot_for_keyless() if key is None else slot_of(key)
-            cost = cost_of(len(message.payload), key, properties_size(properties), event_time_us)
+            cost = cost_of(len(letter.payload), key, properties_size(properties), event_time_us)
             copy = router.outbox_for(slot).numbered_batch_for(cost, 0, slot)
             router.pending += cost
-            await Receipt(copy, copy.append(cost, message.payload, key, slot, properties, event_time_us))
+            await Receipt(copy, copy.append(cost, letter.payload, key, slot, properties, event_time_us))
         finally:
             await router.stop()
+
+
+def _decoded(batch: MessageBatch, index: int) -> Letter:
+    [message] = batch.messages(index, index + 1)
+    key = batch.key_column[index] if batch.key_column else None
+    event_time_us = batch.event_time_column[index] if batch.event_time_column else None
+    return Letter(message.id, message.payload, message.properties, key, event_time_us)
+
+
+def _undecoded(batch: MessageBatch, index: int, *, with_records: bool) -> Letter:
+    payload = bytes(batch.kafka_records or b"") if with_records else b""
+    return Letter(MessageId(batch.shard, batch.offsets[index]), payload, {KAFKA_RECORD: str(batch.indices[index])})
 
 
 def _closed() -> ClusterUnavailable:
