@@ -92,6 +92,7 @@ class KafkaServer:
         self._port = KafkaPort(
             settings.kafka_listen, new_connection, self._context, settings.kafka_connections_per_host
         )
+        broker.lag_task.kafka_notices = self._port.notices
         self.address = settings.kafka_advertised_address or f"{settings.kafka_host}:{self.port}"
         return self.address, node
 
@@ -99,10 +100,6 @@ class KafkaServer:
     def port(self) -> int:
         """The port that the server listens on, or 0 before `listen` is called."""
         return 0 if self._port is None else self._port.number
-
-    def notices(self) -> list[str]:
-        """Returns the health notices about the Kafka port."""
-        return [] if self._port is None else self._port.notices()
 
     def _parts(self, broker: Broker, node: int) -> Handlers:
         """Collects the handlers of all components. The server advertises exactly these APIs to clients."""

@@ -47,6 +47,8 @@ class LagTask:
         notices: Callable[[], list[str]] = list,
     ) -> None:
         self._notices = notices
+        self.kafka_notices: Callable[[], list[str]] = list
+        """Returns the notices about the Kafka port. The Kafka server sets it."""
         self._served = served
         self._metrics = metrics
         self._now_us = now_us
@@ -118,5 +120,5 @@ class LagTask:
                 for (topic, name), lag in self._latest.behind_most.items()
             ],
             refused=refused_messages(self._served),
-            notices=self._notices(),
+            notices=[*self._notices(), *self.kafka_notices()],
         )
