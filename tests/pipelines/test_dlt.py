@@ -37,6 +37,28 @@ def stored(server, topic):
         return [(message.key, json.loads(message.payload)) for message in reader]
 
 
+def test_a_source_that_yields_arrow_tables_fills_a_topic(server, dlt):
+    import pyarrow as pa
+
+    from magnetar.pipelines.dlt import topics
+
+    tags = pa.array([[("a", [1])], None], pa.map_(pa.string(), pa.list_(pa.int64())))
+    table = pa.table({"id": [7, 8], "score": [0.5, float("nan")], "tags": tags})
+    dlt.pipeline("arrow", destination=topics("arrow-", servers=server)).run(table, table_name="t", primary_key="id")
+    assert sorted(stored(server, "arrow-t")) == [
+        ("7", {"id": 7, "score": 0.5, "tags": {"a": [1]}}),
+        ("8", {"id": 8, "score": "NaN", "tags": None}),
+    ]
+
+
+def test_nested_values_stay_nested_in_a_load_of_parquet_files(server, dlt):
+    from magnetar.pipelines.dlt import topics
+
+    pipeline = dlt.pipeline("files", destination=topics("files-", servers=server))
+    pipeline.run([{"id": 7, "tags": {"a": [1]}}], table_name="t", loader_file_format="parquet")
+    assert stored(server, "files-t") == [(None, {"id": 7, "tags": {"a": [1]}})]
+
+
 def test_a_file_that_is_loaded_again_is_stored_once(server, dlt, monkeypatch):
     """As after a crash. dlt finds out by itself which files are not loaded."""
     from magnetar.pipelines import dlt as module

@@ -8,6 +8,7 @@ Example:
 from __future__ import annotations
 
 import json
+import math
 from base64 import b64encode
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, date, datetime, time
@@ -19,7 +20,7 @@ import dlt
 from dlt.common import json as dlt_json
 from dlt.common.destination.exceptions import DestinationTerminalException
 from dlt.common.storages.load_package import ParsedLoadJobFileName
-from dlt.destinations.file_batching import JsonlFileBatchIterator
+from dlt.destinations.file_batching import JsonlFileBatchIterator, ParquetFileBatchIterator
 
 from magnetar.client import InvalidArgument, Message, MessageTooLarge, Schema
 from magnetar.client.positions import EARLIEST, LATEST, Start
@@ -56,7 +57,7 @@ def topics(prefix: str = "", **connection: Any) -> Any:
         try:
             _publish(Path(file), table, prefix, connection)
         except (InvalidArgument, MessageTooLarge, TypeError, ValueError) as error:  # dlt retries other errors.
-            raise DestinationTerminalException(f"{error}: table=`{table['name']}`") from error
+            raise DestinationTerminalException(f"{error} (table=`{table['name']}`)") from error
 
     return dlt.destination(magnetar, loader_file_format="typed-jsonl", batch_size=0)()
 
@@ -101,7 +102,8 @@ def _publish(file: Path, table: Mapping[str, Any], prefix: str, connection: Mapp
     """Publishes the rows of one load file.
 
     dlt loads the files of a load in any order, and may load a file again after a crash. Each file therefore gets its
-    own producer, and each row uses its line number as its sequence number, so that the brokers drop duplicates.
+    own producer, and each row uses its position in the file as its sequence number, so that the brokers drop
+    duplicates.
     """
     load = file.parent.parent.name
     producer_name = f"dlt-{load}-{ParsedLoadJobFileName.parse(file.name).file_id}"
@@ -111,10 +113,46 @@ def _publish(file: Path, table: Mapping[str, Any], prefix: str, connection: Mapp
         client.producer(prefix + table["name"], name=producer_name) as producer,
     ):
         number = 0
-        for some in JsonlFileBatchIterator(str(file), SEND_ROWS, 0, list(table["columns"])):
-            payloads = [_JSON.encode(row).encode() for row in some]
+        for some in _batches(file, table["columns"]):
+            payloads = [_encoded(row) for row in some]
             producer.send_many(payloads, keys=[_key(row, keys) for row in some], sequence=number)
             number += len(some)
+
+
+def _batches(file: Path, columns: Mapping[str, Any]) -> Iterator[list[dict[str, Any]]]:
+    """Reads the rows of a load file. dlt writes Parquet for sources that yield Arrow tables or data frames."""
+    if ParsedLoadJobFileName.parse(file.name).file_format != "parquet":
+        yield from JsonlFileBatchIterator(str(file), SEND_ROWS, 0, list(columns))
+        return
+    documents = [name for name, column in columns.items() if column.get("data_type") == "json"]
+    for batch in ParquetFileBatchIterator(str(file), SEND_ROWS, 0):
+        found = batch.select([name for name in batch.schema.names if name in columns]).to_pylist(
+            maps_as_pydicts="strict"
+        )
+        for name in documents:  # With `loader_file_format="parquet"`, dlt stores nested values as JSON text.
+            if name in batch.schema.names and str(batch.schema.field(name).type) == "string":
+                for row in found:
+                    row[name] = row[name] and json.loads(row[name])
+        yield found
+
+
+def _encoded(row: Mapping[str, Any]) -> bytes:
+    try:
+        return _JSON.encode(row).encode()
+    except (TypeError, ValueError):
+        return _JSON.encode(_representable(row)).encode()
+
+
+def _representable(value: Any) -> Any:
+    """Converts NaN and infinity, and the keys of maps, to text. Only rows from Arrow contain them."""
+    if isinstance(value, dict):
+        return {
+            key if isinstance(key, (str, int, float)) else _plain(key): _representable(one)
+            for key, one in value.items()
+        }
+    if isinstance(value, list):
+        return list(map(_representable, value))
+    return json.dumps(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def _key(row: Mapping[str, Any], columns: Sequence[str]) -> str | None:
@@ -150,7 +188,7 @@ def _integer(text: str) -> int:
 def _plain(value: object) -> Any:
     """Converts a value that JSON has no type for."""
     match value:
-        case Decimal():
+        case Decimal() if value.is_finite():
             if value == value.to_integral_value():
                 return int(value)
             return float(value) if Decimal(repr(float(value))) == value else str(value)  # Nothing is rounded.
