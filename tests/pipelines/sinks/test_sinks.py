@@ -16,7 +16,6 @@ from magnetar.client import InvalidArgument
 from magnetar.pipelines import Delta, DuckDB, Iceberg, Parquet, Postgres
 from magnetar.pipelines._state.result_columns import to_table
 from magnetar.pipelines.sinks import Conflict, SinkRejected, SinkUnavailable
-from testing.postgres_server import PROGRAMS, postgres_server
 from testing.tables import FILES, delta_table, iceberg_table, postgres_table, use_catalogue
 
 NOON = datetime(2013, 1, 1, 12)
@@ -33,14 +32,6 @@ TYPES = {
 @pytest.fixture(autouse=True)
 def catalogue(tmp_path, monkeypatch):
     use_catalogue(tmp_path, monkeypatch)
-
-
-@pytest.fixture(scope="module")
-def postgres():
-    if PROGRAMS is None:
-        pytest.skip("needs Debian's `postgresql`")
-    with postgres_server() as server:
-        yield server
 
 
 def table_of(request, folder, key=None):

@@ -6,9 +6,10 @@ library would store duplicates if another instance had written the same rows in 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from functools import cache
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
@@ -76,6 +77,7 @@ class Iceberg:
             if _number(table, writer) != after:
                 raise conflict(self.name)
             table.metadata.properties.update(NO_RETRIES)
+            _keep_null_collections()
             existing = columns_of(table.schema().as_arrow())
             columns = needed_columns(existing, rows.schema, _SUBSTITUTES)
             changes = changes_of(self.name, self.key, rows, deleted, columns, complete=True)
@@ -136,6 +138,29 @@ class Iceberg:
             ):
                 return SinkRejected(f"{self.name}: {one_line(error)}")
         return SinkUnavailable(f"{self.name}: {one_line(error)}")
+
+
+@cache
+def _keep_null_collections() -> None:
+    """Corrects pyiceberg, which turns a null list or map of structs into an empty one when it reads or writes a file.
+
+    The library has no hook for this step, and a rewritten file must keep the values of its other rows.
+    """
+    from pyiceberg.io.pyarrow import ArrowProjectionVisitor
+
+    def corrected(project: Callable[..., Any]) -> Callable[..., Any]:
+        def projected(visitor: Any, type: Any, array: Any, *parts: Any) -> Any:
+            found = project(visitor, type, array, *parts)
+            if found is None or found.null_count == array.null_count:
+                return found
+            return found.take(
+                pa.array([at if valid else None for at, valid in enumerate(array.is_valid().to_pylist())], pa.int64())
+            )
+
+        return projected
+
+    for name in ("list", "map"):
+        setattr(ArrowProjectionVisitor, name, corrected(getattr(ArrowProjectionVisitor, name)))
 
 
 @contextmanager
