@@ -3,6 +3,8 @@
 1. A result is committed with its number before it is written, so a number identifies the same row for all instances.
 2. The sink writes only if its stored number is the one that the writer expects, so a replaced instance does no harm.
 3. After an error, it is unknown whether the rows were stored. If they were, the next write raises Conflict.
+4. A result that the target rejects is replaced by a placeholder in the same commit that adds its dead letter. Only then
+   does the target's number move past it.
 """
 
 from __future__ import annotations
@@ -11,14 +13,19 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from datetime import UTC, datetime
 
 import pyarrow as pa
 
+from magnetar.client._core.dead_letters import REASON, REASON_CHARACTERS_MAX, TIME
+from magnetar.pipelines._model.functions import StepResult
+from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import confirm, last_number, set_last_number
 from magnetar.pipelines._state.result_columns import ResultColumns, to_table
 from magnetar.pipelines._state.store import RESULTS, PipelineState
-from magnetar.pipelines.sinks import Conflict, Sink, SinkRejected, SinkUnavailable
+from magnetar.pipelines.pipeline import Pipeline
+from magnetar.pipelines.sinks import Conflict, RowsRejected, Sink, SinkRejected, SinkUnavailable
 
 WRITE_BYTES_MAX = 128 << 20
 """Maximum bytes of results in one write. With this much pending, a data lake is written before its pause is over."""
@@ -35,17 +42,38 @@ writes.
 REPORT_S = 60.0
 """Minimum interval between reports about an unavailable target."""
 
+SINK = "dead-letter.sink"
+"""The property of a dead letter that names the sink that rejected it. Its payload is the result, not the input row."""
+
+_PLACEHOLDER = StateRow(b"")
+"""Keeps the number of a result that became a dead letter. Unlike a deletion, it has no message key."""
+
+
+def dead_letter_topic(pipeline: Pipeline, target: str) -> str | None:
+    """Returns the topic for the results that a sink rejects, or None if such a result stops the run.
+
+    A stored result does not say which step produced it, so every step that writes to the sink must allow dead letters.
+    A query with windows cannot set `errors`, and always allows them.
+    """
+    steps = [step for step in pipeline.steps if step.target == target]
+    allowed = [step.errors == "dead-letter" or (isinstance(step, SqlStep) and step.every_us) for step in steps]
+    return pipeline.dead_letters_of(steps[0].topics[0]) if steps and all(allowed) else None
+
 
 class SinkWriter:
     """Writes to one sink for the active instance. Everything except the write itself runs between groups of rows.
 
     Args:
         is_ending: Returns whether the pipeline is stopping, in which case an unavailable target is not waited for.
+        dead_letters: The topic for results that the target rejects. Without one, such a result stops the run.
 
     Attributes:
         has: The number of the last result that the target has stored.
         is_unavailable: Whether the last attempt to reach the target failed.
         task: The write in progress.
+        rejected: The reason for each result that the target rejected, by number. No write starts until
+            `take_dead_letters` was called.
+        _rows_max: Limits the size of writes while the writer searches for a row that violates a constraint.
         _counted: The last result number whose size is included in `pending_bytes`.
     """
 
@@ -57,8 +85,11 @@ class SinkWriter:
         columns: ResultColumns,
         report: Callable[[str], None],
         is_ending: Callable[[], bool],
+        dead_letters: str | None = None,
     ) -> None:
-        self.sink = sink
+        self.sink, self.dead_letters = sink, dead_letters
+        self.rejected: dict[int, str] = {}
+        self._rows_max: int | None = None
         self.has = 0
         self.is_unavailable = False
         self.pending_bytes = 0
@@ -90,15 +121,15 @@ class SinkWriter:
             SinkRejected: The target cannot be read, and retrying will not help.
         """
         name = self.sink.name
-        given = last_number(self._state, name)
-        known = min(map(int, self._rows), default=given + 1) - 1
+        newest = last_number(self._state, name)
+        known = min(map(int, self._rows), default=newest + 1) - 1
         self.has = self._counted = known
-        has = await self._ask(when_unavailable)
+        has = await self._read_number(when_unavailable)
         if has is None:
             return
-        if has > given:  # The pipeline knows this table by another name, such as another path.
+        if has > newest:  # The pipeline knows this table by another name, such as another path.
             set_last_number(self._state, name, has)
-        self._look_for_gap(has, known)
+        self._report_gap(has, known)
         if has:
             self._columns.fix(name)
         self._note(has)
@@ -109,15 +140,34 @@ class SinkWriter:
             task, self.task = self.task, None
             self._note(task.result())
 
+    def take_dead_letters(self) -> list[StepResult]:
+        """Replaces the rejected results by placeholders, and returns their dead letters.
+
+        The caller must commit the dead letters before it starts the next write.
+        """
+        if self.task is not None or not self.rejected:
+            return []
+        letters, now = [], datetime.fromtimestamp(time.time(), UTC).isoformat()
+        for number, reason in sorted(self.rejected.items()):
+            if (row := self._rows.get(str(number))) is not None:
+                shown = reason[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()
+                properties = {SINK: self.sink.name, REASON: shown, TIME: now}
+                letters.append(StepResult(row.value, row.message_key, row.event_time_us, properties))
+                self.pending_bytes -= row.size_bytes - _PLACEHOLDER.size_bytes
+                self._state.put(RESULTS + self.sink.name, str(number), _PLACEHOLDER)
+        self.rejected = {}
+        self._wrote_at -= self.sink.pause_s  # The remaining results have already waited.
+        return letters
+
     def start(self, *, at_once: bool = False) -> bool:
         """Starts a write if one is due and none is in progress. All results must be committed."""
-        given = last_number(self._state, self.sink.name)
+        newest = last_number(self._state, self.sink.name)
         rows = self._rows
-        for number in range(self._counted + 1, given + 1):
+        for number in range(self._counted + 1, newest + 1):
             self.pending_bytes += rows[str(number)].size_bytes
-        self._counted = max(self._counted, given)
+        self._counted = max(self._counted, newest)
         pause_s = 0 if at_once or self.pending_bytes >= WRITE_BYTES_MAX else self.sink.pause_s
-        if self.task is not None or not rows or time.monotonic() - self._wrote_at < pause_s:
+        if self.task is not None or self.rejected or not rows or time.monotonic() - self._wrote_at < pause_s:
             return False
         self._wrote_at = time.monotonic()
         self._columns.fix(self.sink.name)
@@ -152,17 +202,22 @@ class SinkWriter:
         """Writes the results and returns the target's last result number afterwards. Raises SinkRejected."""
         types, last, has = dict(self._columns.types(self.sink.name)), results[-1][0], self.has
         while has < last:
+            some = [(number, row) for number, row in results if number > has][: self._rows_max]
             try:
-                await asyncio.to_thread(self._write_once, types, has, results)
-                self._pauses, self.is_unavailable = 1, False
-                return last
+                await asyncio.to_thread(self._write_once, types, has, some)
+                self._pauses, self.is_unavailable, has = 1, False, some[-1][0]
+                self._rows_max = None if self._rows_max is None or has == last else 2 * len(some)
+            except RowsRejected as error:
+                self.is_unavailable = False
+                if self._note_rejected(error, some):
+                    break
             except Conflict:
-                found = await self._ask()
+                found = await self._read_number()
                 if found is None:
                     break
                 if found == has:  # The conflict was with another writer of the same table.
                     await asyncio.sleep(random.uniform(0, RETRY_S))
-                self._look_for_gap(found, has)
+                self._report_gap(found, has)
                 has = found
             except SinkUnavailable as error:
                 self.is_unavailable = True
@@ -170,18 +225,34 @@ class SinkWriter:
                     break
         return has
 
+    def _note_rejected(self, error: RowsRejected, results: list[tuple[int, StateRow]]) -> bool:
+        """Records which results the target rejected. If that is unknown, halves the next write and returns False."""
+        numbers = [number for number, row in results if row != _PLACEHOLDER]
+        if error.reasons:
+            self.rejected = {numbers[index]: reason for index, reason in error.reasons.items()}
+        elif len(numbers) == 1:
+            self.rejected = {numbers[0]: str(error)}
+        else:
+            self._rows_max = len(results) // 2
+        return bool(self.rejected)
+
     def _write_once(self, types: dict[str, str], has: int, results: list[tuple[int, StateRow]]) -> None:
+        """Raises RowsRejected only if the rejected results may become dead letters."""
+        pending = [row for _, row in results if row != _PLACEHOLDER]
+        deleted = [not row.value for row in pending]
         try:
-            pending = [row for number, row in results if number > has]
             rows = self._table(types, [row.value or row.message_key or b"" for row in pending])
-            deleted = [not row.value for row in pending]
             if any(deleted):
                 self.sink.write(self._writer, has, results[-1][0], rows, deleted=deleted)
             else:
                 self.sink.write(self._writer, has, results[-1][0], rows)
         except SinkRejected as error:  # Every restart would fail with the same error.
+            is_about_rows = isinstance(error, RowsRejected) and bool(pending)
+            if is_about_rows and self.dead_letters is not None:
+                raise
+            skip = 'set errors="dead-letter" on the steps that write to it, ' if is_about_rows else ""
             raise SinkRejected(
-                f"{error}; change the table, or delete the results that wait: --drop '{self.sink.name}'"
+                f"{error}; change the table, {skip}or delete all pending results with --drop '{self.sink.name}'"
             ) from None
 
     def _table(self, types: dict[str, str], rows: list[bytes]) -> pa.Table:
@@ -190,14 +261,14 @@ class SinkWriter:
         except ValueError as error:
             raise SinkRejected(f"{self.sink.name}: {error}") from None
 
-    def _look_for_gap(self, has: int, known: int) -> None:
+    def _report_gap(self, has: int, known: int) -> None:
         if has < known:
             self._report(
                 f"{self.sink.name} has no results {has + 1} to {known}: "
                 f"they were dropped, or it was emptied, restored or replaced"
             )
 
-    async def _ask(self, when_unavailable: Callable[[], Awaitable[None]] | None = None) -> int | None:
+    async def _read_number(self, when_unavailable: Callable[[], Awaitable[None]] | None = None) -> int | None:
         """Returns the target's last result number, or None if the pipeline stops while the target is unavailable."""
         while True:
             try:
