@@ -15,8 +15,8 @@ from magnetar.bookie.local import LocalBookie
 from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus, LacQuery
 from magnetar.metadata.backends.sqlite import SqliteStore
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.node.logs import configure_logging
 from magnetar.node.settings import BookieSettings
-from magnetar.node.telemetry import configure_logging
 from magnetar.wire.envelope import encode
 
 

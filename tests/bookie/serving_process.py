@@ -10,8 +10,8 @@ from pathlib import Path
 from magnetar.bookie.bookie import Bookie
 from magnetar.metadata.backends.sqlite import SqliteStore
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.node.logs import configure_logging
 from magnetar.node.settings import BookieSettings
-from magnetar.node.telemetry import configure_logging
 
 
 async def main(directory: Path, port: int) -> None:

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import time
 from collections import ChainMap, OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
@@ -43,6 +42,7 @@ from magnetar.bookie.storage.entry_store import (
 )
 from magnetar.ledger.transport.bookie_rpc import AddResult, AddStatus, PendingResult
 from magnetar.ledger.transport.eager_future import EagerFuture
+from magnetar.node.logs import STDERR
 from magnetar.rpc.wakeup import Wakeup
 
 GROUP_BYTES_MAX = 2 << 20
@@ -59,13 +59,15 @@ log = structlog.get_logger("magnetar.bookie")
 
 def die(message: str) -> NoReturn:
     """Exits the process immediately, because after a failed fsync the bookie cannot know what is on the disk."""
-    print(f"magnetar bookie: {message}; exiting, other bookies have the data", file=sys.stderr, flush=True)
+    STDERR.msg(f"magnetar bookie: {message}; exiting, other bookies have the data")
+    STDERR.flush()
     os._exit(70)
 
 
 def crash(message: str) -> NoReturn:
     """Exits the process after an internal bug. The data on disk can be trusted, so the bookie may be restarted."""
-    print(f"magnetar bookie: {message}; exiting, start it again", file=sys.stderr, flush=True)
+    STDERR.msg(f"magnetar bookie: {message}; exiting, start it again")
+    STDERR.flush()
     os._exit(1)
 
 

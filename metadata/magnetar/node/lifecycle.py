@@ -14,6 +14,8 @@ from typing import Any
 import structlog
 import uvloop
 
+from magnetar.node.logs import STDERR
+
 log = structlog.get_logger("magnetar.lifecycle")
 
 GC_THRESHOLDS = (50_000, 20, 20)
@@ -94,8 +96,11 @@ def run(main: Callable[[asyncio.Event], Coroutine[Any, Any, None]]) -> None:
     gc.freeze()  # Imported objects live until exit, so exclude them from collections.
     _allow_open_files()
     limit_malloc_arenas()
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_with_signals(main))
+    try:
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(_with_signals(main))
+    finally:
+        STDERR.flush()  # The log must be complete before the caller prints why the process exits.
 
 
 def _allow_open_files() -> None:

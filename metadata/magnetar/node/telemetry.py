@@ -1,4 +1,4 @@
-"""The telemetry of a server process: structured logs on stderr, and /metrics, /livez and /readyz over HTTP.
+"""The HTTP endpoints of a server process: /metrics, /livez and /readyz.
 
 A role may serve additional paths on the same port (see `HttpApi`).
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import socket
 import ssl
 import sys
@@ -21,7 +20,6 @@ from typing import Any, Protocol
 from urllib.parse import parse_qsl
 
 import structlog
-import structlog.tracebacks
 from prometheus_client import (
     CONTENT_TYPE_LATEST,
     CollectorRegistry,
@@ -32,6 +30,7 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from magnetar.node.logs import STDERR
 from magnetar.node.rpc import ListenError, frames
 from magnetar.node.scrapes import Scrapes
 
@@ -64,32 +63,6 @@ TLS_BEGINS = b"\x16"
 
 log = structlog.get_logger("magnetar.http")
 
-_TRACEBACKS = structlog.processors.ExceptionRenderer(
-    structlog.tracebacks.ExceptionDictTransformer(show_locals=False)  # Locals may contain users' data.
-)
-
-
-def configure_logging(level: str = "info") -> None:
-    """Sends logs to stderr, as text on a terminal and otherwise as one JSON object per line."""
-    on_terminal = sys.stderr.isatty()
-    renderer = (
-        structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback)
-        if on_terminal
-        else structlog.processors.JSONRenderer()
-    )
-    structlog.configure(
-        processors=[
-            structlog.contextvars.merge_contextvars,
-            structlog.processors.add_log_level,
-            structlog.processors.TimeStamper(fmt="iso", utc=True),
-            *([] if on_terminal else [_TRACEBACKS]),
-            renderer,
-        ],
-        wrapper_class=structlog.make_filtering_bound_logger(logging.getLevelNamesMapping()[level.upper()]),
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
-        cache_logger_on_first_use=True,
-    )
-
 
 def new_registry() -> CollectorRegistry:
     """Returns a registry for one process, with the standard process metrics."""
@@ -97,6 +70,7 @@ def new_registry() -> CollectorRegistry:
     ProcessCollector(registry=registry)
     PlatformCollector(registry=registry)
     registry.register(_FrameCollector())
+    registry.register(_DroppedLogLines())
     return registry
 
 
@@ -117,6 +91,13 @@ class HttpApi(Protocol):
 
     def serve(self, listener: socket.socket, probes: HttpServer) -> Callable[[], Awaitable[None]]:
         """Takes over a listening socket, and returns the function that stops the server."""
+
+
+class _DroppedLogLines(Collector):
+    def collect(self) -> Iterator[Metric]:
+        yield CounterMetricFamily(
+            "magnetar_log_dropped_lines", "Log lines that were dropped because stderr was not read", STDERR.dropped
+        )
 
 
 class HttpServer:

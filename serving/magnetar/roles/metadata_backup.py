@@ -14,8 +14,8 @@ from magnetar.metadata.cluster import backup_task
 from magnetar.metadata.cluster.backup import BackupUnusable
 from magnetar.metadata.cluster.backup_task import Backup, BackupError
 from magnetar.metadata.store import MetadataError
+from magnetar.node.logs import configure_logging
 from magnetar.node.settings import NAME_PATTERN
-from magnetar.node.telemetry import configure_logging
 from magnetar.rpc.version import VERSION
 from magnetar.runtime.clock import wall_clock_us
 

@@ -22,6 +22,7 @@ from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataError, MetadataStore, MetadataUnavailable
 from magnetar.node import lifecycle
+from magnetar.node.logs import configure_logging
 from magnetar.node.registration import IdInUse
 from magnetar.node.rpc import ListenError
 from magnetar.node.scrapes import Scrapes
@@ -35,7 +36,7 @@ from magnetar.node.settings import (
     is_loopback,
 )
 from magnetar.node.settings_loading import Loaded, SettingsError, load_settings
-from magnetar.node.telemetry import HttpApi, HttpServer, configure_logging
+from magnetar.node.telemetry import HttpApi, HttpServer
 from magnetar.rpc.address import split_address
 from magnetar.rpc.channel import ChannelTls
 

@@ -28,12 +28,13 @@ from magnetar.metadata.model.records import BookieRegistration
 from magnetar.metadata.store import MetadataError
 from magnetar.node import lifecycle
 from magnetar.node.audit import AuditFileError
+from magnetar.node.logs import configure_logging
 from magnetar.node.registration import IdInUse
 from magnetar.node.rpc import ListenError
 from magnetar.node.scrapes import Scrapes
 from magnetar.node.settings import MIB, BookieSettings, BrokerSettings, is_every_interface
 from magnetar.node.settings_loading import SettingsError, assigned_values, make_settings
-from magnetar.node.telemetry import HttpServer, configure_logging, new_registry
+from magnetar.node.telemetry import HttpServer, new_registry
 from magnetar.node.wording import number_of
 from magnetar.roles.bookie import repair_workers
 from magnetar.roles.errors import StandaloneError

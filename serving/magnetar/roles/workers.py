@@ -25,8 +25,8 @@ from typing import TextIO
 
 import structlog
 
+from magnetar.node.logs import configure_logging
 from magnetar.node.settings import BrokerSettings
-from magnetar.node.telemetry import configure_logging
 from magnetar.roles.child import MAGNETAR, child_environment
 from magnetar.roles.process import RoleError
 from magnetar.rpc.address import PORT_MAX, split_address
