@@ -61,8 +61,9 @@ class Terminal:
         network.add("operator")
         self._folder, self._nodes = folder, nodes
         self._shell = [
-            *network.inside("operator"), *ENDING_WITH_THE_TEST, "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"',
-            str(nodes.hosts), "env", "-i", f"--chdir={folder}", f"HOME={folder}", f"KUBECONFIG={plane.kubeconfig}",
+            *network.inside("operator"), *ENDING_WITH_THE_TEST,
+            "sh", "-c", 'mount --bind "$0" /etc/resolv.conf && exec "$@"', str(nodes.resolver),
+            "env", "-i", f"--chdir={folder}", f"HOME={folder}", f"KUBECONFIG={plane.kubeconfig}",
             f"PATH={BIN}:{PROGRAMS}:/usr/bin:/bin", "bash", "-evo", "pipefail", "-c",
         ]  # fmt: skip
 

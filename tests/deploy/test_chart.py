@@ -23,7 +23,7 @@ from magnetar.roles.process import SETTINGS
 from magnetar.rpc.address import split_address
 from magnetar.rpc.version import VERSION
 from testing.command_tree import command_tree
-from testing.helm import CHART, HELM, VARIANTS, environment, rendered, workloads
+from testing.helm import CHART, HELM, VARIANTS, environment, rendered, run, workloads
 
 pytestmark = pytest.mark.skipif(not HELM.exists(), reason="Helm is missing: run `make helm`")
 every_variant = pytest.mark.parametrize("variant", VARIANTS)
@@ -254,3 +254,40 @@ def test_values_that_cannot_work_are_refused() -> None:
     assert "replica" in refusal("image.repository=r/m", "bookies.replica=4")
     assert "needs security.issuer" in refusal("image.repository=r/m", "outside.domain=mq.example.com")
     assert "needs security.issuer" in refusal("image.repository=r/m", "console.url=https://console.example.com")
+
+
+def test_pods_trust_only_the_ca_of_their_release_and_cannot_read_its_key():
+    for role, pod, _ in workloads("production"):
+        (volume,) = (one for one in pod["volumes"] if one["name"] == "tls")
+        files = {
+            item["path"]: (source["secret"]["name"], item["key"])
+            for source in volume["projected"]["sources"]
+            for item in source["secret"]["items"]
+        }
+        assert files["ca.crt"] == ("magnetar-ca", "tls.crt"), role
+        assert ("magnetar-ca", "tls.key") not in files.values()
+
+
+def test_the_certificate_of_etcd_has_a_name_that_resolves_to_every_member():
+    assert "magnetar-metadata.n.svc" in of_kind("production", "Certificate")["magnetar-metadata"]["spec"]["dnsNames"]
+    service = of_kind("production", "Service")["magnetar-metadata"]["spec"]
+    assert (service["clusterIP"], service["publishNotReadyAddresses"]) == ("None", True)
+
+
+def test_prometheus_scrapes_a_secure_cluster_over_https_with_the_token_of_the_brokers():
+    monitors, certificates = of_kind("production", "ServiceMonitor"), of_kind("production", "Certificate")
+    for name in ("magnetar-bookie", "magnetar-broker"):
+        (endpoint,) = monitors[name]["spec"]["endpoints"]
+        assert endpoint["scheme"] == "https"
+        assert endpoint["tlsConfig"]["serverName"] in certificates[name]["spec"]["dnsNames"]
+    assert endpoint["authorization"]["credentials"]["name"] in of_kind("production", "Secret")
+    assert settings_of("production", "broker").metrics_token_file == "/etc/magnetar/tls/metrics.token"
+    assert "scheme" not in monitors["magnetar-metadata"]["spec"]["endpoints"][0]
+
+
+def test_numbers_in_a_values_file_reach_the_server_unchanged(tmp_path):
+    values = tmp_path / "values.yaml"
+    values.write_text("brokers: {settings: {max_message_bytes: 1048576, lease_s: 2.5, balance: false, segment_s: 1e7}}")
+    text = run("template", "magnetar", str(CHART), "--values", str(values))
+    for key, value in (("MAX_MESSAGE_BYTES", 1048576), ("LEASE_S", 2.5), ("BALANCE", "false"), ("SEGMENT_S", 10**7)):
+        assert re.search(rf'MAGNETAR_BROKER__{key}\s+value: "{value}"', text)

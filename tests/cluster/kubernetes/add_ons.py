@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
-from pathlib import Path
+from collections import defaultdict
 
 from cluster.kubernetes.control_plane import NAMESPACE, ControlPlane, Resource
+from cluster.kubernetes.dns import DOMAIN
 
 from magnetar.node.certificates import KeyPair, issue, new_authority
 
@@ -45,19 +46,17 @@ def issue_certificates(plane: ControlPlane) -> None:
         )
 
 
-def write_hosts(plane: ControlPlane, hosts: Path) -> None:
-    """The name of a Service, and that of its load balancer, lead straight to its ready pods."""
+def dns_records(plane: ControlPlane) -> dict[str, list[str]]:
+    """Returns the addresses by DNS name. A Service and its load balancer resolve directly to their ready pods."""
     services = by_name(plane.all("v1", "services"))
-    lines = []
+    records = defaultdict(list)
     for endpoints in plane.all("discovery.k8s.io/v1", "endpointslices"):
         service = endpoints["metadata"]["labels"]["kubernetes.io/service-name"]
         outside = services.get(service, {}).get("metadata", {}).get("annotations", {}).get(EXTERNAL_NAME)
+        name = outside or f"{service}.{NAMESPACE}.svc.{DOMAIN}"
         for endpoint in endpoints["endpoints"] or ():
-            name = ".".join(filter(None, (endpoint.get("hostname"), service, NAMESPACE, "svc")))
             if endpoint["conditions"]["ready"]:
-                lines.append(f"{endpoint['addresses'][0]} {outside or name}\n")
-    text = "127.0.0.1 localhost\n" + "".join(sorted(lines))
-    if text != hosts.read_text():
-        with hosts.open("r+") as file:  # In place, because it is mounted.
-            file.write(text)
-            file.truncate()
+                records[name].append(endpoint["addresses"][0])
+                if endpoint.get("hostname") and not outside:
+                    records[f"{endpoint['hostname']}.{name}"].append(endpoint["addresses"][0])
+    return dict(records)

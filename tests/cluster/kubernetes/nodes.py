@@ -9,9 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster.kubernetes.add_ons import by_name, files_of, issue_certificates, write_hosts
+from cluster.kubernetes.add_ons import by_name, dns_records, files_of, issue_certificates
 from cluster.kubernetes.container import Container
-from cluster.kubernetes.control_plane import ControlPlane, Resource
+from cluster.kubernetes.control_plane import NAMESPACE, ControlPlane, Resource
+from cluster.kubernetes.dns import DnsServer
 from cluster.kubernetes.streams import StreamServer
 from cluster.network import Network
 
@@ -40,7 +41,7 @@ class Pod:
 
 
 class Nodes:
-    """`hosts` is the file with the names that the cluster's DNS would know."""
+    """Runs the pods. `resolver` is the resolv.conf file with which a host uses the cluster's DNS server."""
 
     def __init__(self, folder: Path, network: Network, plane: ControlPlane) -> None:
         self._folder, self._network, self._plane = folder, network, plane
@@ -49,9 +50,12 @@ class Nodes:
         self._streams = StreamServer(network.outside_address, plane.tls, self._container_of)
         self._closed = threading.Event()
         self._lost: set[str] = set()
-        self._threads = ThreadPoolExecutor(2)
-        self.hosts = folder / "hosts"
-        self.hosts.touch()
+        self._threads = ThreadPoolExecutor(3)
+        self._dns = DnsServer(network.outside_address)
+        self.resolver, self._hosts = folder / "resolv.conf", folder / "hosts"
+        self.resolver.write_text(self._dns.resolver_settings(NAMESPACE))
+        self._hosts.write_text("127.0.0.1 localhost\n")
+        self._threads.submit(self._dns.serve_forever)
         self._threads.submit(self._streams.serve_forever)
         self._running = self._threads.submit(self._run)
 
@@ -59,7 +63,9 @@ class Nodes:
         """Raises what has ended the nodes' thread."""
         self._closed.set()
         self._streams.shutdown()
+        self._dns.shutdown()
         self._threads.shutdown()
+        self._dns.server_close()
         self._streams.server_close()
         self._running.result()
 
@@ -80,7 +86,7 @@ class Nodes:
             self._register()
             while not self._closed.wait(TIME_SLICE_S):
                 issue_certificates(self._plane)
-                write_hosts(self._plane, self.hosts)
+                self._dns.records = dns_records(self._plane)
                 secrets = by_name(self._plane.all("v1", "secrets"))
                 for pod in self._plane.all("v1", "pods"):
                     node, known = pod["spec"].get("nodeName"), self._pods.get(pod["metadata"]["uid"])
@@ -124,14 +130,12 @@ class Nodes:
         metadata, spec = resource["metadata"], resource["spec"]
         pod = self._pods.get(metadata["uid"])
         is_deleted = "deletionTimestamp" in metadata
-        wanted = [volume["secret"] for volume in spec["volumes"] if "secret" in volume]
-        found = [one for one in wanted if one["secretName"] in secrets]
-        for one in found:
-            self._write_secret(secrets[one["secretName"]], one["defaultMode"], spec["securityContext"]["fsGroup"])
+        projected = [volume for volume in spec["volumes"] if "secret" in volume or "projected" in volume]
+        has_secrets = [self._project(resource, volume, secrets) for volume in projected]
         if pod is None:
             if is_deleted:
                 self._plane.remove(resource)
-            elif found == wanted:
+            elif all(has_secrets):
                 container = Container(resource, self._network, self._mounts(resource), self._folder / "logs")
                 self._pods[metadata["uid"]] = Pod(metadata["name"], container)
                 container.start()
@@ -160,9 +164,7 @@ class Nodes:
         group = pod["spec"]["securityContext"]["fsGroup"]
         folders = {}
         for volume in pod["spec"]["volumes"]:
-            if "secret" in volume:
-                folder = self._folder / f"secret-{volume['secret']['secretName']}"
-            elif "persistentVolumeClaim" in volume:
+            if "persistentVolumeClaim" in volume:
                 folder = self._folder / claims[volume["persistentVolumeClaim"]["claimName"]]["spec"]["volumeName"]
             else:
                 folder = self._folder / f"{pod['metadata']['uid']}-{volume['name']}"
@@ -172,18 +174,31 @@ class Nodes:
             folders[volume["name"]] = folder
         mounts = pod["spec"]["containers"][0]["volumeMounts"]
         return {
-            "/etc/hosts": (self.hosts, False),
+            "/etc/hosts": (self._hosts, False),
+            "/etc/resolv.conf": (self.resolver, False),
             **{one["mountPath"]: (folders[one["name"]], not one.get("readOnly")) for one in mounts},
         }
 
-    def _write_secret(self, secret: Resource, mode: int, group: int) -> None:
-        """As a kubelet does: each file is a link through `..data`, which changes at once for all of them."""
-        folder = self._folder / f"secret-{secret['metadata']['name']}"
-        version = folder / f"..{secret['metadata']['resourceVersion']}"
+    def _project(self, pod: Resource, volume: Resource, secrets: dict[str, Resource]) -> bool:
+        """Writes a volume of secrets, or returns False if one of them does not exist yet.
+
+        As with a kubelet, each file is a link through `..data`, which changes at once for all of them.
+        """
+        spec = volume.get("projected") or volume["secret"]
+        sources = [one["secret"] for one in spec["sources"]] if "sources" in spec else [{"name": spec["secretName"]}]
+        if any(source["name"] not in secrets for source in sources):
+            return False
+        files = {}
+        for source in sources:
+            found = files_of(secrets[source["name"]])
+            files |= {item["path"]: found[item["key"]] for item in source["items"]} if "items" in source else found
+        mode, group = spec["defaultMode"], pod["spec"]["securityContext"]["fsGroup"]
+        folder = self._folder / f"{pod['metadata']['uid']}-{volume['name']}"
+        version = folder / "-".join(["..", *(secrets[one["name"]]["metadata"]["resourceVersion"] for one in sources)])
         if version.exists():
-            return
+            return True
         version.mkdir(parents=True)
-        for file, content in files_of(secret).items():
+        for file, content in files.items():
             (version / file).write_bytes(content)
             (version / file).chmod(mode)
             os.chown(version / file, 0, group)
@@ -191,6 +206,7 @@ class Nodes:
                 (folder / file).symlink_to(f"..data/{file}")
         (folder / "..new").symlink_to(version.name)
         (folder / "..new").replace(folder / "..data")
+        return True
 
 
 def _status(pod: Pod, phase: str) -> Resource:

@@ -118,7 +118,9 @@ affinity:
 {{- $role := .role }}
 {{- range $key, $value := .settings }}
 - name: MAGNETAR_{{ upper $role }}__{{ upper $key }}
-  value: {{ $value | toString | quote }}
+  {{- /* Helm reads every number in a values file as a float, and prints large floats with an exponent. */}}
+  {{- $isWhole := and (kindIs "float64" $value) (eq (floor $value) $value) }}
+  value: {{ ternary (int64 $value) $value $isWhole | toString | quote }}
 {{- end }}
 {{- end }}
 
@@ -132,10 +134,24 @@ affinity:
 
 {{- define "magnetar.tlsVolume" -}}
 {{- if .root.Values.security.issuer }}
+{{- $name := include "magnetar.name" .root }}
 - name: tls
-  secret:
-    secretName: {{ include "magnetar.name" .root }}-{{ .role }}-tls
+  projected:
     defaultMode: 0440
+    sources:
+      - secret:
+          name: {{ $name }}-{{ .role }}-tls
+          items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]
+      # Pods trust only the CA of this release. The ca.crt that cert-manager writes is the root of the whole chain,
+      # which also verifies the certificates of every other release under the same issuer.
+      - secret:
+          name: {{ $name }}-ca
+          items: [{key: tls.crt, path: ca.crt}]
+      {{- if and .root.Values.monitoring (eq .role "broker") }}
+      - secret:
+          name: {{ $name }}-metrics
+          items: [{key: token, path: metrics.token}]
+      {{- end }}
 {{- end }}
 {{- end }}
 

@@ -120,6 +120,9 @@ spec:
             {{- $_ := set $settings "tls_listen" "0.0.0.0:7750" }}
             {{- $_ := set $settings "tls_advertised_address" (printf "%s:7750" $clients) }}
             {{- $_ := set $settings "tls_dir" "/etc/magnetar/tls" }}
+            {{- if .Values.monitoring }}
+            {{- $_ := set $settings "metrics_token_file" "/etc/magnetar/tls/metrics.token" }}
+            {{- end }}
             {{- else }}
             {{- $_ := set $settings "listen" "0.0.0.0:7650" }}
             {{- $_ := set $settings "advertised_address" (printf "%s:7650" $host) }}

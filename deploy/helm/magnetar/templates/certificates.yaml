@@ -13,7 +13,8 @@ spec:
   commonName: CA of {{ $name }}
   secretName: {{ $name }}-ca
   duration: 87600h
-  privateKey: {algorithm: ECDSA, size: 256}
+  # With a new key, the renewed CA would not verify the certificates that are in use.
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}
   issuerRef: {name: {{ .Values.security.issuer }}, kind: {{ .Values.security.issuerKind }}}
 ---
 apiVersion: cert-manager.io/v1
@@ -41,6 +42,9 @@ spec:
   {{- if ne $role "operator" }}
   dnsNames:
     - "*.{{ $name }}-{{ $role }}.{{ $namespace }}.svc"
+    # etcd compares wildcards only with a peer's reverse DNS name, which ends in the cluster domain. This name resolves
+    # to the addresses of all members, whatever the domain is. Prometheus also verifies it.
+    - {{ $name }}-{{ $role }}.{{ $namespace }}.svc
     {{- if eq $role "broker" }}
     - {{ $name }}.{{ $namespace }}.svc
     {{- with include "magnetar.domain" $ }}
