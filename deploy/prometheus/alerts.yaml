@@ -38,6 +38,27 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its files and connections in use"
           description: Raise LimitNOFILE, or find who opens so many connections.
+      - alert: MagnetarCertificateExpires
+        expr: magnetar_certificate_expires_seconds < 3 * 86400
+        for: 1h
+        labels: {severity: critical}
+        annotations:
+          summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: Issue a new certificate and replace the files in tls_dir.
+      - alert: MagnetarCertificateUnusable
+        expr: magnetar_certificate_unusable > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} rejects its renewed certificate and still uses the old one"
+          description: Its log gives the reason.
+      - alert: MagnetarJwtKeysUnreadable
+        expr: magnetar_jwt_keys_current == 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "broker {{ $labels.instance }} cannot read the keys of the identity provider"
+          description: Tokens that are signed with a new key will be rejected. Its log gives the reason.
 
   - name: magnetar-storage
     rules:

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -18,8 +19,13 @@ from magnetar.kafka.network.metrics import KafkaMetrics
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.metadata.server.metrics import ServerMetrics
 from magnetar.node.audit import AuditLog
+from magnetar.node.certificates import new_authority
+from magnetar.node.tls import ServerCertificate
+from magnetar.node.tokens import JwtRules
+from magnetar.node.tokens_task import JwtTokens
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.shard.metrics import BrokerMetrics
+from testing.certificate_files import write_certificate
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 RULES: dict[str, Any] = yaml.safe_load((DEPLOY / "prometheus/alerts.yaml").read_text())
@@ -40,6 +46,9 @@ def metrics_of_all_roles() -> dict[str, set[str]]:
     RepairMetrics.of(registry)
     AuditLog(registry)
     KafkaMetrics(registry, lambda: 0)
+    JwtTokens(JwtRules("", "", 1), "", registry, lambda: 0)
+    with TemporaryDirectory() as folder:
+        ServerCertificate(write_certificate(Path(folder), new_authority("test", days=1), "localhost"), registry)
     series: dict[str, set[str]] = {}
     for collector in registry._collector_to_names:
         for family in collector.describe():

@@ -8,12 +8,13 @@ import ssl
 import time
 import urllib.request
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 from prometheus_client import CollectorRegistry
 
-from magnetar.node import telemetry
+from magnetar.node import telemetry, tls
 from magnetar.node.certificates import KeyPair, facts_of, issue, names, new_authority
 from magnetar.node.lifecycle import Stack
 from magnetar.node.settings import BookieSettings
@@ -98,12 +99,11 @@ async def test_a_new_certificate_without_the_announced_host_is_not_used(authorit
 
 
 def test_a_notice_comes_when_a_tenth_of_the_life_is_left_and_at_most_30_days(
-    certificate: ServerCertificate, authority: KeyPair, tmp_path: Path, registry: CollectorRegistry
+    certificate: ServerCertificate, registry: CollectorRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert certificate.notices() == []
     assert (registry.get_sample_value("magnetar_certificate_expires_seconds") or 0) > 364 * 86400
-    write_certificate(tmp_path / "tls", authority, "127.0.0.1", days=0)  # Valid for the last minutes.
-    certificate.reload()
+    monkeypatch.setattr(tls, "_now", lambda: datetime.now(UTC) + timedelta(days=340))
     assert "the certificate ends" in certificate.notices()[0]
 
 

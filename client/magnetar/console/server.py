@@ -7,6 +7,7 @@ thread is a daemon, so a console never keeps a process from exiting.
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import threading
 from contextlib import suppress
@@ -104,6 +105,11 @@ class ConsoleServer:
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
+    def _is_behind_proxy(self) -> bool:
+        """Returns whether X-Forwarded-For can be trusted. Without a proxy, any local program could set it."""
+        has_tls_proxy = self._team is not None and self._team.certificate is None
+        return has_tls_proxy or "FORWARDED_ALLOW_IPS" in os.environ
+
     def _listen(self) -> socket.socket:
         host = self._team.host if self._team else HOST
         try:
@@ -134,6 +140,7 @@ class ConsoleServer:
             config = uvicorn.Config(
                 app, http=BrowserConnection, lifespan="off", log_config=None, access_log=False, server_header=False,
                 timeout_graceful_shutdown=1, limit_concurrency=CONNECTIONS_MAX, ssl_certfile=crt, ssl_keyfile=key,
+                proxy_headers=self._is_behind_proxy(),
             )  # fmt: skip
             config.load()
             server = uvicorn.Server(config)

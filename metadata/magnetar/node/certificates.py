@@ -9,7 +9,7 @@ from ipaddress import ip_address
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 BACKDATED = timedelta(minutes=5)
@@ -23,6 +23,7 @@ class Facts:
     Attributes:
         hosts: The names and IP addresses by which clients may connect, such as `*.brokers.example`.
         identities: The URIs, such as `spiffe://magnetar/broker`.
+        works_with_grpc: Whether gRPC can use the key. It supports RSA, P-256 and P-384, but not P-521 or EdDSA.
     """
 
     subject: str
@@ -31,6 +32,7 @@ class Facts:
     identities: tuple[str, ...]
     begins: datetime
     ends: datetime
+    works_with_grpc: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +59,8 @@ def facts_of(pem: bytes) -> Facts:
         hosts += found.get_values_for_type(x509.DNSName)
         hosts += map(str, found.get_values_for_type(x509.IPAddress))
         identities += found.get_values_for_type(x509.UniformResourceIdentifier)
+    key = certificate.public_key()
+    is_supported_curve = isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in ("secp256r1", "secp384r1")
     return Facts(
         certificate.subject.rfc4514_string(),
         certificate.issuer.rfc4514_string(),
@@ -64,6 +68,7 @@ def facts_of(pem: bytes) -> Facts:
         tuple(identities),
         certificate.not_valid_before_utc,
         certificate.not_valid_after_utc,
+        is_supported_curve or isinstance(key, rsa.RSAPublicKey),
     )
 
 

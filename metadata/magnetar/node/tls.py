@@ -1,8 +1,8 @@
 """Loads a server's certificate files and provides them to the encrypted ports.
 
 `tls_dir` holds `tls.crt`, `tls.key` and `ca.crt`. The files are reloaded every RELOAD_S. New connections use the new
-certificate, and open connections are unaffected. If the files are unusable or only partly written, the old certificate
-stays in use.
+certificate, and open connections are unaffected. The old certificate stays in use if the files are unusable or only
+partly written, or if peers would reject the new certificate for a reason that does not apply to the old one.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from prometheus_client import CollectorRegistry, Gauge
 
 from magnetar.node.authorization import principal_of_certificate
 from magnetar.node.certificates import Facts, facts_of, names
+from magnetar.rpc.certificate_check import certificate_problems
 from magnetar.rpc.channel import ChannelTls
 
 CERTIFICATE_FILE = "tls.crt"
@@ -51,6 +52,8 @@ class _Loaded:
     context: ssl.SSLContext
     configuration: grpc.ServerCertificateConfiguration
     channel_tls: ChannelTls
+    problems: dict[str, str]
+    """The reasons why peers would reject the certificate, by the name of the check that failed."""
 
 
 class ServerCertificate:
@@ -126,6 +129,14 @@ class ServerCertificate:
                 f"certificate=`{self._folder / CERTIFICATE_FILE}` its_cluster=`{found}` cluster=`{cluster}`"
             )
 
+    def check_key_type(self) -> None:
+        """Raises TlsError if gRPC cannot use the key. gRPC would start, and then fail every handshake."""
+        if not self._loaded.facts.works_with_grpc:
+            raise TlsError(
+                "gRPC cannot use this type of key: issue a certificate with an RSA, P-256 or P-384 key "
+                f"(certificate=`{self._folder / CERTIFICATE_FILE}`)"
+            )
+
     def check_authority(self) -> None:
         """Raises TlsError if the certificates of other servers cannot be checked."""
         if not self._loaded.channel_tls.roots:
@@ -170,6 +181,7 @@ class ServerCertificate:
                 new = copy(self)
                 new._loaded = _load(self._folder)
                 self.check(new)
+                self._check_not_worse(new._loaded)
                 self._loaded = new._loaded
                 log.info("new certificate", ends=self._loaded.facts.ends.isoformat())
             self._problem = ""
@@ -177,6 +189,15 @@ class ServerCertificate:
             if str(refused) != self._problem:
                 log.warning("the new certificate is not used", problem=str(refused))
             self._problem = str(refused)
+
+    def _check_not_worse(self, new: _Loaded) -> None:
+        """Raises TlsError if the new certificate fails a check that the current one passed.
+
+        Other failures are allowed, because a certificate that is only shown to clients need not be signed by `ca.crt`.
+        """
+        for check, problem in new.problems.items():
+            if check not in self._loaded.problems:
+                raise TlsError(f"{problem}; issue another certificate (tls_dir=`{self._folder}`)")
 
 
 def channel_tls_in(folder: Path) -> ChannelTls:
@@ -204,11 +225,14 @@ def _load(folder: Path) -> _Loaded:
         ) from None
     if ca:
         _check_authority(folder / CA_FILE, ca)
+    problems = _reading(
+        folder / CERTIFICATE_FILE, lambda: certificate_problems(folder / CERTIFICATE_FILE, folder / KEY_FILE, ca)
+    )
     if _read(folder) != files:
         raise TlsError(f"the files are being replaced tls_dir=`{folder}`")
     # gRPC aborts the process if it gets no root certificates.
     configuration = grpc.ssl_server_certificate_configuration([(key, certificate)], ca or certificate)
-    return _Loaded(files, facts, context, configuration, ChannelTls(ca, certificate, key))
+    return _Loaded(files, facts, context, configuration, ChannelTls(ca, certificate, key), problems)
 
 
 def _check_authority(file: Path, ca: bytes) -> None:

@@ -46,10 +46,12 @@ async def own_certificate(
 def _check(certificate: ServerCertificate, role: str, settings: Listening) -> None:
     """Raises TlsError."""
     if isinstance(settings, BrokerSettings) and settings.tls_listen:
+        certificate.check_key_type()
         certificate.check_names(settings.tls_host)
     if isinstance(settings, Joining) and not settings.plain_metadata:
         certificate.check_authority()
     if settings.internal_listen:
+        certificate.check_key_type()
         certificate.check_names(settings.internal_host, "advertised_address")
         certificate.check_authority()
         certificate.check_cluster(role, settings.cluster if isinstance(settings, Joining) else "")

@@ -181,15 +181,18 @@ def test_a_login_ends_when_the_cluster_takes_tokens_for_nothing(
             client.admin.access.mode("enforce")
 
 
-def test_wrong_tokens_are_refused_and_then_no_longer_tried(browser: httpx.Client, tokens: dict[str, str]) -> None:
-    """From another address, as a proxy on this machine reports it."""
-    browser.headers["X-Forwarded-For"] = "192.0.2.1"
-    for wrong in (tokens["eve"][:-1], "", "x" * 20_000, *["nonsense"] * (WRONG_MAX - 3)):
-        response = log_in(browser, wrong)
-        assert (response.status_code, "The token is not valid" in response.text) == (403, True)
-    response = log_in(browser, tokens["eve"])
-    assert (response.status_code, "Too many wrong tokens" in response.text) == (429, True)
-    browser.headers["X-Forwarded-For"] = "192.0.2.2"
+def test_wrong_tokens_block_only_their_own_address_whatever_x_forwarded_for_says(browser, console, folder, tokens):
+    """The console terminates TLS itself, so there is no proxy whose header it could trust."""
+    browser.headers["X-Forwarded-For"] = "127.0.0.9"
+    assert log_in(browser, "nonsense").status_code == 403
+    trusted = ssl.create_default_context(cafile=folder / "tls" / "ca.crt")
+    transport = httpx.HTTPTransport(verify=trusted, local_address="127.0.0.9")
+    with httpx.Client(base_url=console, transport=transport, timeout=PATIENCE_S, headers={"Origin": console}) as other:
+        for wrong in (tokens["eve"][:-1], "", "x" * 20_000, *["nonsense"] * (WRONG_MAX - 3)):
+            response = log_in(other, wrong)
+            assert (response.status_code, "The token is not valid" in response.text) == (403, True)
+        response = log_in(other, tokens["eve"])
+        assert (response.status_code, "Too many wrong tokens" in response.text) == (429, True)
     assert log_in(browser, tokens["eve"]).url.path == "/"
 
 

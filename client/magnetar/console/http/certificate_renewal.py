@@ -7,6 +7,8 @@ import logging
 import ssl
 from pathlib import Path
 
+from magnetar.rpc.certificate_check import certificate_problems
+
 READ_S = 10.0
 
 log = logging.getLogger("magnetar.console.certificate_renewal")
@@ -29,23 +31,32 @@ def checked_certificate(folder: Path) -> None:
         ) from None
 
 
+def load_renewed(context: ssl.SSLContext, folder: Path) -> None:
+    """Loads a renewed certificate. Raises ValueError or OSError, with `context` unchanged, if it is not valid now."""
+    checked_certificate(folder)
+    if problems := certificate_problems(*certificate_files(folder)):
+        raise ValueError(problems["dates"])
+    context.load_cert_chain(*certificate_files(folder), password="")
+
+
 async def renew(context: ssl.SSLContext, folder: Path) -> None:
     """Reloads the certificate when its files change, until cancelled.
 
-    If certificate and key do not match because they are only partly written, the old certificate stays in use.
+    The old certificate stays in use while the files are only partly written or the new certificate is not valid.
     """
-    known = _written(folder)
+    loaded = reported = _written(folder)
     while True:
         await asyncio.sleep(READ_S)
         found = _written(folder)
-        if found == known:
+        if found == loaded:
             continue
-        known = found
         try:
-            checked_certificate(folder)
-            context.load_cert_chain(*certificate_files(folder), password="")
+            load_renewed(context, folder)
+            loaded = found
         except (OSError, ValueError) as error:
-            log.warning("the console keeps its old certificate: %s", error)
+            if found != reported:
+                log.warning("the console keeps its old certificate: %s", error)
+            reported = found
 
 
 def _written(folder: Path) -> list[int]:
