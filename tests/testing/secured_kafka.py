@@ -17,7 +17,7 @@ from testing.certificate_files import write_certificate
 @pytest.fixture
 def ca(tmp_path: Path) -> Path:
     authority = new_authority("test", days=1)
-    write_certificate(tmp_path / "tls", authority, "127.0.0.1")
+    write_certificate(tmp_path / "tls", authority, "127.0.0.1", "localhost")  # Java 2.1 checks the host name.
     (tmp_path / "ca.crt").write_bytes(authority.certificate)
     return tmp_path / "ca.crt"
 
