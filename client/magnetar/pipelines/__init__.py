@@ -11,6 +11,7 @@ Example:
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from magnetar.pipelines._model.deletions import Deletion
 from magnetar.pipelines.pipeline import Pipeline
 
 if TYPE_CHECKING:
@@ -29,4 +30,4 @@ else:
         return getattr(import_module(f"{__name__}.sinks.{name.lower()}"), name)
 
 
-__all__ = ["Delta", "DuckDB", "Iceberg", "Parquet", "Pipeline", "Postgres"]
+__all__ = ["Deletion", "Delta", "DuckDB", "Iceberg", "Parquet", "Pipeline", "Postgres"]

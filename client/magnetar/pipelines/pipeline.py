@@ -218,6 +218,7 @@ class Pipeline:
         target = self._target(to)
         if target is None:
             raise InvalidArgument("a query has a target: to=")
+        self._check_key(target, _column(key))
         found = {one: self._history(one) for one in tables_in(query)}
         histories = tuple(table for table in found.values() if table is not None)
         read = [table or self._input(one) for one, table in found.items()]
@@ -239,6 +240,14 @@ class Pipeline:
         windows = every_us, over_us, around, histories
         self._add(SqlStep(checked_name("step", name), query, target, _column(key), streams, tables, *windows, errors))
         self._inputs |= {one.name.lower(): one for one in inputs}
+
+    def _check_key(self, target: str | None, key: str | None) -> None:
+        """Raises InvalidArgument if the key of a step would have no effect."""
+        if key is not None and target in self.sinks and self.sinks[target].key != key:
+            raise InvalidArgument(
+                f"key= of a step sets the keys of messages and has no effect on a table: pass key= to the table "
+                f"instead (key=`{key}` target=`{target}`)"
+            )
 
     def _declare(self, new: StreamInput | TableInput) -> None:
         former = self._inputs.get(new.name.lower())
@@ -282,11 +291,13 @@ class Pipeline:
         key: str | None = None,
         name: str | None = None,
         errors: Errors = "stop",
+        typed: bool | None = None,
     ) -> Callable[[FunctionT], FunctionT]:
         """Returns a decorator that adds a step, which calls the decorated function for each row of a topic.
 
         The function receives the row as a dict. If it has a second parameter, it also receives `state`, a dict that is
-        private to the step and survives restarts. It returns its results as a dict, a list of dicts, or None.
+        private to the step and survives restarts. It returns its results as a dict, a `Deletion`, a list of them, or
+        None. The function is not called for a message without a payload, which deletes its key in the target.
 
         Example:
             @pipeline.each("clicks", to="suspicious")
@@ -300,6 +311,8 @@ class Pipeline:
             name: The name of the step, under which its state is stored. Defaults to the name of the function.
             errors: What happens to a row that cannot be read, or for which the function raises. "stop" ends the run.
                 "dead-letter" sends the row to the topic `<stream>.<pipeline>.dead` and leaves the state unchanged.
+            typed: Whether the dates, times, UUIDs and bytes of a row with a schema are Python objects instead of text.
+                The default is True, except for a pipeline whose state was created by a release without this argument.
 
         Returns:
             A decorator that registers the function and returns it unchanged.
@@ -308,13 +321,11 @@ class Pipeline:
             InvalidArgument: An argument or the function is not valid, or the step conflicts with another step.
         """
         topic, target, errors = full_topic(stream), self._target(to), _errors(errors)
-        if key is not None and not isinstance(key, str):
-            raise InvalidArgument(f"key names a column of the results: type=`{type(key).__name__}`")
+        self._check_key(target, _column(key))
 
         def declare(function: FunctionT) -> FunctionT:
-            self._add(
-                EachStep(_step_name(name, function), topic, target, key, errors, function, _takes_state(function))
-            )
+            step = _step_name(name, function)
+            self._add(EachStep(step, topic, target, key, errors, function, _takes_state(function), typed))
             return function
 
         return declare

@@ -97,18 +97,17 @@ def test_an_error_is_one_line_whatever_text_the_row_has(pipeline):
 @pytest.mark.parametrize("rows", [[5], {"user_id": 7}, ["ab"]])
 def test_a_row_in_a_test_that_is_no_dict_is_named(pipeline, rows):
     pipeline.each("clicks", name="step")(lambda click: None)
-    with pytest.raises(InvalidArgument, match=r"a row is a dict, not (int|str): topic=`clicks` row=`0`"):
+    with pytest.raises(InvalidArgument, match=r"a row must be a dict, not (int|str) .topic=`clicks` row=`0`"):
         run(pipeline, {"clicks": rows})
 
 
 @pytest.mark.parametrize(
     ("returned", "words"),
     [
-        (5, "^a function returns a dict, a list of dicts, or None, not int"),
-        ({"a": object()}, "object is not JSON"),
-        ({"a": float("nan")}, "NaN and infinity are not JSON"),
+        (5, "^a function must return a dict, a Deletion, a list of them, or None, not int"),
+        ({"a": object()}, "field a has the unsupported type object"),
         ({"b": 1}, "a result has no column a"),
-        ({"a": "x" * (4 << 20)}, "at most 4 MiB"),
+        ({"a": "x" * (4 << 20)}, "larger than 4 MiB"),
     ],
 )
 def test_a_result_that_cannot_be_sent_names_its_step(pipeline, returned, words):
@@ -118,13 +117,13 @@ def test_a_result_that_cannot_be_sent_names_its_step(pipeline, returned, words):
     assert "step=`step`" in str(raised.value)
 
 
-@pytest.mark.parametrize(("key", "value"), [(1.5, 1), (True, 1), ("a", object()), ("a", datetime(2013, 1, 1))])
-def test_state_has_text_or_integers_as_keys_and_json_as_values(pipeline, key, value):
+@pytest.mark.parametrize(("key", "value"), [(1.5, 1), (True, 1), ("a", object()), ("a", [range(3)])])
+def test_state_rejects_unsupported_keys_and_values(pipeline, key, value):
     @pipeline.each("x")
     def remember(row, state):
         state[key] = value
 
-    with pytest.raises(StepFailed, match=r"is not JSON|a key of `state` is text or an integer"):
+    with pytest.raises(StepFailed, match=r"cannot hold a value|a key of `state` must be text or an integer"):
         run(pipeline, {"x": [{}]})
 
 
@@ -207,11 +206,11 @@ def test_the_name_of_the_column_that_numbers_rows_is_refused(pipeline):
 def test_a_result_that_no_topic_takes_fails_before_it_is_committed(pipeline):
     """Else every later start would fail to publish it."""
     pipeline.each("clicks", to="out", key="key", name="grow")(lambda row: {"key": "x" * row["size"]})
-    with pytest.raises(StepFailed, match="MiB with its key"):
+    with pytest.raises(StepFailed, match="with its key is larger than 5 MiB"):
         run(pipeline, {"clicks": [{"size": 3 << 20}]})
     queried = Pipeline("queried")
     queried.sql("SELECT repeat('x', size) AS key FROM clicks", to="out", key="key")
-    with pytest.raises(StepFailed, match="MiB with its key"):
+    with pytest.raises(StepFailed, match="with its key is larger than 5 MiB"):
         run(queried, {"clicks": [{"size": 3 << 20}]})
 
 
@@ -226,8 +225,8 @@ def test_names_that_are_too_long_for_a_dead_letter_topic_are_refused(pipeline):
 @pytest.mark.parametrize(("payload", "why"), [(b"no", "not JSON"), (b"\0\0\0\0\7{", "does not fit schema 7, or .*")])
 def test_a_row_that_cannot_be_read_ends_the_run_with_its_remedy(pipeline, payload, why):
     pipeline.each("x", to="y", name="copy")(lambda row: row)
-    with pytest.raises(StepFailed, match=why + r'; errors="dead-letter" in each\(\) .*: step=`copy` topic=`x`'):
-        call(pipeline.functions[0], InputRow(payload, place="topic=`x`"), FunctionState({}))
+    with pytest.raises(StepFailed, match=why + r'; pass errors="dead-letter" to each\(\) .*: step=`copy` topic=`x`'):
+        call(pipeline.functions[0], InputRow(payload, place="topic=`x`"), FunctionState({}), None)
 
 
 def test_databases_with_one_name_on_two_servers_are_two_targets_with_a_name_for_one():

@@ -9,7 +9,7 @@ import pytest
 from magnetar.pipelines._model import columns as one_by_one
 from magnetar.pipelines._model.columns import ROWS_MIN, TopicColumns, to_rows
 from magnetar.pipelines._model.functions import InputRow
-from magnetar.pipelines._model.json_table import columns_of, schema_of
+from magnetar.pipelines._model.json_table import columns_of
 
 TYPES = {
     "i": "BIGINT", "d": "DOUBLE", "s": "VARCHAR", "b": "BOOLEAN", "t": "TIMESTAMP", "j": "JSON",
@@ -20,8 +20,8 @@ PLAIN = b'{"i": -7, "d": 1.5, "s": "\\u00e9\\n", "b": true, "t": "2013-01-01T05:
 
 SAME = [
     b"{}",
-    b'{"i": null, "d": -3, "s": "", "t": "2013-01-01T05:00+01:00", "o": {"x": 2, "y": ["a"], "z": 1}, "l": []}',
-    b'{"s": "Info [{", "o": {}, "d": 1e-400}',
+    b'{"i": null, "d": -3, "s": "", "t": "2013-01-01T05:00+01:00", "o": {"x": 2, "y": ["a"]}, "l": []}',
+    b'{"s": "Info [{", "o": {}, "d": 1e-40}',
     b'{"o": {"x": -0.0}, "d": -0.0}',
     "{\"s\": \"\U0001f600 \N{LINE SEPARATOR}\"}".encode(),
 ]  # fmt: skip
@@ -34,7 +34,7 @@ DOUBTFUL = [
     b'{"z": "\\ud800"}', b'{"s": "a\tb"}', b'{"s": "\\u0000"}', b'{"b": 1}', b'{"j": 1}', b'{"j": {"a": [1]}}',
     b'{"l": [1.5]}', b'{"l": 1}', b'{"o": {"x": 9007199254740993}}', b'{"o": {"y": [1]}}', b'{"t": "2013-01-01"}',
     b'{"t": "yesterday"}', b'{"t": 1357017300}', b'{"t": 1.5}', b'{"t": "0000-01-01T00:00:00Z"}', b'{"t": 1e17}',
-    b'{"d": -0}', b'{"d": -0 , "s": ""}', b'{"o": {"x": -0}}',
+    b'{"d": 1e-400}', b'{"o": {"z": 1}}', b'{"new": 1}', b'{"d": -0}', b'{"d": -0 , "s": ""}', b'{"o": {"x": -0}}',
     b'{"z": ' + b"[" * 2000 + b"]" * 2000 + b"}", b'{"z": ' + b"9" * 5000 + b"}",
 ]  # fmt: skip
 
@@ -43,14 +43,14 @@ def rows_of(payloads):
     return [InputRow(payload, event_time_us=index) for index, payload in enumerate(payloads)]
 
 
-def both(payloads, types=TYPES):
+def both(payloads, types=TYPES, units=None):
     """What comes out at once, and one by one."""
-    columns, rows = TopicColumns(types, "t" if "t" in types else None), rows_of(payloads)
-    return to_rows(columns, rows), one_by_one._one_by_one(columns, one_by_one.RowGroup(rows))
+    columns, rows = TopicColumns(types, "t", units or {}, hidden=frozenset("z")), rows_of(payloads)
+    return to_rows(columns, rows), one_by_one._one_by_one(columns, one_by_one.RowGroup(rows), range(len(rows)), False)
 
 
-def check_equal(payloads, types=TYPES):
-    (table, dead), (expected, expected_dead) = both(payloads, types)
+def check_equal(payloads, types=TYPES, units=None):
+    (table, dead), (expected, expected_dead) = both(payloads, types, units)
     assert dead == expected_dead
     assert table.schema == expected.schema
     assert repr(table.to_pydict()) == repr(expected.to_pydict())  # Else 0.0 equals -0.0.
@@ -58,7 +58,7 @@ def check_equal(payloads, types=TYPES):
 
 def test_rows_that_fit_are_read_at_once():
     payloads = [PLAIN, *SAME]
-    assert columns_of(schema_of(TYPES), TYPES, payloads) is not None
+    assert columns_of(TYPES, payloads, {}, {"z"}) is not None
     check_equal(payloads)
 
 
@@ -96,4 +96,5 @@ def test_several_doubtful_payloads_do_not_make_up_for_each_other():
     ],
 )
 def test_times_are_the_same_in_all_forms(times):
-    check_equal([json.dumps({"t": time}).encode() for time in times], {"t": "TIMESTAMP"})
+    for units in ({}, {"t": 1}, {"t": 1000}, {"t": 1_000_000}):
+        check_equal([json.dumps({"t": time}).encode() for time in times], {"t": "TIMESTAMP"}, units)

@@ -51,7 +51,7 @@ def test_avro_has_types_for_all_columns():
     assert found == {
         "id": "BIGINT",
         "price": "DOUBLE",
-        "at": "TIMESTAMP",
+        "at": "TIMESTAMP WITH TIME ZONE",
         "day": "DATE",
         "total": "DECIMAL(10,2)",
         "huge": "VARCHAR",
@@ -59,7 +59,7 @@ def test_avro_has_types_for_all_columns():
         "kinds": "VARCHAR[]",
         "other": "JSON",
         "shop": "STRUCT(town VARCHAR)",
-        "labels": "JSON",
+        "labels": "MAP(VARCHAR, VARCHAR)",
     }
 
 
@@ -87,12 +87,12 @@ def test_json_schemas_have_types_for_what_they_say():
     assert found == {
         "id": "BIGINT",
         "price": "DOUBLE",
-        "at": "TIMESTAMP",
+        "at": "TIMESTAMP WITH TIME ZONE",
         "day": "DATE",
         "kind": "VARCHAR",
         "one": "BIGINT",
         "tags": "VARCHAR[]",
-        "labels": "JSON",
+        "labels": "MAP(VARCHAR, VARCHAR)",
         "anything": "JSON",
         "shop": "STRUCT(town VARCHAR)",
         "lost": "JSON",
@@ -133,12 +133,12 @@ def test_protobuf_has_types_for_all_columns():
         "coupon": "VARCHAR",
         "kind": "VARCHAR",
         "items": 'STRUCT("name" VARCHAR, price DOUBLE)[]',
-        "by_name": "JSON",
-        "sold_at": "TIMESTAMP",
+        "by_name": 'MAP(VARCHAR, STRUCT("name" VARCHAR, price DOUBLE))',
+        "sold_at": "TIMESTAMP WITH TIME ZONE",
         "points": "BIGINT",
         "more": "JSON",
         "took": "VARCHAR",
-        "picture": "VARCHAR",
+        "picture": "BLOB",
         "weight": "DOUBLE",
         "flags": "BOOLEAN[]",
     }
@@ -161,7 +161,7 @@ def test_a_schema_that_contains_itself_many_times_ends(monkeypatch):
 
 @pytest.mark.parametrize("schema", [Schema.protobuf('syntax = "proto3";'), Schema.json("true"), Schema.avro('"int"')])
 def test_a_schema_without_columns_leaves_them_to_the_first_rows(schema):
-    assert columns_in(schema, {}) == {}
+    assert columns_in(schema, {}).types == {}
 
 
 @pytest.fixture(scope="module")
@@ -190,7 +190,7 @@ async def test_a_query_runs_before_the_first_message_and_gives_up_rows_that_do_n
                 "id": "BIGINT",
                 "total": "DECIMAL(10,2)",
                 "day": "DATE",
-                "sold_at": "TIMESTAMP",
+                "sold_at": "TIMESTAMP WITH TIME ZONE",
             }
             run = PipelineRun(client, sales(), wait=False)
             await run.run()

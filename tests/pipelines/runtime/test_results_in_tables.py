@@ -265,8 +265,14 @@ async def test_results_of_queries_have_the_types_of_the_query(client, tmp_path):
     await feed(client, "queried-in", [{"n": 1}, {"n": 2}])
     await finish(client, pipeline)
     day = datetime(2013, 1, 1)
-    assert read(file, "FROM x ORDER BY n") == [(1, 0.5, False, '{"n": 1}', day), (2, 1.0, True, '{"n": 2}', day)]
-    assert [kind for _, kind, *_ in read(file, "DESCRIBE x")] == ["BIGINT", "DOUBLE", "BOOLEAN", "JSON", "TIMESTAMP"]
+    assert read(file, "FROM x ORDER BY n") == [(1, 0.5, False, {"n": 1}, day), (2, 1.0, True, {"n": 2}, day)]
+    assert [kind for _, kind, *_ in read(file, "DESCRIBE x")] == [
+        "BIGINT",
+        "DOUBLE",
+        "BOOLEAN",
+        "STRUCT(n BIGINT)",
+        "TIMESTAMP",
+    ]
 
 
 class Away:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import json
 import random
 import re
+from decimal import Decimal
 
 import pytest
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines import DuckDB, Pipeline
 from magnetar.pipelines._model.columns import INDEX, TIME, TopicColumns, find_columns, to_rows
-from magnetar.pipelines._model.event_time import time_of
 from magnetar.pipelines._model.functions import InputRow, StepFailed
+from magnetar.pipelines._model.inference import Inference
 from magnetar.pipelines._model.plan import tables_in
 from magnetar.pipelines._runtime.removed_steps import drop_steps
 from magnetar.pipelines._sql.queries import Queries
@@ -169,7 +170,7 @@ def test_declarations_say_where_a_topic_is_and_come_first(pipeline):
     assert run(pipeline, {"acme/web/page-views": [{"page": "a"}]}) == {"pages": [{"page": "a"}]}
     with pytest.raises(InvalidArgument, match="declared once, before the first query"):
         pipeline.table("page_views")
-    with pytest.raises(InvalidArgument, match=r"BIGINT, DOUBLE, .* column=`a` type=`TEXTT`"):
+    with pytest.raises(InvalidArgument, match=r"BIGINT, DOUBLE, .*column=`a` type=`TEXTT`"):
         pipeline.stream("orders", columns={"a": "TEXTT"})
 
 
@@ -191,7 +192,7 @@ def test_results_go_to_a_table_with_the_columns_of_the_query(tmp_path):
     results = ResultColumns(state, pipeline.sinks)
     queries = Queries(pipeline, state, results)
     queries.learn("public/default/clicks", rows_of(b'{"user_id": 1, "page": "a"}'))
-    assert results.types(target.name) == {"user_id": "BIGINT", "pages": "JSON", "part": "DOUBLE", "day": "VARCHAR"}
+    assert results.types(target.name) == {"user_id": "BIGINT", "pages": "VARCHAR[]", "part": "DOUBLE", "day": "DATE"}
     [(name, [found])] = queries.handle("public/default/clicks", rows_of(b'{"user_id": 1, "page": "a"}')).results
     assert (name, json.loads(found.payload)) == (
         target.name, {"user_id": 1, "pages": ["a"], "part": 0.25, "day": None}
@@ -237,15 +238,20 @@ def test_no_value_becomes_null_or_is_rounded(type, fitting, others):
     assert [value is None for value in table["a"].to_pylist()] == [value is None for value in fitting]
 
 
+def widened(columns, *payloads):
+    return columns.widened(rows_of(*payloads), Inference((), {}, lambda *_: False))
+
+
 @pytest.mark.parametrize(
-    ("value", "type"), [("X", "VARCHAR"), (2, "BIGINT"), (2.5, "DOUBLE"), (True, "BOOLEAN"), ({"a": [1]}, "JSON")]
+    ("value", "type"),
+    [("X", "VARCHAR"), (2, "BIGINT"), (2.5, "DOUBLE"), (True, "BOOLEAN"), ({"a": [1]}, "STRUCT(a BIGINT[])")],
 )
 def test_the_first_value_decides_about_a_column_that_had_nulls_alone(value, type):
-    columns = find_columns([b'{"a": null}'])
-    table, dead = to_rows(columns, rows_of(b'{"a": null}', b"{}"))
-    assert (table["a"].to_pylist(), dead, columns.widened_by(table)) == ([None, None], [], columns)
-    table, dead = to_rows(columns, rows_of(b'{"a": null}', json.dumps({"a": value}).encode()))
-    assert (len(table), dead, columns.widened_by(table).types) == (2, [], {"a": type})
+    columns, payload = find_columns([b'{"a": null}']), json.dumps({"a": value}).encode()
+    assert widened(columns, b'{"a": null}', b"{}") == columns
+    assert widened(columns, payload).types == {"a": type}
+    table, dead = to_rows(widened(columns, payload), rows_of(b"{}", payload))
+    assert (table["a"].to_pylist(), dead) == ([None, value], [])
 
 
 @pytest.mark.slow
@@ -265,10 +271,10 @@ def test_queries_compare_text_in_a_column_that_had_nulls_alone(monkeypatch, ever
 
 
 def test_the_first_fraction_makes_integers_doubles():
-    columns = TopicColumns({"a": "BIGINT"})
-    table, dead = to_rows(columns, rows_of(b'{"a": 1}', b'{"a": 1.5}'))
-    assert (table["a"].to_pylist(), dead) == ([1.0, 1.5], [])
-    assert columns.widened_by(table).types == {"a": "DOUBLE"}
+    payloads = b'{"a": 1}', b'{"a": 1.5}'
+    columns = widened(TopicColumns({"a": "BIGINT"}), *payloads)
+    table, dead = to_rows(columns, rows_of(*payloads))
+    assert (columns.types, table["a"].to_pylist(), dead) == ({"a": "DOUBLE"}, [1.0, 1.5], [])
 
 
 def test_rows_that_cannot_be_read_are_dead_letters():
@@ -288,8 +294,9 @@ def test_a_row_has_the_time_of_its_column_else_that_of_its_message():
 
 def test_times_are_iso_8601_or_unix_time_by_their_size():
     times = ("2013-01-01T05:15:00Z", "2013-01-01 05:15", "2013-01-01T06:15:00+01:00", 1357017300, 1357017300000)
-    assert {time_of(time) for time in (*times, 1357017300000000)} == {1357017300000000}
-    assert time_of("17670123") == time_of("1767-01-23")
+    for time in (*times, 1357017300000000):
+        rows = rows_of(json.dumps({"t": time}).encode())
+        assert to_rows(find_columns(rows, time="t"), rows)[0][TIME].cast("int64").to_pylist() == [1357017300000000]
     _, dead = to_rows(TopicColumns({"t": "TIMESTAMP"}, "t"), rows_of(b'{"t": "1767012345000"}'))
     # Python takes it for a day in 1767.
     assert dead == [(0, 't has type TIMESTAMP, and this value does not fit: "1767012345000"')]
@@ -322,7 +329,8 @@ def test_columns_and_tables_are_in_the_state_and_new_columns_are_added():
     assert queries.learn("public/default/users", []) is False
     assert queries.learn("public/default/users", rows_of(b"null", b"null", b'{"name": "Ann"}'))
     with pytest.raises(
-        InvalidArgument, match=r"need JSON objects with columns: the row cannot be read, since it does not fit schema 7"
+        InvalidArgument,
+        match=r"need JSON objects with columns: the row cannot be read: the payload does not fit schema 7",
     ):
         queries.learn("public/default/clicks", rows_of(b"\0\0\0\0\7{"))
     assert queries.learn("public/default/clicks", rows_of(b'{"a": 1}'))
@@ -390,8 +398,7 @@ def test_no_decimal_is_rounded():
         return run(pipeline, {"sales": [{"amount": amount}]})["amounts"]
 
     assert found("1234567890123.45", "amount") == [{"amount": 1234567890123.45}]
-    with pytest.raises(StepFailed, match=r"^90071992547409\.93 has more digits than a DOUBLE: .* row=`0`$"):
-        found("90071992547409.93", "amount")
+    assert found("90071992547409.93", "amount") == [{"amount": Decimal("90071992547409.93")}]
     assert found("90071992547409.93", "amount::VARCHAR") == [{"amount": "90071992547409.93"}]
 
 
@@ -419,19 +426,19 @@ def test_a_table_has_the_keys_of_its_messages_or_names_their_column():
     sales = [{"id": 2}, {"id": 1}]
     named = [{"id": 2, "name": "b"}, {"id": 1, "name": "a"}]
     assert run(pipeline, {"items": items, "sales": sales}) == {"named": named}
-    with pytest.raises(InvalidArgument, match=r"2 of 2 rows .* has no key, so key= in table\(\) has to name a column"):
+    with pytest.raises(InvalidArgument, match=r"2 of 2 rows .* has no key: pass key= to table\(\)"):
         run(pipeline, {"items": items.values(), "sales": sales})
 
 
 def test_windows_that_cannot_begin_name_the_remedy(pipeline):
     pipeline.sql("SELECT count(*) AS n FROM clicks", every="1 minute", to="found")
-    with pytest.raises(InvalidArgument, match="--memory gives more"):
+    with pytest.raises(InvalidArgument, match="increase --memory"):
         Queries(pipeline, PipelineState(), ResultColumns(PipelineState(), {}), "600KB")
 
 
 @pytest.mark.parametrize(
     ("memory", "words"),
-    [("1KB", "--memory gives more"), ("0GB", "--memory gives more"), ("-1", "500MB or 2GB"), ("", "500MB or 2GB")],
+    [("1KB", "increase --memory"), ("0GB", "increase --memory"), ("-1", "500MB or 2GB"), ("", "500MB or 2GB")],
 )
 def test_a_size_that_no_query_can_use_is_refused_with_its_remedy(pipeline, memory, words):
     with pytest.raises(InvalidArgument, match=words):
@@ -454,7 +461,7 @@ def test_a_table_without_room_ends_the_run_with_the_remedy(pipeline, memory, at_
         for start in range(0, 600, at_once):
             queries.handle(topic, rows_of(*users[start : start + at_once]))
 
-    with pytest.raises(StepFailed, match=r"^tables need more room: --memory gives more: .*: table=`users`$"):
+    with pytest.raises(StepFailed, match=r"^tables need more memory: increase --memory \(.*; table=`users`\)$"):
         fill()
 
 
@@ -618,17 +625,16 @@ def test_windows_begin_in_the_year_1_at_the_earliest():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("windows", [{}, {"every": "1 minute"}])
-def test_a_result_that_is_no_number_ends_the_run_with_its_remedy(windows):
+def test_nan_is_text_in_a_result_message(windows):
     """Like the correlation of values that are all the same."""
     pipeline = Pipeline("p")
     pipeline.sql("SELECT 'nan'::DOUBLE AS x, max(user_id) AS n FROM clicks" if windows else
                  "SELECT 'nan'::DOUBLE AS x FROM clicks", to="found", **windows)  # fmt: skip
-    with pytest.raises(StepFailed, match=r"^NaN and infinity are not JSON: .* WHEN isfinite\(x\) THEN x END: step"):
-        run(pipeline, {"clicks": CLICKS})
+    assert {row["x"] for row in run(pipeline, {"clicks": CLICKS})["found"]} == {"NaN"}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bad", [{"text": "x"}, {"text": "1e400"}, {"text": "2", "name": "a\0b"}])
+@pytest.mark.parametrize("bad", [{"text": "x"}, {"text": "2", "name": "a\0b"}])
 def test_a_row_that_fails_in_a_query_is_a_dead_letter_if_the_step_says_so(bad, tmp_path):
     rows, target = [{"text": "1", "name": "a"}, bad, {"text": "3", "name": "c"}], DuckDB(tmp_path / "x.duckdb", "x")
 

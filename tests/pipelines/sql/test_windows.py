@@ -193,7 +193,7 @@ def test_too_many_open_rows_end_the_run(connection, monkeypatch):
     connection.execute("SET max_temp_directory_size = '1MB'")
     windows = open_windows(connection, "SELECT count(*) AS n FROM clicks")
     some = [(5, f"{n} " * 100, n) for n in range(10_000)]
-    with pytest.raises(StepFailed, match=r"--memory gives more.*step=`views`"):  # noqa: PT012
+    with pytest.raises(StepFailed, match=r"increase --memory.*step=`views`"):  # noqa: PT012
         for group in range(100):
             add(windows, some, offset=group * 10_000)
 
@@ -215,7 +215,7 @@ def test_windows_that_close_without_room_end_the_run_with_the_remedy(connection)
     windows = open_windows(connection, "SELECT count(*) AS n FROM clicks")
     add(windows, [(second, "p1", 1) for second in range(1000)])
     connection.execute("SET GLOBAL memory_limit = '600KB'")
-    with pytest.raises(StepFailed, match=r"^open windows need more room: --memory gives more"):
+    with pytest.raises(StepFailed, match=r"^open windows need more memory: increase --memory"):
         close(windows)
 
 

@@ -1,8 +1,8 @@
-"""Converts rows to columns for SQL: infers the columns of a topic and detects the rows that do not fit them.
+"""Converts rows to columns for SQL, and infers the columns of a topic.
 
-A payload is a JSON object. The columns and their types come from the topic's schema or its first rows. No value is
-silently rounded or turned into NULL: a row with a value of the wrong type becomes a dead letter. Only a missing field
-is NULL.
+The columns come from the user's declarations, the topic's schema and its first rows. They grow with later rows: a new
+field is added and a type is widened, at any depth. No value is silently rounded or turned into NULL. A row with a value
+that does not fit becomes a dead letter, and only a missing field is NULL.
 
 Pure: this module does no I/O.
 """
@@ -10,36 +10,37 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from datetime import date
-from decimal import Decimal, InvalidOperation
-from types import MappingProxyType
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import duckdb
 import pyarrow as pa
-from duckdb.sqltypes import DuckDBPyType
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines._model.event_time import time_of
-from magnetar.pipelines._model.functions import InputRow, no_json
-from magnetar.pipelines._model.json_table import columns_of, schema_of
+from magnetar.pipelines._model.converters import Rules, to_array
+from magnetar.pipelines._model.functions import InputRow
+from magnetar.pipelines._model.inference import Inference, large_fields
+from magnetar.pipelines._model.json_table import columns_of
+from magnetar.pipelines._model.json_values import DELETIONS, from_json, json_text, object_of
 from magnetar.pipelines._model.row_group import RowGroup
+from magnetar.pipelines._model.topic_schema import NO_RULES, NO_SCHEMA, Shape, TopicSchema, completed
 from magnetar.pipelines._model.value_types import (
-    BIGINT,
-    BOOLEAN,
     COLUMNS_MAX,
-    DOUBLE,
     JSON,
-    NESTING_MAX,
+    NULL,
+    OPEN_DECIMAL,
     TIMESTAMP,
-    VARCHAR,
     ValueType,
+    arrow_type,
+    fields_of,
+    is_name,
     merged,
-    text_of,
-    type_of,
+    struct_of,
+    type_name,
 )
 
 ROWS_MIN = 128
@@ -51,35 +52,41 @@ OWN = "_magnetar_"
 INDEX, TIME = f"{OWN}index", f"{OWN}time"
 """Columns that `to_rows` adds."""
 
-UNDECIDED = '"NULL"'
-"""DuckDB's type name for a column that has held only nulls so far. Its first value determines its type."""
+FORMAT = 2
+"""The version of the stored columns. In version 1, fields were not added while the pipeline ran."""
 
 
 @dataclass(frozen=True, slots=True)
 class TopicColumns:
-    """The columns of a topic.
+    """The columns of a topic. The state keeps `types`, `time`, `units` and `large`.
 
     Attributes:
-        types: The DuckDB type of each column.
+        types: The DuckDB name of each column's type.
         time: The column that holds the event time, or None to use the time of the message.
+        units: The microseconds per unit of the Unix times in each timestamp field.
+        large: The fields that have held a number which a type with more fractional digits cannot hold.
+        fixed: The declared columns, whose types never change.
+        hidden: The fields that cannot be columns. Queries do not see them.
+        shape: The defaults and aliases of the topic's newest schema.
     """
 
     types: Mapping[str, str]
     time: str | None = None
+    units: Mapping[str, int] = field(default_factory=dict)
+    large: frozenset[str] = frozenset()
+    fixed: frozenset[str] = field(default=frozenset(), compare=False)
+    hidden: frozenset[str] = frozenset()
+    shape: Shape = NO_RULES
 
     def encode(self) -> bytes:
-        return json.dumps({"types": dict(self.types), "time": self.time}).encode()
+        stored = {"types": dict(self.types), "time": self.time, "units": dict(self.units), "large": sorted(self.large)}
+        return json.dumps({**stored, "format": FORMAT}).encode()
 
     @classmethod
     def decode(cls, stored: bytes) -> TopicColumns:
         """The inverse of `encode`."""
-        return cls(**json.loads(stored))
-
-    def with_new(self, other: TopicColumns) -> TopicColumns:
-        """Returns these columns plus the columns that only `other` has."""
-        known = {name.lower() for name in self.types}
-        new = {name: type for name, type in other.types.items() if name.lower() not in known}
-        return replace(self, types={**self.types, **new}) if new else self
+        found = json.loads(stored)
+        return cls(found["types"], found["time"], found.get("units", {}), frozenset(found.get("large", ())))
 
     def declared(self, columns: Mapping[str, str], time: str | None) -> TopicColumns:
         """Returns the columns with the user's declarations applied. Raises InvalidArgument if `time` is no column."""
@@ -90,102 +97,206 @@ class TopicColumns:
             if time not in types:
                 raise InvalidArgument(
                     f"the rows have no column {time}, which is declared as their time: "
-                    f'columns={{"{time}": "TIMESTAMP"}} adds it: {_names(types)}'
+                    f'add it with columns={{"{time}": "TIMESTAMP"}} (columns=`{", ".join(types)}`)'
                 )
-            types[time] = TIMESTAMP
-        return TopicColumns(types, time)
+            if not types[time].startswith("TIMESTAMP") or types[time].endswith("]"):
+                types[time] = "TIMESTAMP"
+        return replace(self, types=types, time=time, fixed=frozenset([*columns, *([time] if time else [])]))
 
-    def widened_by(self, table: pa.Table) -> TopicColumns:
-        """Returns the columns with the types that `to_rows` found for undecided columns and widened integer columns."""
-        wider = {
-            name: _name_of(table.schema.field(name).type)
-            for name, type in self.types.items()
-            if type == UNDECIDED or (type == BIGINT and pa.types.is_float64(table.schema.field(name).type))
-        }
-        return replace(self, types={**self.types, **wider}) if wider else self
+    def with_schema(self, schema: TopicSchema) -> TopicColumns:
+        """Returns the columns with the new fields, wider types, defaults and aliases of a schema."""
+        types, names = dict(self.types), {name.lower() for name in self.types}
+        for name, type in schema.types.items():
+            if name in types and name not in self.fixed:
+                types[name] = type_name(self._evolved(arrow_type(types[name]), type, name))
+            elif name.lower() not in names and _can_be_column(name):
+                names.add(name.lower())
+                types[name] = type_name(type)
+        return replace(self, types=types, shape=schema.shape)
+
+    def _evolved(self, known: ValueType, new: ValueType, path: str) -> ValueType:
+        """Merges a schema's type into a known type. The known type stays if it would become JSON or lose values."""
+        first, second = fields_of(known), fields_of(new)
+        if first is not None and second is not None:
+            wider = {name: self._evolved(first.get(name, NULL), one, f"{path}.{name}") for name, one in second.items()}
+            return known if (found := struct_of(first | wider)) == JSON else found
+        if pa.types.is_list(known) and pa.types.is_list(new):
+            return pa.list_(self._evolved(known.value_type, new.value_type, f"{path}[]"))
+        found = merged(known, new)
+        is_lossy = pa.types.is_floating(found) and path in self.large
+        return known if known != NULL and (found == JSON or is_lossy) else found
+
+    def widened(self, rows: Iterable[InputRow], inference: Inference) -> TopicColumns:
+        """Returns the columns with the fields and types that these rows need, as far as that is possible."""
+        known = {name: arrow_type(type) for name, type in self.types.items()}
+        types, hidden, names = dict(known), {*self.hidden}, {name.lower() for name in known}
+        for row in rows:
+            with suppress(ValueError):
+                for name, value in self.fields(row.value if row.value is not None else object_of(row.payload)).items():
+                    if name in self.fixed:
+                        _note_units(types[name], value, name, inference)
+                    elif name in types:
+                        types[name] = inference.widened(types[name], value, name)
+                    elif name.lower() in names or name in hidden or not _can_be_column(name):
+                        hidden |= {name} if len(hidden) < COLUMNS_MAX else set()
+                    elif len(types) <= COLUMNS_MAX:
+                        names.add(name.lower())
+                        types[name] = inference.widened(NULL, value, name)
+        wider = {name: type_name(type) for name, type in types.items() if name not in known or type != known[name]}
+        return replace(self, types={**self.types, **wider}, units=inference.units, hidden=frozenset(hidden))
+
+    def with_new(self, rows: Iterable[InputRow]) -> TopicColumns:
+        """Returns the columns with the new fields of these rows, at any depth. Known types do not become JSON."""
+
+        def may_be_json(path: str, _: ValueType) -> bool:
+            return _column_of(path) not in self.types
+
+        found = self.widened(rows, Inference(self.large, self.units, may_be_json))
+        return replace(found, hidden=self.hidden) if len(found.types) <= COLUMNS_MAX else self
+
+    def with_large(self, table: pa.Table) -> TopicColumns:
+        """Returns the columns after they have held the rows of this table."""
+        names = [name for name, type in self.types.items() if "BIGINT" in type or "DECIMAL" in type]
+        found = {path for name in names for chunk in table[name].chunks for path in large_fields(chunk, name)}
+        return self if found <= self.large else replace(self, large=self.large | found)
+
+    def fields(self, row: dict[str, Any]) -> dict[str, Any]:
+        """Returns a row with the defaults and aliases of the schema, and with the spelling of declared columns."""
+        if self.shape.fields:
+            row = completed(row, self.shape)
+            for name, rules in self.shape.fields.items():  # A query may still read a field under its former name.
+                row |= {one: row[name] for one in rules.aliases if one in self.types and one not in row and name in row}
+        if self.fixed and not row.keys() <= self.types.keys():
+            missing = {name.lower(): name for name in self.fixed if name not in row}
+            row = {missing.pop(name.lower(), name): value for name, value in row.items()}
+        return row
+
+    def rules(self, name: str, *, stored: bool = False) -> Rules:
+        """Returns the conversion rules of a column. Rows of the state may be older than the column's type."""
+        units = self.units if not stored or self.units else None
+        return Rules(units, stored or name in self.fixed, name == self.time, stored)
+
+
+def _column_of(path: str) -> str:
+    return re.split(r"[.\[]", path)[0]
+
+
+def _can_be_column(name: str) -> bool:
+    return is_name(name) and not name.lower().startswith(OWN)
+
+
+def _note_units(type: ValueType, value: Any, path: str, inference: Inference) -> None:
+    """Records the units of the Unix times in a value of a declared column."""
+    if pa.types.is_timestamp(type):
+        inference.note_unit(value, path)
+    elif pa.types.is_struct(type) and isinstance(value, dict):
+        for one in type:
+            _note_units(one.type, value.get(one.name), f"{path}.{one.name}", inference)
+    elif pa.types.is_map(type) and isinstance(value, dict):
+        for item in value.values():
+            _note_units(type.item_type, item, f"{path}[]", inference)
+    elif pa.types.is_list(type) and isinstance(value, list):
+        for item in value:
+            _note_units(type.value_type, item, f"{path}[]", inference)
 
 
 def find_columns(
-    payloads: Iterable[bytes],
+    rows: Iterable[InputRow | bytes],
     *,
     time: str | None = None,
     declared: Mapping[str, str] | None = None,
-    registered: Mapping[str, ValueType] = MappingProxyType({}),
+    registered: TopicSchema = NO_SCHEMA,
 ) -> TopicColumns:
-    """Combines the declared columns, the columns of the topic's schema, and any others found in these payloads.
+    """Combines the declared columns, the columns of the topic's schema, and any others found in these rows or payloads.
 
     Payloads that are not objects are skipped. Raises InvalidArgument.
     """
-    found: ValueType = {}
-    for payload in payloads:
-        try:
-            row = _object(payload)
-        except ValueError:
-            continue
-        found = merged(found, type_of(row, 0))
-    assert isinstance(found, dict)
-    found = {**registered, **found, **registered}
-    types: dict[str, str] = {}
-    names = {name.lower() for name in declared or ()}
-    for name, type in found.items():
-        if name.lower() not in names and not name.lower().startswith(OWN):  # DuckDB ignores the case of names.
-            names.add(name.lower())
-            types[name] = UNDECIDED if type is None else text_of(type)
-    columns = TopicColumns(types).declared(
-        {name: check_type(name, type) for name, type in (declared or {}).items()}, time
-    )
+
+    def may_be_json(path: str, type: ValueType) -> bool:
+        return type == OPEN_DECIMAL or _column_of(path) not in registered.types
+
+    sample = [InputRow(row) if isinstance(row, bytes) else row for row in rows]
+    columns = TopicColumns({}).with_schema(registered).widened(sample, Inference((), {}, may_be_json, is_sample=True))
+    columns = columns.declared({name: check_type(name, type) for name, type in (declared or {}).items()}, time)
     if len(columns.types) > COLUMNS_MAX:
-        raise InvalidArgument(f"rows have at most {COLUMNS_MAX} different columns: columns=`{len(columns.types)}`")
-    return columns
+        raise InvalidArgument(f"the rows have more than {COLUMNS_MAX} different columns")
+    timed = {name: type for name, type in columns.types.items() if name in columns.fixed and "TIMESTAMP" in type}
+    if timed:
+        found = TopicColumns(timed, fixed=frozenset(timed)).widened(sample, _fixed_inference())
+        columns = replace(columns, units={**found.units, **columns.units})
+    return replace(columns, hidden=frozenset())
 
 
-def to_rows(columns: TopicColumns, rows: Sequence[InputRow]) -> tuple[pa.Table, list[tuple[int, str]]]:
-    """Returns the rows as a table, and the index and reason for each row that does not fit.
+def _fixed_inference() -> Inference:
+    return Inference((), {}, lambda _path, _type: True, is_sample=True)
+
+
+def to_rows(
+    columns: TopicColumns, rows: Sequence[InputRow], *, stored: bool = False
+) -> tuple[pa.Table, list[tuple[int, str]]]:
+    """Returns the rows as a table, and the index and reason for each row that does not fit. Deletions are left out.
 
     The table has two extra columns: INDEX (BIGINT) is the position in `rows`, and TIME (TIMESTAMP) is the event time in
-    UTC. An integer column becomes DOUBLE if it contains a fraction, and an undecided column takes the type of its first
-    values. See `TopicColumns.widened_by`.
+    UTC. A row that needs a new column or a wider type does not fit. See `TopicColumns.widened`.
+
+    Args:
+        stored: Whether the rows come from the state. Their fields that are no columns are ignored.
     """
-    group, schema = RowGroup.of(rows), schema_of(columns.types)
-    return _one_by_one(columns, group) if schema is None else _at_once(columns, schema, group, range(len(group)))
+    group = RowGroup.of(rows)
+    convert = _one_by_one if columns.shape.fields else _at_once
+    return convert(columns, group, range(len(group)), stored)
 
 
 def _at_once(
-    columns: TopicColumns, schema: pa.Schema, rows: RowGroup, places: range
+    columns: TopicColumns, rows: RowGroup, places: range, stored: bool
 ) -> tuple[pa.Table, list[tuple[int, str]]]:
     """Converts the rows at these positions in bulk. If a row does not fit, retries with each half."""
-    arrays = columns_of(schema, columns.types, rows.payloads[places.start : places.stop])
+    payloads = rows.payloads[places.start : places.stop]
+    arrays = columns_of(columns.types, payloads, columns.units, columns.hidden)
     if arrays is not None:
         times = _times(rows, places, arrays[columns.time] if columns.time else None)
         return pa.table({**arrays, INDEX: pa.array(places, pa.int64()), TIME: times}), []
-    if len(places) >= 2 * ROWS_MIN:
-        middle = places.start + len(places) // 2
-        first, dead = _at_once(columns, schema, rows, range(places.start, middle))
-        second, others = _at_once(columns, schema, rows, range(middle, places.stop))
-        if first.schema == second.schema:
-            return pa.concat_tables([first, second]), dead + others
-    return _one_by_one(columns, rows, places)
+    if len(places) < 2 * ROWS_MIN or _are_doubtful(columns, payloads):
+        return _one_by_one(columns, rows, places, stored)
+    middle = places.start + len(places) // 2
+    first, dead = _at_once(columns, rows, range(places.start, middle), stored)
+    second, others = _at_once(columns, rows, range(middle, places.stop), stored)
+    return pa.concat_tables([first, second]), dead + others
+
+
+def _are_doubtful(columns: TopicColumns, payloads: Sequence[bytes]) -> bool:
+    """Returns whether neither end of the payloads can be read in bulk, in which case halving them is wasted work."""
+    ends = payloads[:8], payloads[-8:]
+    return all(columns_of(columns.types, some, columns.units, columns.hidden) is None for some in ends)
 
 
 def _one_by_one(
-    columns: TopicColumns, rows: RowGroup, places: range | None = None
+    columns: TopicColumns, rows: RowGroup, places: range, stored: bool
 ) -> tuple[pa.Table, list[tuple[int, str]]]:
     dead: dict[int, str] = {}
     readable: list[int] = []
     objects: list[dict[str, Any]] = []
-    for index in range(len(rows)) if places is None else places:
+    known, fields = {*columns.types, *columns.hidden}, _reader(columns)
+    for index in places:
+        if (payload := rows[index].payload) in DELETIONS:
+            continue
         try:
-            objects.append(_object(rows[index].payload))
-            readable.append(index)
+            one = fields(object_of(payload))
         except ValueError as error:
-            dead[index] = f"the row cannot be read, {error}"
+            dead[index] = f"the row cannot be read: {error}"
+            continue
+        if not stored and not one.keys() <= known:
+            dead[index] = f"field {min(one.keys() - known)!r} cannot be added, because the rows have too many fields"
+            continue
+        objects.append(one)
+        readable.append(index)
     unreadable = len(dead)
     arrays: dict[str, pa.Array] = {}
     for name, type in columns.types.items():
         values = [one.get(name) for one in objects]
-        arrays[name], failed = _column(type, values)
+        arrays[name], failed = to_array(arrow_type(type), values, name, columns.rules(name, stored=stored))
         for at, reason in failed:
-            dead.setdefault(readable[at], f"{name} has type {type}, and this value does not fit: {reason}")
+            dead.setdefault(readable[at], reason)
     times = _times(rows, readable, arrays[columns.time] if columns.time else None)
     table = pa.table({**arrays, INDEX: pa.array(readable, pa.int64()), TIME: times})
     if len(dead) > unreadable:
@@ -193,193 +304,44 @@ def _one_by_one(
     return table, sorted(dead.items())
 
 
+def _reader(columns: TopicColumns) -> Callable[[dict[str, Any]], dict[str, Any]]:
+    """Returns `columns.fields` with the defaults in their JSON form, which is the form that converters take."""
+    return replace(columns, shape=_in_json(columns.shape)).fields
+
+
+def _in_json(shape: Shape) -> Shape:
+    return shape._replace(
+        fields={name: _in_json(one) for name, one in shape.fields.items()},
+        items=shape.items and _in_json(shape.items),
+        default=tuple(from_json(json_text(one)) for one in shape.default),
+    )
+
+
 def check_sample(topic: str, count: int, dead: Sequence[tuple[int, str]]) -> None:
     """Raises InvalidArgument if half or more of the first rows do not fit, which points to a wrong declaration."""
     if dead and 2 * len(dead) >= count:
         [(reason, _)] = Counter(reason for _, reason in dead).most_common(1)
-        raise InvalidArgument(f"{len(dead):,} of {count:,} rows do not fit, for example: {reason}: topic=`{topic}`")
+        raise InvalidArgument(f"{len(dead):,} of {count:,} rows do not fit, for example: {reason} (topic=`{topic}`)")
 
 
 def check_type(name: str, type: str) -> str:
     """Returns DuckDB's canonical name for a type. Raises InvalidArgument."""
     try:
-        found = duckdb.type(type)
-        _arrow_type(found)
-        return str(found)
+        return type_name(arrow_type(type))
     except (duckdb.Error, KeyError, TypeError):
         raise InvalidArgument(
-            f"a column has one of DuckDB's types, such as BIGINT, DOUBLE, VARCHAR, BOOLEAN, TIMESTAMP, DATE, "
-            f"DECIMAL(18, 2), JSON: column=`{name}` type=`{type}`"
+            f"columns cannot have this type: use a type such as BIGINT, DOUBLE, VARCHAR, BOOLEAN, TIMESTAMP, DATE, "
+            f"DECIMAL(18, 2) or JSON (column=`{name}` type=`{type}`)"
         ) from None
-
-
-def _names(types: Iterable[str]) -> str:
-    return f"columns=`{', '.join(types)}`"
-
-
-def _constant(text: str) -> object:
-    raise ValueError(f"{text} is not JSON")
-
-
-_DECODER = json.JSONDecoder(parse_constant=_constant)
-_scan: Callable[[str, int], tuple[Any, int]] = _DECODER.scan_once  # type: ignore[attr-defined]
-
-
-def _object(payload: bytes) -> dict[str, Any]:
-    """Parses a payload as a JSON object. Raises ValueError."""
-    try:
-        text = payload.decode()
-        try:
-            row, end = _scan(text, 0)
-        except StopIteration:
-            end = -1
-        if end != len(text):  # The text has surrounding whitespace or is not JSON. This path takes twice as long.
-            row = _DECODER.decode(text)
-    except (ValueError, RecursionError):
-        raise no_json(payload) from None
-    if not isinstance(row, dict):
-        raise ValueError("since it is JSON, but not an object")
-    return row
-
-
-# --- values as columns ---
-
-_PLAIN: Mapping[str, tuple[pa.DataType, set[type]]] = {
-    BIGINT: (pa.int64(), {int, type(None)}),
-    DOUBLE: (pa.float64(), {int, float, type(None)}),
-    VARCHAR: (pa.string(), {str, type(None)}),
-    BOOLEAN: (pa.bool_(), {bool, type(None)}),
-}
-"""Python types that Arrow accepts without conversion."""
-
-
-def _name_of(type: pa.DataType) -> str:
-    """Returns the DuckDB type name for a column that was undecided or has been widened."""
-    if pa.types.is_null(type):
-        return UNDECIDED
-    return next((name for name, (arrow, _) in _PLAIN.items() if arrow == type), JSON)
-
-
-def _column(type: str, values: list[Any]) -> tuple[pa.Array, list[tuple[int, str]]]:
-    """Returns the values as a column, and the index and text of each value that does not fit and was set to NULL."""
-    found = set(map(_class_of, values))
-    if type == UNDECIDED:
-        first: ValueType = None
-        for value in values:
-            first = merged(first, type_of(value, NESTING_MAX))
-        if first is None:
-            return pa.nulls(len(values)), []
-        type = text_of(first)
-    if type == BIGINT and float in found:
-        type = DOUBLE
-    if type in _PLAIN and found <= _PLAIN[type][1]:
-        try:
-            return pa.array(values, _PLAIN[type][0]), []
-        except (pa.ArrowException, OverflowError, UnicodeError):
-            pass  # An oversized integer or a lone surrogate. The loop below finds the value.
-    parsed = duckdb.type(type)
-    arrow, convert = _arrow_type(parsed), _nullable(_converter(parsed))
-    failed: list[tuple[int, str]] = []
-    try:
-        converted = pa.array(list(map(convert, values)), arrow)
-    except _MISFITS:
-        fitting: list[Any] = []
-        for index, value in enumerate(values):
-            try:
-                one = convert(value)
-                pa.scalar(one, arrow)
-            except _MISFITS:
-                failed.append((index, _shown(value)))
-                one = None
-            fitting.append(one)
-        converted = pa.array(fitting, arrow)
-    # The extension type tells DuckDB that the column is JSON rather than plain text.
-    return pa.ExtensionArray.from_storage(pa.json_(), converted) if str(parsed) == JSON else converted, failed
-
-
-_MISFITS = (pa.ArrowException, ArithmeticError, TypeError, ValueError)
-_class_of: Callable[[object], type] = type
-
-
-def _shown(value: object) -> str:
-    text = json.dumps(value, ensure_ascii=False)
-    return text if len(text) <= 60 else f"{text[:60]}..."
-
-
-_ARROW: Mapping[str, pa.DataType] = {
-    "bigint": pa.int64(),
-    "integer": pa.int32(),
-    "double": pa.float64(),
-    "varchar": pa.string(),
-    "boolean": pa.bool_(),
-    "timestamp": pa.timestamp("us"),
-    "date": pa.date32(),
-    "null": pa.null(),
-}
-
-
-def _arrow_type(type: DuckDBPyType) -> pa.DataType:
-    """Raises KeyError for a type that columns cannot have."""
-    parts: Any = type.children if type.id in ("decimal", "list", "struct") else []
-    match type.id:
-        case "decimal":
-            return pa.decimal128(*(value for _, value in parts))
-        case "list":
-            return pa.list_(_arrow_type(parts[0][1]))
-        case "struct":
-            return pa.struct([(name, _arrow_type(one)) for name, one in parts])
-    return _ARROW[type.id]
-
-
-def _converter(type: DuckDBPyType) -> Callable[[Any], Any]:
-    """Returns a function that converts a non-null JSON value for Arrow, or raises ValueError or TypeError."""
-    parts: Any = type.children if type.id in ("list", "struct") else []
-    match type.id:
-        case "list":
-            item = _nullable(_converter(parts[0][1]))
-            return lambda value: [item(one) for one in _of(list, value)]
-        case "struct":
-            fields = [(name, _nullable(_converter(one))) for name, one in parts]
-            return lambda value: {name: convert(_of(dict, value).get(name)) for name, convert in fields}
-        case "decimal":
-            return _decimal
-        case "date":
-            return lambda value: date.fromisoformat(_of(str, value))
-        case "timestamp":
-            return time_of
-        case "varchar" if str(type) == JSON:
-            return lambda value: json.dumps(value, ensure_ascii=False)
-        case "double":
-            return lambda value: value if _class_of(value) is float else _of(int, value)
-    expected = {"varchar": str, "boolean": bool}.get(type.id, int)
-    return lambda value: _of(expected, value)
-
-
-def _nullable(convert: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    return lambda value: None if value is None else convert(value)
-
-
-def _of(expected: type, value: Any) -> Any:
-    if _class_of(value) is not expected:
-        raise TypeError
-    return value
-
-
-def _decimal(value: Any) -> Decimal:
-    if _class_of(value) not in (int, float, str):
-        raise TypeError
-    try:
-        return Decimal(str(value))
-    except InvalidOperation:
-        raise ValueError from None
 
 
 def _times(rows: RowGroup, places: Sequence[int], column: pa.Array | None) -> pa.Array:
     """Returns each row's event time: from the time column, else the message's event time, else its publish time."""
-    type = pa.timestamp("us")
-    if column is not None and not column.null_count:
-        return column
+    if column is not None:
+        column = column.cast(TIMESTAMP)
+        if not column.null_count:
+            return column
     given, published = rows.event_times_us, rows.publish_times_us
     of_messages = [published[index] if given[index] is None else given[index] for index in places]
-    messages = pa.array(of_messages, type)
+    messages = pa.array(of_messages, TIMESTAMP)
     return messages if column is None else column.fill_null(messages)

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any
 
 from magnetar.client.message import from_microseconds, to_microseconds
 
@@ -30,29 +29,19 @@ LATE_US = 10 * SECOND_US
 """The default allowed lateness. A stream can override it."""
 
 
-SECONDS_MAX, MILLISECONDS_MAX, MICROSECONDS_MAX = 10**11, 10**14, 10**17
-"""A number below one of these limits is interpreted as a time in that unit."""
+def time_of(value: str | float, unit_us: int = SECOND_US) -> int:
+    """Converts ISO 8601 text, or a Unix time with this many microseconds per unit, to microseconds since 1970.
 
-
-def time_of(value: Any) -> int:
-    """Converts ISO 8601 text or Unix time to microseconds since 1970.
-
-    The unit of a Unix time (s, ms or us) is inferred from its magnitude. Text without a time zone is in UTC. Raises
-    ValueError or TypeError.
+    Text without a time zone is in UTC. Raises ValueError or OverflowError.
     """
     if isinstance(value, str):
         if value.isdecimal() and len(value) > len("20130131"):
             raise ValueError  # Python would parse some millisecond timestamps as a date in the year 1767.
         time = datetime.fromisoformat(value)
-        return to_microseconds(time.replace(tzinfo=UTC) if time.tzinfo is None else time)
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError
-    size = abs(value)
-    if size >= MICROSECONDS_MAX:
-        raise ValueError
-    unit = SECOND_US if size < SECONDS_MAX else 1000 if size < MILLISECONDS_MAX else 1
-    time_us = round(value * unit)
-    if time_us < FIRST_US:
+        time_us = to_microseconds(time.replace(tzinfo=UTC) if time.tzinfo is None else time)
+    else:
+        time_us = round(value * unit_us)
+    if not FIRST_US <= time_us <= LAST_US:
         raise ValueError
     return time_us
 

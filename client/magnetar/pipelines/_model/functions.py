@@ -1,7 +1,6 @@
 """Calls the function of a step for one row, and collects its results and state changes.
 
-Rows, results and state values are JSON. Each call gets freshly decoded values, so a function sees the same data before
-and after a restart.
+Each call gets freshly decoded values, so a function sees the same data before and after a restart.
 
 Pure: this module does no I/O.
 """
@@ -9,22 +8,24 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
-from datetime import UTC, datetime
-from typing import Any, NamedTuple, TypeAlias
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from datetime import date, time
+from decimal import Decimal
+from typing import Any, NamedTuple, Protocol, TypeAlias
+from uuid import UUID
 
 from magnetar.client._producer.validation import MESSAGE_BYTES_MAX
+from magnetar.client._schema.codecs import as_json
 from magnetar.client.errors import InvalidArgument, MagnetarError
-from magnetar.client.schema import schema_id_of
-from magnetar.pipelines._model.steps import EachStep
+from magnetar.pipelines._model.deletions import Deletion
+from magnetar.pipelines._model.json_values import DELETIONS, DecimalFromText, key_text, object_of, text_of, to_json
+from magnetar.pipelines._model.state_values import decode_value, encode_value
+from magnetar.pipelines._model.steps import EachStep, SqlStep
+from magnetar.pipelines._model.topic_schema import NO_RULES, Shape, completed, typed
 
 StateKey: TypeAlias = str | int
 Changes: TypeAlias = dict[str, bytes | None]
-"""Maps a JSON-encoded key to its JSON-encoded value, or to None for a deletion."""
-Check: TypeAlias = Callable[[str, Sequence[Mapping[str, Any]]], None]
-
-VALUE_BYTES_MAX = 4 << 20
-"""Maximum size of a result or a state value. It leaves space for the metadata in a message of 5 MiB."""
+"""Maps a JSON-encoded key to its encoded value, or to None for a deletion."""
 
 _ABSENT = object()
 
@@ -46,6 +47,7 @@ class InputRow(NamedTuple):
         place: The row's location for error messages. If empty, `topic`, `shard` and `offset` are used.
         is_new: Whether no earlier run has processed the row. Other rows are used only to refill windows.
         sent: The original payload, if it differs from `payload`. Dead letters carry the original.
+        value: The decoded value if the message has a schema, in which case `payload` is the value as JSON.
     """
 
     payload: bytes
@@ -59,6 +61,7 @@ class InputRow(NamedTuple):
     is_new: bool = True
     sent: bytes | None = None
     topic: str = ""
+    value: dict[str, Any] | None = None
 
     @property
     def described(self) -> str:
@@ -66,7 +69,7 @@ class InputRow(NamedTuple):
 
 
 class StepResult(NamedTuple):
-    """A message for a target."""
+    """A message for a target. A result with an empty payload deletes its key."""
 
     payload: bytes
     key: str | bytes | None
@@ -74,10 +77,19 @@ class StepResult(NamedTuple):
     properties: Mapping[str, str] = {}
 
 
+class Targets(Protocol):
+    """What a step needs to know about its target. See `ResultColumns`."""
+
+    def check(self, target: str, results: Sequence[Mapping[str, Any]]) -> None: ...
+    def note_keys(self, step: EachStep | SqlStep, key: str | bytes | None, results: Sequence[Any]) -> None: ...
+    def deletion(self, step: EachStep | SqlStep, key: Any, row: InputRow) -> StepResult: ...
+    def passed_on(self, step: EachStep | SqlStep, row: InputRow) -> list[StepResult]: ...
+
+
 def step_result(payload: bytes, key: str | bytes | None, event_time_us: int | None) -> StepResult:
     """Builds a result. Raises ValueError if it is too large: once committed, it would make every run fail."""
     if size_with_key(payload, key) > MESSAGE_BYTES_MAX:
-        raise ValueError("a result has at most 5 MiB with its key")
+        raise ValueError("a result with its key is larger than 5 MiB")
     return StepResult(payload, key, event_time_us)
 
 
@@ -86,7 +98,7 @@ def size_with_key(payload: bytes, key: str | bytes | None) -> int:
 
 
 class FunctionState(MutableMapping[StateKey, Any]):
-    """The `state` of a function, used as a dict. Keys are strings or integers, and values are JSON.
+    """The `state` of a function, used as a dict. Keys are strings or integers.
 
     Every value that the function reads is compared after the call, so changes made in place are stored too.
     """
@@ -99,7 +111,7 @@ class FunctionState(MutableMapping[StateKey, Any]):
         encoded = _encoded_key(key)
         value = self._used.get(encoded, _ABSENT)
         if value is _ABSENT and encoded in self._stored:
-            value = self._used[encoded] = json.loads(self._stored[encoded])
+            value = self._used[encoded] = decode_value(self._stored[encoded])
         if value is _ABSENT or value is _DELETED:
             raise KeyError(key)
         return value
@@ -128,11 +140,11 @@ class FunctionState(MutableMapping[StateKey, Any]):
         return repr(dict(self))
 
     def take_changes(self) -> Changes:
-        """Returns the differences from the stored state. Raises TypeError or ValueError if a value is not JSON."""
+        """Returns the differences from the stored state. Raises TypeError or ValueError for an unsupported value."""
         used, self._used = self._used, {}
         changes: Changes = {}
         for key, value in used.items():
-            encoded = None if value is _DELETED else to_json(value, times=False)
+            encoded = None if value is _DELETED else encode_value(value)
             if encoded != self._stored.get(key):
                 changes[key] = encoded
         return changes
@@ -145,72 +157,94 @@ class FunctionState(MutableMapping[StateKey, Any]):
 _DELETED = object()
 
 
-def _encoded_key(key: StateKey) -> str:
-    if type(key) not in (str, int):
-        raise TypeError(f"a key of `state` is text or an integer, not {type(key).__name__}: {key!r}")
-    return json.dumps(key)
+def _encoded_key(key: object) -> str:
+    if type(key) in (str, int):
+        return json.dumps(key)
+    if isinstance(key, Decimal | date | time | UUID | bytes):
+        return json.dumps(text_of(key))
+    raise TypeError(f"a key of `state` must be text or an integer, not {type(key).__name__}: {key!r}")
 
 
 def call(
-    step: EachStep, row: InputRow, state: FunctionState, check: Check | None = None
+    step: EachStep, row: InputRow, state: FunctionState, targets: Targets, shape: Shape = NO_RULES
 ) -> tuple[list[StepResult], Changes]:
     """Calls a step's function for one row, and returns the results and the state changes.
 
+    The function is not called for a deletion, which is passed on to the target.
+
     Args:
-        check: Receives the target and its results, and raises ValueError if the results do not fit the target.
+        shape: The defaults and aliases of the topic's newest schema.
 
     Raises:
         StepFailed: The row could not be processed. The state is unchanged.
     """
+    if row.payload in DELETIONS:
+        return targets.passed_on(step, row), {}
     try:
-        columns = _columns(row.payload)
-    except ValueError as error:
-        remedy = '; errors="dead-letter" in each() sets such rows aside' if step.errors == "stop" else ""
-        raise StepFailed(f"a row cannot be read, {error}{remedy}: step=`{step.name}` {row.described}") from None
+        columns = object_of(row.payload, json.loads) if row.value is None else _decoded(step, row.value, shape)
+    except (ValueError, RecursionError) as error:
+        remedy = '; pass errors="dead-letter" to each() to skip such rows' if step.errors == "stop" else ""
+        raise _failed(f"a row cannot be read: {error}{remedy}", step, row) from None
     try:
         returned = step.function(columns, state) if step.takes_state else step.function(columns)
     except Exception as error:
         state.undo()
-        raise StepFailed(
-            f"the function raised {type(error).__name__}: {error}: step=`{step.name}` {row.described}"
-        ) from error
+        raise _failed(f"the function raised {type(error).__name__}: {error}", step, row) from error
     try:
-        results = _results(step, row, returned)
-        if check is not None and step.target is not None and results:
-            check(step.target, returned if isinstance(returned, list) else [returned])
-        return results, state.take_changes()
-    except (TypeError, ValueError, RecursionError) as error:
+        return _results(step, row, returned, targets), state.take_changes()
+    except (ArithmeticError, TypeError, ValueError, RecursionError) as error:
         state.undo()
-        raise StepFailed(f"{error}: step=`{step.name}` {row.described}") from None
+        raise _failed(str(error), step, row) from None
 
 
-def _columns(payload: bytes) -> dict[str, Any]:
-    try:
-        columns = json.loads(payload.decode())
-    except (ValueError, RecursionError):
-        raise no_json(payload) from None
-    if not isinstance(columns, dict):
-        raise ValueError("since it is JSON, but not an object")
-    return columns
+def _failed(reason: str, step: EachStep, row: InputRow) -> StepFailed:
+    return StepFailed(f"{reason}: step=`{step.name}` {row.described}")
 
 
-def no_json(payload: bytes) -> ValueError:
-    """Returns an error that says why a payload is not JSON. Payloads that fit their schema are JSON by now."""
-    if schema_id := schema_id_of(payload):
-        return ValueError(f"since it does not fit schema {schema_id}, or there is no such schema")
-    return ValueError("since it is not JSON")
+def _decoded(step: EachStep, value: dict[str, Any], shape: Shape) -> dict[str, Any]:
+    """Returns a copy of a row that has a schema, because functions may change their row."""
+    found: dict[str, Any] = typed(completed(_copied(value), shape), shape)
+    return _as_text(found) if step.typed is False else found
 
 
-def _results(step: EachStep, row: InputRow, returned: Any) -> list[StepResult]:
-    if returned is None:
+def _copied(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _copied(one) for key, one in value.items()}
+    return list(map(_copied, value)) if isinstance(value, list) else value
+
+
+def _as_text(value: Any) -> Any:
+    """Replaces the values that JSON lacks by text. Decimals stay numbers, because `text * 3` would not fail."""
+    if isinstance(value, dict):
+        return {key: _as_text(one) for key, one in value.items()}
+    if isinstance(value, list):
+        return list(map(_as_text, value))
+    if value is None or isinstance(value, str | int | float | DecimalFromText):
+        return value
+    if isinstance(value, Decimal):
+        found = DecimalFromText(value)
+        found.original_text = str(value)
+        return found
+    return getattr(value, "original_text", None) or json.loads(as_json(value))
+
+
+def _results(step: EachStep, row: InputRow, returned: Any, targets: Targets) -> list[StepResult]:
+    found = [] if returned is None else returned if isinstance(returned, list) else [returned]
+    if not found:
         return []
-    found = returned if isinstance(returned, list) else [returned]
     for one in found:
-        if not isinstance(one, dict):
-            raise TypeError(f"a function returns a dict, a list of dicts, or None, not {type(one).__name__}")
-    if step.target is None and found:
-        raise InvalidArgument("the function returns results, and each() names no target for them with to=")
-    return [step_result(to_json(one), _key(step.key, one, row), row.event_time_us) for one in found]
+        if not isinstance(one, dict | Deletion):
+            raise TypeError(
+                f"a function must return a dict, a Deletion, a list of them, or None, not {type(one).__name__}"
+            )
+    if step.target is None:
+        raise InvalidArgument("the function returned results, but the step has no target: pass to= to each()")
+    rows = [one for one in found if isinstance(one, dict)]
+    encoded = iter([step_result(to_json(one), _key(step.key, one, row), row.event_time_us) for one in rows])
+    if rows:
+        targets.check(step.target, rows)
+        targets.note_keys(step, row.key, rows)
+    return [next(encoded) if isinstance(one, dict) else targets.deletion(step, one.key, row) for one in found]
 
 
 def _key(column: str | None, result: dict[str, Any], row: InputRow) -> str | bytes | None:
@@ -219,44 +253,3 @@ def _key(column: str | None, result: dict[str, Any], row: InputRow) -> str | byt
     if column not in result:
         raise InvalidArgument(f"a result has no column {column}, which key= names")
     return key_text(result[column])
-
-
-def key_text(value: Any) -> str | None:
-    """Returns the message key for a value of the key column."""
-    return value if value is None or isinstance(value, str) else to_json(value).decode()
-
-
-def to_json(value: Any, *, times: bool = True) -> bytes:
-    """Encodes a value as JSON in UTF-8.
-
-    Args:
-        times: Whether a datetime is encoded as ISO 8601 text in UTC. A naive datetime is assumed to be in UTC.
-
-    Raises:
-        TypeError: The value contains a type that JSON does not support.
-        ValueError: The value is not valid in JSON, or exceeds VALUE_BYTES_MAX.
-    """
-    try:
-        encoded = (_RESULTS if times else _VALUES).encode(value).encode()
-    except ValueError as error:
-        if "Out of range float" not in str(error):
-            raise
-        raise ValueError(
-            "NaN and infinity are not JSON: a function can return None instead, and a query "
-            "CASE WHEN isfinite(x) THEN x END"
-        ) from None
-    if len(encoded) > VALUE_BYTES_MAX:
-        raise ValueError(f"a result or a value of `state` has at most 4 MiB as JSON: size=`{len(encoded)}`")
-    return encoded
-
-
-def _time_text(value: object) -> str:
-    if not isinstance(value, datetime):
-        raise TypeError(f"{type(value).__name__} is not JSON: {value!r}")
-    in_utc = value if value.tzinfo is None else value.astimezone(UTC).replace(tzinfo=None)
-    return f"{in_utc.isoformat()}Z"
-
-
-_RESULTS = json.JSONEncoder(default=_time_text, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-_VALUES = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-"""The encoders are created once, whereas `json.dumps` would create an encoder for each call."""

@@ -9,17 +9,27 @@ Pure: this module does no I/O.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
-from typing import Any
 
-import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.json
-from duckdb.sqltypes import DuckDBPyType
 
-from magnetar.pipelines._model.event_time import FIRST_US, LAST_US, MICROSECONDS_MAX, MILLISECONDS_MAX, SECONDS_MAX
+from magnetar.pipelines._model.converters import unit_of
+from magnetar.pipelines._model.event_time import FIRST_US, LAST_US
+from magnetar.pipelines._model.value_types import (
+    BIGINT,
+    BOOLEAN,
+    DOUBLE,
+    JSON,
+    NULL,
+    TIMESTAMP,
+    TIMESTAMPTZ,
+    VARCHAR,
+    ValueType,
+    arrow_type,
+)
 
 LONG_BYTES = 2000
 """A shorter payload cannot contain a number or a nesting depth that Python's parser rejects."""
@@ -30,7 +40,10 @@ _EXACT = float(1 << 53)
 """A DOUBLE cannot tell larger integers apart."""
 
 _CONSTANT = re.compile(rb"[:,\[]\s*-?(?:NaN|Inf)")
-"""These constants are not JSON, but Arrow's parser accepts them."""
+"""Arrow's parser accepts more spellings of these constants than Python's parser."""
+
+_TINY = re.compile(rb"[eE]-0*[1-9][0-9]{2}")
+"""Arrow's parser silently reads a number with such an exponent as zero if it is too small for a DOUBLE."""
 
 _MINUS_ZERO = re.compile(rb"-0\s*[,}\]]")
 """In a column of type DOUBLE, this integer is 0.0 for Python and DuckDB, and -0.0 for Arrow's parser."""
@@ -38,62 +51,55 @@ _MINUS_ZERO = re.compile(rb"-0\s*[,}\]]")
 _MINUS_ZERO_BITS = -(1 << 63)
 """The bits of -0.0 read as a signed integer, which is the lowest 64-bit integer."""
 
-_UNITS = ((SECONDS_MAX, 1e6), (MILLISECONDS_MAX, 1e3), (MICROSECONDS_MAX, 1.0))
-"""Pairs of a limit, and the microseconds per unit for times below that limit."""
-
-_TEXT_TIME, _TIME = pa.string(), pa.timestamp("us")
-_PLAIN: Mapping[str, pa.DataType] = {
-    "bigint": pa.int64(),
-    "double": pa.float64(),
-    "varchar": pa.string(),
-    "boolean": pa.bool_(),
-    "null": pa.null(),
-}
+_TIMES = {"TIMESTAMP": TIMESTAMP, "TIMESTAMP WITH TIME ZONE": TIMESTAMPTZ}
 
 
-def schema_of(types: Mapping[str, str]) -> pa.Schema | None:
-    """Returns the Arrow schema for parsing columns of these DuckDB types, or None if bulk parsing is impossible."""
-    found = {name: _parsed_type(type) for name, type in types.items()}
-    return None if None in found.values() else pa.schema(found.items())
+def columns_of(
+    types: Mapping[str, str], payloads: Sequence[bytes], units: Mapping[str, int], hidden: Collection[str] = ()
+) -> dict[str, pa.Array] | None:
+    """Parses the payloads into columns of these DuckDB types. Returns None if any payload might not fit.
 
-
-def columns_of(schema: pa.Schema, types: Mapping[str, str], payloads: Sequence[bytes]) -> dict[str, pa.Array] | None:
-    """Parses the payloads into columns. Returns None if any payload might not fit."""
+    Args:
+        units: The microseconds per unit of the Unix times in each timestamp column.
+        hidden: The other fields that payloads may have.
+    """
+    parsed = {name: _parsed_type(type) for name, type in types.items()}
+    if any(type is None for type in parsed.values()):
+        return None
     if not payloads or not _are_objects(pa.array(payloads, pa.binary())):
         return None
     lines = b"\n".join(payloads)
     if (b"NaN" in lines or b"Inf" in lines) and _CONSTANT.search(lines):
         return None
-    table = _parsed(lines, schema)
-    if table is None and "TIMESTAMP" in types.values():  # Times may be numbers.
-        numbers = [pa.field(one.name, pa.float64()) if types[one.name] == "TIMESTAMP" else one for one in schema]
-        table = _parsed(lines, pa.schema(numbers))
+    numbers = {name: DOUBLE for name in units if types.get(name) in _TIMES}
+    table = _parsed(lines, pa.schema(list((parsed | numbers).items())), hidden)
     if table is None or len(table) != len(payloads):
         return None
-    if any(_has_minus_zero(column.chunk(0)) for column in table.columns) and _MINUS_ZERO.search(lines):
+    columns = {name: table.column(name).chunk(0) for name in types}
+    if any(_has_minus_zero(column) for column in columns.values()) and _MINUS_ZERO.search(lines):
         return None
-    found = {name: _converted(type, table.column(name).chunk(0)) for name, type in types.items()}
+    if any("DOUBLE" in type for type in types.values()) and (b"e-" in lines or b"E-" in lines) and _TINY.search(lines):
+        return None
+    found = {name: _converted(type, columns[name], units.get(name, 0)) for name, type in types.items()}
     return None if any(column is None for column in found.values()) else found
 
 
-@lru_cache(1000)
-def _parsed_type(type: str) -> pa.DataType | None:
-    if type == "JSON":  # Rows with a value in this column take the slow path.
-        return pa.null()
-    return _TEXT_TIME if type == "TIMESTAMP" else _nested_type(duckdb.type(type))
+@lru_cache(4096)
+def _parsed_type(name: str) -> ValueType | None:
+    """Returns the type with which Arrow parses a column, or None if Arrow cannot parse the column exactly."""
+    if name == "JSON":  # Rows with a value in this column take the slow path.
+        return NULL
+    if name in _TIMES:
+        return VARCHAR
+    return arrow_type(name) if _is_plain(arrow_type(name)) else None
 
 
-def _nested_type(type: DuckDBPyType) -> pa.DataType | None:
-    parts: Any = type.children if type.id in ("list", "struct") else []
-    inner = [(name, _nested_type(one)) for name, one in parts]
-    if str(type) == "JSON" or any(one is None for _, one in inner):
-        return None
-    match type.id:
-        case "list":
-            return pa.list_(inner[0][1])
-        case "struct":
-            return pa.struct(inner)
-    return _PLAIN.get(type.id)
+def _is_plain(type: ValueType) -> bool:
+    if pa.types.is_struct(type):
+        return all(_is_plain(field.type) for field in type)
+    if pa.types.is_list(type):
+        return _is_plain(type.value_type)
+    return type in (BIGINT, DOUBLE, VARCHAR, BOOLEAN, NULL)
 
 
 def _are_objects(payloads: pa.Array) -> bool:
@@ -115,22 +121,26 @@ def _are_objects(payloads: pa.Array) -> bool:
     return not is_deep and not pc.any(pc.match_substring_regex(text, _LONG_NUMBER)).as_py()
 
 
-def _parsed(lines: bytes, schema: pa.Schema) -> pa.Table | None:
+def _parsed(lines: bytes, schema: pa.Schema, hidden: Collection[str]) -> pa.Table | None:
+    """Parses the lines. Returns None if they have a field, at any depth, that is neither in the schema nor hidden."""
     reading = pyarrow.json.ReadOptions(use_threads=False, block_size=len(lines) + 1)
-    parsing = pyarrow.json.ParseOptions(schema, newlines_in_values=False, unexpected_field_behavior="ignore")
+    others = "infer" if hidden else "error"
+    parsing = pyarrow.json.ParseOptions(schema, newlines_in_values=False, unexpected_field_behavior=others)
     try:
-        return pyarrow.json.read_json(pa.BufferReader(lines), reading, parsing)
+        table = pyarrow.json.read_json(pa.BufferReader(lines), reading, parsing)
+        table = table.drop_columns([name for name in table.column_names if name in hidden])
     except (pa.ArrowException, UnicodeError):
         return None
+    return table if table.schema == schema else None
 
 
-def _converted(type: str, values: pa.Array) -> pa.Array | None:
+def _converted(type: str, values: pa.Array, unit_us: int) -> pa.Array | None:
     """Converts a parsed column to its type. Returns None if Python might read one of the values differently."""
-    match type:
-        case "TIMESTAMP":
-            return _times_of_text(values) if values.type == _TEXT_TIME else _times_of_numbers(values)
-        case "JSON":
-            return pa.ExtensionArray.from_storage(pa.json_(), values.cast(pa.string()))
+    if type in _TIMES:
+        times = _times_of_text(values) if values.type == VARCHAR else _times_of_numbers(values, unit_us)
+        return None if times is None else times.cast(_TIMES[type])
+    if type == "JSON":
+        return pa.ExtensionArray.from_storage(JSON, values.cast(VARCHAR))
     return values if _is_exact(values) else None
 
 
@@ -154,10 +164,10 @@ def _has_minus_zero(values: pa.Array) -> bool:
 
 
 def _times_of_text(values: pa.Array) -> pa.Array | None:
-    for type in (_TIME, pa.timestamp("us", "UTC")):
+    for type in (TIMESTAMP, TIMESTAMPTZ):
         try:
             values[:1].cast(type)  # Fail early: Arrow scans all values even after one that it cannot cast.
-            times = values.cast(type).cast(_TIME)
+            times = values.cast(type).cast(TIMESTAMP)
         except pa.ArrowInvalid:
             continue  # Some or all values have a time zone, or a value is not a time.
         found = pc.min_max(times.cast(pa.int64())).as_py()
@@ -165,13 +175,10 @@ def _times_of_text(values: pa.Array) -> pa.Array | None:
     return None
 
 
-def _times_of_numbers(values: pa.Array) -> pa.Array | None:
+def _times_of_numbers(values: pa.Array, unit_us: int) -> pa.Array | None:
     sizes = pc.min_max(pc.abs(values)).as_py()
     if sizes["max"] is None:
-        return values.cast(pa.int64()).cast(_TIME)
-    unit = next((unit for limit, unit in _UNITS if sizes["max"] < limit), 0.0)
-    if not unit or unit != next(unit for limit, unit in _UNITS if sizes["min"] < limit):
+        return values.cast(pa.int64()).cast(TIMESTAMP)
+    if not unit_of(sizes["min"]) == unit_of(sizes["max"]) == unit_us or sizes["max"] * unit_us >= _EXACT:
         return None
-    if sizes["max"] * unit >= _EXACT:
-        return None
-    return pc.round(pc.multiply(values, unit), round_mode="half_to_even").cast(pa.int64()).cast(_TIME)
+    return pc.round(pc.multiply(values, float(unit_us)), round_mode="half_to_even").cast(pa.int64()).cast(TIMESTAMP)

@@ -45,5 +45,9 @@ class RowGroup(Sequence[InputRow]):
             raise IndexError(index)
         return self._row(index)
 
+    def key(self, index: int) -> str | bytes | None:
+        """Returns the message key of a row."""
+        return self._rows[index].key
+
     def _row(self, index: int) -> InputRow:
         return self._rows[index]

@@ -1,4 +1,4 @@
-"""Derives the columns of a topic from its registered schema.
+"""Derives the columns, defaults and aliases of a topic from its registered schema.
 
 A field whose type the schema leaves open becomes a column of type JSON.
 """
@@ -7,76 +7,120 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any
+from contextlib import suppress
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+import pyarrow as pa
 
 from magnetar.client.schema import Schema
 from magnetar.pipelines._model.protobuf_columns import ProtobufTypes
+from magnetar.pipelines._model.topic_schema import NO_RULES, NO_SCHEMA, Shape, TopicSchema
 from magnetar.pipelines._model.value_types import (
     BIGINT,
+    BLOB,
     BOOLEAN,
+    DATE,
+    DIGITS_MAX,
     DOUBLE,
     JSON,
     NESTING_MAX,
+    NULL,
+    OPEN_DECIMAL,
+    TIME_OF_DAY,
+    TIMESTAMP,
+    TIMESTAMPTZ,
+    UUID,
     VARCHAR,
     ValueType,
     merged,
-    type_of,
+    scalar_type,
+    struct_of,
 )
 
 PARTS_MAX = 10_000
 """Maximum number of schema nodes to inspect. The columns of any further nodes get the type JSON."""
 
 _AVRO: Mapping[str, ValueType] = {
-    "null": None,
+    "null": NULL,
     "boolean": BOOLEAN,
     "int": BIGINT,
     "long": BIGINT,
     "float": DOUBLE,
     "double": DOUBLE,
     "string": VARCHAR,
-    "bytes": VARCHAR,
-    "fixed": VARCHAR,
+    "bytes": BLOB,
+    "fixed": BLOB,
     "enum": VARCHAR,
-    "map": JSON,
 }
-_AVRO_LOGICAL = {
-    "int-date": "DATE",
-    "long-timestamp-millis": "TIMESTAMP",
-    "long-timestamp-micros": "TIMESTAMP",
-    "long-local-timestamp-millis": "TIMESTAMP",
-    "long-local-timestamp-micros": "TIMESTAMP",
-    "int-time-millis": VARCHAR,
-    "long-time-micros": VARCHAR,
+_AVRO_LOGICAL: Mapping[str, ValueType] = {
+    "int-date": DATE,
+    "long-timestamp-millis": TIMESTAMPTZ,
+    "long-timestamp-micros": TIMESTAMPTZ,
+    "long-local-timestamp-millis": TIMESTAMP,
+    "long-local-timestamp-micros": TIMESTAMP,
+    "int-time-millis": TIME_OF_DAY,
+    "long-time-micros": TIME_OF_DAY,
+    "string-uuid": UUID,
 }
-DIGITS_MAX = 38
-"""Maximum precision of DuckDB's DECIMAL type. Decimals with more digits become text."""
-
 _JSON: Mapping[str, ValueType] = {
-    "null": None,
+    "null": NULL,
     "boolean": BOOLEAN,
     "integer": BIGINT,
     "number": DOUBLE,
     "string": VARCHAR,
-    "object": JSON,
-    "array": [JSON],
+    "array": pa.list_(JSON),
 }
-_JSON_FORMATS = {"date-time": "TIMESTAMP", "date": "DATE"}
+_JSON_FORMATS: Mapping[str, ValueType] = {"date-time": TIMESTAMPTZ, "date": DATE, "uuid": UUID, "decimal": OPEN_DECIMAL}
+"""The format `time` is missing because its values may have a UTC offset, which the type TIME cannot hold."""
 
 
-def columns_in(schema: Schema, named: Mapping[str, Schema]) -> Mapping[str, ValueType]:
-    """Returns the type of each column, or an empty mapping if the schema does not define columns.
+class _Part(NamedTuple):
+    """A node of a schema.
 
-    Args:
-        named: The schemas that this schema refers to.
+    Attributes:
+        fields: The types of a record's fields. They are known even if the record's own type is JSON.
     """
-    found: ValueType = None
-    if schema.type == "AVRO":
-        found = _AvroTypes(named).of(json.loads(schema.text))
-    if schema.type == "JSON":
-        found = _JsonTypes(named).of(json.loads(schema.text))
+
+    type: ValueType
+    shape: Shape = NO_RULES
+    fields: Mapping[str, ValueType] = {}
+
+
+def columns_in(schema: Schema, named: Mapping[str, Schema]) -> TopicSchema:
+    """Returns the columns of a schema. `named` has the schemas that it refers to."""
     if schema.type == "PROTOBUF":
-        found = ProtobufTypes(named, PARTS_MAX).of(schema)
-    return found if isinstance(found, dict) else {}
+        return ProtobufTypes(named, PARTS_MAX).of(schema)
+    if schema.type not in ("AVRO", "JSON"):
+        return NO_SCHEMA
+    found = (_AvroTypes if schema.type == "AVRO" else _JsonTypes)(named).of(json.loads(schema.text))
+    return TopicSchema(found.fields, found.shape) if found.fields else NO_SCHEMA
+
+
+def _record(fields: Mapping[str, _Part]) -> _Part:
+    types = {name: one.type for name, one in fields.items()}
+    return _Part(struct_of(types), Shape({name: one.shape for name, one in fields.items()}), types)
+
+
+def _list(item: _Part) -> _Part:
+    return _Part(pa.list_(item.type), Shape(items=item.shape))
+
+
+def _map(item: _Part) -> _Part:
+    return _Part(JSON if item.type == NULL else pa.map_(VARCHAR, item.type), Shape(items=item.shape))
+
+
+def _union(parts: list[_Part]) -> _Part:
+    """Merges alternatives. Their defaults are dropped, because a value does not show which alternative it is."""
+    parts = [one for one in parts if one.type != NULL]
+    if len(parts) == 1:
+        return parts[0]
+    type, fields = NULL, dict[str, ValueType]()
+    for one in parts:
+        type = merged(type, one.type)
+        fields |= {name: merged(fields.get(name, NULL), field) for name, field in one.fields.items()}
+    return _Part(type, fields=fields if all(one.fields for one in parts) else {})
 
 
 class _Types:
@@ -96,7 +140,7 @@ class _AvroTypes(_Types):
         self._known: dict[str, Any] = {}
         """Definitions by full name."""
 
-    def of(self, schema: Any) -> ValueType:
+    def of(self, schema: Any) -> _Part:
         for one in self._named.values():
             self._learn(one, "")
         self._learn(schema, "")
@@ -114,29 +158,79 @@ class _AvroTypes(_Types):
             for one in [*(field["type"] for field in schema.get("fields", ())), *map(schema.get, _INNER)]:
                 self._learn(one, namespace)
 
-    def _type(self, schema: Any, namespace: str, depth: int) -> ValueType:
+    def _type(self, schema: Any, namespace: str, depth: int) -> _Part:
         if self._is_end(depth):
-            return JSON
+            return _Part(JSON)
         if isinstance(schema, list):
-            found: ValueType = None
-            for one in schema:
-                found = merged(found, self._type(one, namespace, depth))
-            return found
+            return _union([self._type(one, namespace, depth) for one in schema])
         if isinstance(schema, str):
             if schema in _AVRO:
-                return _AVRO[schema]
-            known = self._known.get(f"{namespace}.{schema}" if namespace and "." not in schema else schema)
-            return JSON if known is None else self._type(known, namespace, depth)
+                return _Part(_AVRO[schema])
+            known = self._definition(schema, namespace)
+            return _Part(JSON) if known is None else self._type(known, namespace, depth)
         kind, logical = schema["type"], schema.get("logicalType")
         if kind == "record":
             _, namespace = _full_name(schema, namespace)
-            return {field["name"]: self._type(field["type"], namespace, depth + 1) for field in schema["fields"]}
+            return _record({field["name"]: self._field(field, namespace, depth + 1) for field in schema["fields"]})
         if kind == "array":
-            return [self._type(schema["items"], namespace, depth + 1)]
+            return _list(self._type(schema["items"], namespace, depth + 1))
+        if kind == "map":
+            return _map(self._type(schema["values"], namespace, depth + 1))
         if logical == "decimal" and kind in ("bytes", "fixed"):
-            digits = schema["precision"]
-            return f"DECIMAL({digits},{schema.get('scale', 0)})" if digits <= DIGITS_MAX else VARCHAR
-        return _AVRO_LOGICAL.get(f"{kind}-{logical}") or self._type(kind, namespace, depth)
+            digits, scale = schema.get("precision", 0), schema.get("scale", 0)
+            return _Part(pa.decimal128(digits, scale) if 0 <= scale <= digits <= DIGITS_MAX and digits else VARCHAR)
+        if f"{kind}-{logical}" in _AVRO_LOGICAL:
+            return _Part(_AVRO_LOGICAL[f"{kind}-{logical}"])
+        return self._type(kind, namespace, depth)
+
+    def _definition(self, name: str, namespace: str) -> Any:
+        return self._known.get(f"{namespace}.{name}" if namespace and "." not in name else name)
+
+    def _field(self, field: Mapping[str, Any], namespace: str, depth: int) -> _Part:
+        part, default = self._type(field["type"], namespace, depth), tuple[Any, ...]()
+        if "default" in field:
+            with suppress(*_WRONG_DEFAULT):  # Some libraries allow a default of the wrong type.
+                default = (self._default(field["type"], field["default"], namespace),)
+        return part._replace(shape=part.shape._replace(aliases=tuple(field.get("aliases", ())), default=default))
+
+    def _default(self, schema: Any, value: Any, namespace: str) -> Any:
+        """Converts a default from its form in the schema to the value that a consumer gets."""
+        if value is None:
+            return None
+        if isinstance(schema, list):
+            return self._default(next(one for one in schema if one != "null"), value, namespace)
+        if isinstance(schema, str):
+            schema = self._definition(schema, namespace) or {"type": schema}
+        match schema["type"]:
+            case "record":
+                inner = _full_name(schema, namespace)[1]
+                given = [(field, value.get(field["name"], field.get("default"))) for field in schema["fields"]]
+                return {field["name"]: self._default(field["type"], one, inner) for field, one in given}
+            case "array":
+                return [self._default(schema["items"], one, namespace) for one in value]
+            case "map":
+                return {key: self._default(schema["values"], one, namespace) for key, one in value.items()}
+        return _scalar_default(schema, value)
+
+
+_WRONG_DEFAULT = (ArithmeticError, AttributeError, RecursionError, StopIteration, TypeError, ValueError)
+
+
+def _scalar_default(schema: Mapping[str, Any], value: Any) -> Any:
+    kind, logical = schema["type"], schema.get("logicalType", "")
+    if kind in ("bytes", "fixed"):
+        data = value.encode("latin-1")
+        if logical == "decimal":
+            return Decimal(f"{int.from_bytes(data, signed=True)}e-{schema.get('scale', 0)}")
+        return data
+    type = _AVRO_LOGICAL.get(f"{kind}-{logical}", NULL)
+    if type == DATE:
+        return date(1970, 1, 1) + timedelta(days=value)
+    if type in (TIMESTAMP, TIMESTAMPTZ, TIME_OF_DAY):
+        since = timedelta(microseconds=value * (1000 if logical.endswith("millis") else 1))
+        found = datetime(1970, 1, 1, tzinfo=UTC if type == TIMESTAMPTZ else None) + since
+        return found.time() if type == TIME_OF_DAY else found
+    return float(value) if kind in ("float", "double") else value
 
 
 _INNER = ("type", "items", "values")
@@ -151,37 +245,44 @@ def _full_name(schema: Mapping[str, Any], namespace: str) -> tuple[str, str]:
 
 
 class _JsonTypes(_Types):
-    def of(self, schema: Any) -> ValueType:
+    def of(self, schema: Any) -> _Part:
         return self._type(schema, schema, 0)
 
-    def _type(self, schema: Any, document: Any, depth: int) -> ValueType:
-        """Returns the type of a schema. References without a name are resolved in `document`."""
+    def _type(self, schema: Any, document: Any, depth: int) -> _Part:
+        """Describes a schema. References without a name are resolved in `document`."""
         if self._is_end(depth) or not isinstance(schema, dict):
-            return JSON
+            return _Part(JSON)
         if "$ref" in schema:
             return self._type(*self._referred(schema["$ref"], document), depth + 1)
-        if isinstance(parts := schema.get("anyOf") or schema.get("oneOf") or schema.get("allOf"), list):
-            found = self._own(schema, document, depth) if "properties" in schema else None
-            for part in parts:
-                found = merged(found, self._type(part, document, depth))
-            return found
-        return self._own(schema, document, depth)
+        parts = schema.get("anyOf") or schema.get("oneOf") or schema.get("allOf")
+        if not isinstance(parts, list):
+            return self._own(schema, document, depth)
+        found = [self._type(part, document, depth) for part in parts]
+        if [one.type for one in found if one.type != NULL] in ([DOUBLE, VARCHAR], [DOUBLE, OPEN_DECIMAL]):
+            return _Part(OPEN_DECIMAL, Shape(text="decimal"))  # Pydantic describes a Decimal as a number or a string.
+        return _union([self._own(schema, document, depth), *found] if "properties" in schema else found)
 
-    def _own(self, schema: Mapping[str, Any], document: Any, depth: int) -> ValueType:
+    def _own(self, schema: Mapping[str, Any], document: Any, depth: int) -> _Part:
         if properties := schema.get("properties"):
-            return {name: self._type(one, document, depth + 1) for name, one in properties.items()}
-        if isinstance(schema.get("items"), dict):
-            return [self._type(schema["items"], document, depth + 1)]
-        found: ValueType = None
+            return _record({name: self._property(one, document, depth + 1) for name, one in properties.items()})
+        if isinstance(schema.get("items"), dict) and "prefixItems" not in schema:
+            return _list(self._type(schema["items"], document, depth + 1))
+        values = schema.get("additionalProperties")
+        if isinstance(values, dict) and values and "patternProperties" not in schema:
+            return _map(self._type(values, document, depth + 1))
         if "type" not in schema:
-            for value in schema.get("enum", [schema["const"]] if "const" in schema else []):
-                found = merged(found, type_of(value, NESTING_MAX))
-            return found or JSON
-        kinds = schema["type"]
-        for kind in kinds if isinstance(kinds, list) else [kinds]:
-            one = _JSON_FORMATS.get(schema.get("format", "")) if kind == "string" else None
-            found = merged(found, one or _JSON.get(kind, JSON))
-        return found
+            allowed = schema.get("enum", [schema["const"]] if "const" in schema else [])
+            found = _union([_Part(scalar_type(value)) for value in allowed if value is not None])
+            return _Part(JSON) if found.type == NULL else found
+        kinds, format = schema["type"], str(schema.get("format"))
+        text = _Part(_JSON_FORMATS[format], Shape(text=format)) if format in _JSON_FORMATS else _Part(VARCHAR)
+        kinds = kinds if isinstance(kinds, list) else [kinds]
+        return _union([text if kind == "string" else _Part(_JSON.get(kind, JSON)) for kind in kinds])
+
+    def _property(self, schema: Any, document: Any, depth: int) -> _Part:
+        part = self._type(schema, document, depth)
+        has_default = isinstance(schema, dict) and "default" in schema
+        return part._replace(shape=part.shape._replace(default=(schema["default"],))) if has_default else part
 
     def _referred(self, reference: str, document: Any) -> tuple[Any, Any]:
         """Resolves a reference. Returns the schema and the document that contains it."""

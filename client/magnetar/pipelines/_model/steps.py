@@ -27,6 +27,7 @@ class EachStep:
         target: The topic or the name of the sink that receives the results, or None if there is no target.
         key: The column that becomes the key of a result, or None to keep the key of the input row.
         errors: What happens to a row that cannot be read, or for which the function raises.
+        typed: The `typed` argument of `Pipeline.each`.
     """
 
     name: str
@@ -36,6 +37,7 @@ class EachStep:
     errors: Errors
     function: Function
     takes_state: bool
+    typed: bool | None = None
 
     @property
     def topics(self) -> list[str]:

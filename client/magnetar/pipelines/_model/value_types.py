@@ -1,71 +1,190 @@
-"""Infers the types of JSON values and maps them to DuckDB type names.
+"""The types of values. They are Arrow types, and users and the stored state name them as DuckDB does.
 
 Pure: this module does no I/O.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from datetime import date, datetime, time
+from decimal import Decimal
+from functools import lru_cache
+from typing import Any, TypeAlias
+from uuid import UUID as PythonUUID
 
-import duckdb
+import pyarrow as pa
+
+from magnetar.pipelines._model.json_values import LongNumber
+
+ValueType: TypeAlias = pa.DataType
 
 COLUMNS_MAX = 1000
+"""Maximum number of columns in a row, and of fields in a struct."""
+
 NESTING_MAX = 8
 """Values that are nested more deeply get the type JSON."""
 
-BIGINT, DOUBLE, VARCHAR, BOOLEAN, JSON, TIMESTAMP = "BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "JSON", "TIMESTAMP"
+DIGITS_MAX = 38
+"""Maximum precision of a decimal type."""
 
-ValueType = str | list[Any] | dict[str, Any] | None
-"""A type name, a list holding the item type, a dict of field types, or None if only nulls were seen."""
+NULL = pa.null()
+"""The type of a field that has held only nulls so far."""
+
+BOOLEAN, BIGINT, UBIGINT, DOUBLE = pa.bool_(), pa.int64(), pa.uint64(), pa.float64()
+VARCHAR, BLOB, UUID, JSON = pa.string(), pa.binary(), pa.uuid(), pa.json_()
+DATE, TIME_OF_DAY = pa.date32(), pa.time64("us")
+TIMESTAMP, TIMESTAMPTZ = pa.timestamp("us"), pa.timestamp("us", "UTC")
+
+LONG_INTEGER = pa.decimal128(DIGITS_MAX, 0)
+"""The type of integers that BIGINT cannot hold."""
+
+OPEN_DECIMAL, FINE_DECIMAL = pa.decimal128(DIGITS_MAX, 9), pa.decimal128(DIGITS_MAX, 18)
+"""The types of decimals without a declared scale. Queries start with the first, whose products rarely overflow."""
+
+EMPTY_OBJECT = pa.map_(VARCHAR, NULL)
+"""The type of a field that has held only empty objects so far. A struct needs at least one field."""
+
+_SCALARS: Mapping[str, ValueType] = {
+    '"NULL"': NULL,
+    "BOOLEAN": BOOLEAN,
+    "TINYINT": pa.int8(),
+    "SMALLINT": pa.int16(),
+    "INTEGER": pa.int32(),
+    "BIGINT": BIGINT,
+    "UTINYINT": pa.uint8(),
+    "USMALLINT": pa.uint16(),
+    "UINTEGER": pa.uint32(),
+    "UBIGINT": UBIGINT,
+    "DOUBLE": DOUBLE,
+    "VARCHAR": VARCHAR,
+    "BLOB": BLOB,
+    "UUID": UUID,
+    "JSON": JSON,
+    "DATE": DATE,
+    "TIME": TIME_OF_DAY,
+    "TIMESTAMP": TIMESTAMP,
+    "TIMESTAMP WITH TIME ZONE": TIMESTAMPTZ,
+    "TIMESTAMP_S": pa.timestamp("s"),
+    "TIMESTAMP_MS": pa.timestamp("ms"),
+}
+_NAMES = {str(type): name for name, type in _SCALARS.items()}
 
 
-def type_of(value: object, depth: int) -> ValueType:
+@lru_cache(4096)
+def arrow_type(name: str) -> ValueType:
+    """Returns the type with this DuckDB name. Raises KeyError or duckdb.Error if columns cannot have the type."""
+    if name in _SCALARS:
+        return _SCALARS[name]
+    import duckdb  # A pipeline that has only functions starts faster without DuckDB.
+
+    return _from_duckdb(duckdb.type(name))
+
+
+def _from_duckdb(type: Any) -> ValueType:
+    match type.id:
+        case "decimal":
+            return pa.decimal128(*(value for _, value in type.children))
+        case "list":
+            return pa.list_(_from_duckdb(type.children[0][1]))
+        case "map":
+            return pa.map_(*(_from_duckdb(one) for _, one in type.children))
+        case "struct":
+            return pa.struct([(name, _from_duckdb(one)) for name, one in type.children])
+    return _SCALARS[str(type)]
+
+
+def type_name(type: ValueType) -> str:
+    """Returns DuckDB's name for a type."""
+    if pa.types.is_decimal(type):
+        return f"DECIMAL({type.precision},{type.scale})"
+    if pa.types.is_map(type):
+        return f"MAP({type_name(type.key_type)}, {type_name(type.item_type)})"
+    if pa.types.is_list(type):
+        return f"{type_name(type.value_type)}[]"
+    if pa.types.is_struct(type):
+        import duckdb
+
+        fields = ", ".join(f"{quoted(field.name)} {type_name(field.type)}" for field in type)
+        return str(duckdb.type(f"STRUCT({fields})"))
+    return _NAMES[str(type)]
+
+
+def struct_of(fields: Mapping[str, ValueType]) -> ValueType:
+    """Returns the type of objects with these fields. It is JSON if SQL could not tell the fields apart."""
+    if not fields:
+        return EMPTY_OBJECT
+    is_valid = len({name.lower() for name in fields}) == len(fields) <= COLUMNS_MAX and all(map(is_name, fields))
+    return pa.struct(list(fields.items())) if is_valid else JSON
+
+
+def fields_of(type: ValueType) -> dict[str, ValueType] | None:
+    """Returns the fields of a type that `struct_of` built, or None for any other type."""
+    if pa.types.is_struct(type):
+        return {field.name: field.type for field in type}
+    return {} if type == EMPTY_OBJECT else None
+
+
+def is_name(name: str) -> bool:
+    """Returns whether SQL can use the text as a name."""
+    return bool(name) and not any(one == "\0" or "\ud800" <= one <= "\udfff" for one in name)
+
+
+def is_number(type: ValueType) -> bool:
+    return bool(pa.types.is_integer(type) or pa.types.is_floating(type) or pa.types.is_decimal(type))
+
+
+def scalar_type(value: object) -> ValueType:
+    """Returns the type of a Python value. Dicts, lists and values that no other type can hold are JSON."""
     match value:
-        case None:
-            return None
         case bool():
             return BOOLEAN
         case int():
-            return BIGINT if -(1 << 63) <= value < 1 << 63 else JSON
-        case float():
+            return BIGINT if -(1 << 63) <= value < 1 << 63 else LONG_INTEGER if abs(value) < 10**DIGITS_MAX else JSON
+        case float() | LongNumber():
             return DOUBLE
-        case str():
-            return VARCHAR
-    if depth == NESTING_MAX:
-        return JSON
-    if isinstance(value, dict):
-        return {name: type_of(one, depth + 1) for name, one in value.items()}
-    assert isinstance(value, list)
-    items: ValueType = None
-    for one in value:
-        items = merged(items, type_of(one, depth + 1))
-    return [items]
+        case datetime():
+            return TIMESTAMP if value.tzinfo is None else TIMESTAMPTZ
+    return next((type for kind, type in _OF_CLASS if isinstance(value, kind)), JSON)
+
+
+_OF_CLASS = (
+    (str, VARCHAR),
+    (Decimal, OPEN_DECIMAL),
+    (date, DATE),
+    (time, TIME_OF_DAY),
+    (PythonUUID, UUID),
+    (bytes | bytearray, BLOB),
+)
 
 
 def merged(one: ValueType, other: ValueType) -> ValueType:
-    """Returns a type that can hold the values of both types."""
-    if one == other or other is None:
+    """Returns a type for the values of both types."""
+    if other in (one, NULL):
         return one
-    if one is None:
+    if one == NULL:
         return other
-    if isinstance(one, dict) and isinstance(other, dict):
-        return {**one, **{name: merged(one.get(name), type) for name, type in other.items()}}
-    if isinstance(one, list) and isinstance(other, list):
-        return [merged(one[0], other[0])]
-    return DOUBLE if {str(one), str(other)} == {BIGINT, DOUBLE} else JSON
+    first, second = fields_of(one), fields_of(other)
+    if first is not None and second is not None:
+        return struct_of(first | {name: merged(first.get(name, NULL), type) for name, type in second.items()})
+    if pa.types.is_map(one) and pa.types.is_map(other) and one.key_type == other.key_type:
+        return pa.map_(one.key_type, merged(one.item_type, other.item_type))
+    if pa.types.is_list(one) and pa.types.is_list(other):
+        return pa.list_(merged(one.value_type, other.value_type))
+    if pa.types.is_timestamp(one) and pa.types.is_timestamp(other):
+        return one
+    return _merged_numbers(one, other) if is_number(one) and is_number(other) else JSON
 
 
-def text_of(type: ValueType) -> str:
-    """Returns DuckDB's name for a type."""
-    if isinstance(type, list):
-        return f"{text_of(type[0])}[]"
-    if isinstance(type, dict):
-        names = {name.lower() for name in type}
-        if not type or len(names) < len(type) or "" in names or len(type) > COLUMNS_MAX:
-            return JSON
-        fields = [f"{quoted(name)} {text_of(one)}" for name, one in type.items()]
-        return str(duckdb.type(f"STRUCT({', '.join(fields)})"))
-    return type or JSON
+def _merged_numbers(one: ValueType, other: ValueType) -> ValueType:
+    if DOUBLE in (one, other):
+        return JSON if pa.types.is_decimal(one) or pa.types.is_decimal(other) else DOUBLE
+    if pa.types.is_integer(one) and pa.types.is_integer(other):
+        return LONG_INTEGER if UBIGINT in (one, other) else BIGINT
+    sizes = [
+        (type.precision - type.scale, type.scale) if pa.types.is_decimal(type) else (20, 0) for type in (one, other)
+    ]
+    whole, scale = map(max, zip(*sizes, strict=True))
+    return pa.decimal128(whole + scale, scale) if whole + scale <= DIGITS_MAX else JSON
 
 
 def quoted(name: str) -> str:

@@ -29,9 +29,10 @@ from magnetar.pipelines._runtime.removed_steps import (
 from magnetar.pipelines._runtime.run_state import RunOptions, RunStatistics
 from magnetar.pipelines._runtime.sources import PipelineSources
 from magnetar.pipelines._runtime.steps import DEAD_LETTERS, MISSING_ROWS, StepsOfRun
+from magnetar.pipelines._runtime.topic_schemas import TopicSchemas
 from magnetar.pipelines._state.changelog import RUN, PipelineLog
 from magnetar.pipelines._state.checkpoint import StateRow
-from magnetar.pipelines._state.store import PIPELINE, POSITIONS, TABLES, PipelineState, names_in
+from magnetar.pipelines._state.store import PIPELINE, POSITIONS, TABLES, TYPED, PipelineState, names_in
 from magnetar.pipelines.pipeline import Pipeline
 
 IDLE_S = 1.0
@@ -70,6 +71,7 @@ class PipelineInstance:
         self._pipeline = pipeline
         self._stack = stack
         self._log = PipelineLog(client, pipeline.name, waiting.progressed)
+        self._schemas = TopicSchemas(client)
         self._publishing: Publishing
         self._has_failed = self._rows_are_ahead = False
         self._steps: StepsOfRun
@@ -183,6 +185,7 @@ class PipelineInstance:
                 await report_lost_state(self._client, self._pipeline, self._options.report)
             self._state.put(PIPELINE, "life", StateRow(secrets.token_hex(4).encode()))
             self._state.put(PIPELINE, "generation", StateRow(b"1"))
+            self._state.put(PIPELINE, TYPED, StateRow(b"1"))
         elif self._options.start is not None and not self._statistics.starts:
             # Not an error: a process that is restarted or on standby has the same arguments as at the first start.
             self._options.report(
@@ -221,6 +224,10 @@ class PipelineInstance:
         Raises:
             StepFailed: A step failed. If a function failed on a row, all earlier rows have been completed.
         """
+        for topic in self._schemas.changed(messages):
+            with self._waiting.on(f"{topic} has shown its schema"):
+                schema = await self._schemas.newest(topic)
+            await self._in_thread(self._steps.use_schema, topic, schema)
         at = 0
         while at < len(messages) and not self._options.stopping:
             missing = self._statistics.counts[MISSING_ROWS]

@@ -63,7 +63,7 @@ class Publishing:
         self._producers: dict[str, Producer] = {}
         self._sending: asyncio.Task[dict[str, list[int]]] | None = None
         """The task that is sending results to topics."""
-        self.columns = ResultColumns(state, pipeline.sinks)
+        self.columns = ResultColumns(state, pipeline.sinks, report)
         self._sinks = [SinkWriter(sink, writer, state, self.columns, report, ends) for sink in pipeline.sinks.values()]
 
     @property

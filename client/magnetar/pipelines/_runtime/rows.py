@@ -19,9 +19,10 @@ def row_of(message: Message, *, is_new: bool = True) -> InputRow:
     times = batch.event_time_column
     sent = message.payload if schema_id_of(message.payload) else None
     payload = message.payload if sent is None else value_as_json(message)
+    value = message.value if sent is not None and payload != sent else None
     return InputRow(
         payload, message.key, times[index] if times else None, "", message.properties, batch.publish_time_us,
-        batch.shard, batch.offsets[index], is_new, sent, batch.topic,
+        batch.shard, batch.offsets[index], is_new, sent, batch.topic, value if isinstance(value, dict) else None,
     )  # fmt: skip
 
 
@@ -50,8 +51,20 @@ class ReceivedRows(RowGroup):
         self.is_new += repeat(False, old)
         self.is_new += repeat(True, count - old)
 
+    def key(self, index: int) -> str | bytes | None:
+        return self._messages[index].key
+
     def _row(self, index: int) -> InputRow:
         return row_of(self._messages[index], is_new=self.is_new[index])
+
+
+def of_one_batch(messages: Sequence[Message], start: int) -> Sequence[Message]:
+    """Returns a run of consecutive messages of one batch, starting at `start`. The run may not be the longest."""
+    batch, first = messages[start].batch, messages[start].index
+    count = min(len(batch) - first, len(messages) - start)
+    while messages[start + count - 1].batch is not batch or messages[start + count - 1].index != first + count - 1:
+        count = (count + 1) // 2
+    return messages[start : start + count]
 
 
 async def first_rows(client: Client, topic: str) -> list[InputRow]:

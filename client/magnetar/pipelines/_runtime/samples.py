@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from magnetar.client import Client
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.schema_columns import columns_in
-from magnetar.pipelines._model.value_types import ValueType
+from magnetar.pipelines._model.topic_schema import NO_SCHEMA, TopicSchema
 from magnetar.pipelines._runtime.rows import first_rows
 
 
@@ -16,7 +16,7 @@ class TopicSample(NamedTuple):
     """The first rows of a topic, and the columns of its registered schema (empty if it has no schema)."""
 
     rows: Sequence[InputRow]
-    registered: Mapping[str, ValueType]
+    registered: TopicSchema
 
 
 async def sample_of(client: Client, topic: str) -> TopicSample:
@@ -28,10 +28,10 @@ async def sample_of(client: Client, topic: str) -> TopicSample:
     rows = await first_rows(client, topic)
     full = [row for row in rows if row.payload]
     has_schema = not full or any(row.sent is not None for row in full)
-    return TopicSample(rows, await registered_columns(client, topic) if has_schema else {})
+    return TopicSample(rows, await registered_columns(client, topic) if has_schema else NO_SCHEMA)
 
 
-async def registered_columns(client: Client, topic: str) -> Mapping[str, ValueType]:
-    """Returns the name and type of each column in the topic's newest schema."""
+async def registered_columns(client: Client, topic: str) -> TopicSchema:
+    """Returns the columns of the topic's newest schema."""
     newest = await client.admin.schemas._newest_of(topic)
-    return {} if newest is None else columns_in(*newest)
+    return NO_SCHEMA if newest is None else columns_in(*newest)

@@ -7,6 +7,7 @@ import time
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
@@ -16,12 +17,13 @@ from magnetar.client.positions import ReceivedShard
 from magnetar.pipelines._model.event_time import SECOND_US, closed_at
 from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call
 from magnetar.pipelines._model.steps import EachStep
-from magnetar.pipelines._runtime.rows import ReceivedRows, row_of
+from magnetar.pipelines._model.topic_schema import NO_RULES, Shape, TopicSchema
+from magnetar.pipelines._runtime.rows import ReceivedRows, of_one_batch, row_of
 from magnetar.pipelines._sql.watermark import NEVER
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import add_results, dead_letter
 from magnetar.pipelines._state.result_columns import ResultColumns
-from magnetar.pipelines._state.store import COUNTS, PipelineState, StoredValues
+from magnetar.pipelines._state.store import COUNTS, PIPELINE, TYPED, PipelineState, StoredValues
 from magnetar.pipelines.pipeline import Pipeline
 from magnetar.runtime.clock import wall_clock_us
 
@@ -57,9 +59,11 @@ class StepsOfRun:
     ) -> None:
         self.queries: Queries | None = None
         self._pipeline, self._state, self._columns = pipeline, state, columns
-        self._functions = {
-            topic: [step for step in pipeline.functions if step.topic == topic] for topic in pipeline.topics
-        }
+        typed = TYPED in state.rows(PIPELINE)
+        functions = [replace(step, typed=typed) if step.typed is None else step for step in pipeline.functions]
+        self._functions = {topic: [step for step in functions if step.topic == topic] for topic in pipeline.topics}
+        self._shapes: dict[str, Shape] = {}
+        """The defaults and aliases of each topic's newest schema."""
         self._targets = {step.target for step in pipeline.steps}
         """The targets of the steps, excluding dead-letter topics."""
         self._subscription, self._counts = subscription, counts
@@ -159,6 +163,12 @@ class StepsOfRun:
 
     # --- rows ---
 
+    def use_schema(self, topic: str, schema: TopicSchema) -> None:
+        """Applies the newest schema of a topic to the following rows."""
+        self._shapes[topic] = schema.shape
+        if self.queries is not None and topic in self.queries.topics:
+            self.queries.add_columns(topic, schema)
+
     def handle(self, messages: Sequence[Message], start: int) -> tuple[int, StepFailed | None]:
         """Processes one group of messages, starting at index `start`.
 
@@ -175,7 +185,7 @@ class StepsOfRun:
         while at < len(messages) and failure is None:
             if at > start and has_functions and self._is_full:
                 break
-            some = _of_one_batch(messages, at)
+            some = of_one_batch(messages, at)
             topic, shard, offsets = some[0].topic, some[0].batch.shard, _offsets_of(some)
             if again := bisect_right(offsets, self._taken.get((topic, shard), -1)):
                 # Redelivered after a seek. Open windows already hold these rows, but they must be acknowledged again.
@@ -227,11 +237,11 @@ class StepsOfRun:
 
     def _query(self, topic: str, rows: Sequence[InputRow], results: dict[str, list[StepResult]]) -> None:
         assert self.queries is not None
-        responses = self.queries.handle(topic, rows)
-        for target, some in responses.results:
+        found = self.queries.handle(topic, rows)
+        for target, some in found.results:
             results.setdefault(target, []).extend(some)
-        self._count(LATE_ROWS, responses.late)
-        for index, reason in responses.dead:
+        self._count(LATE_ROWS, found.late)
+        for index, reason in found.dead:
             letter = self._letter(topic, rows[index], reason)
             results.setdefault(self._pipeline.dead_letters_of(topic), []).append(letter)
 
@@ -275,7 +285,7 @@ class StepsOfRun:
         """Calls one function. Returns the target with its results, and the state changes."""
         state = FunctionState(StoredValues(self._state, f"state/{step.name}"))
         try:
-            results, changes = call(step, row, state, self._columns.check)
+            results, changes = call(step, row, state, self._columns, self._shapes.get(step.topic, NO_RULES))
         except StepFailed as error:
             if step.errors == "stop":
                 raise
@@ -344,15 +354,6 @@ def _offsets_of(messages: Sequence[Message]) -> Sequence[int]:
     """The offsets of consecutive messages of a batch."""
     first = messages[0].index
     return messages[0].batch.offsets[first : first + len(messages)]
-
-
-def _of_one_batch(messages: Sequence[Message], start: int) -> Sequence[Message]:
-    """Returns a run of consecutive messages of one batch, starting at `start`. The run may not be the longest."""
-    batch, first = messages[start].batch, messages[start].index
-    count = min(len(batch) - first, len(messages) - start)
-    while messages[start + count - 1].batch is not batch or messages[start + count - 1].index != first + count - 1:
-        count = (count + 1) // 2
-    return messages[start : start + count]
 
 
 def counted(state: PipelineState, what: str) -> int:

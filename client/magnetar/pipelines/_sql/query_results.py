@@ -5,85 +5,138 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping, Sequence
-from datetime import date, datetime, time
-from decimal import Decimal
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
+from typing import Any, TypeAlias
 
+import duckdb
 import pyarrow as pa
+from duckdb.sqltypes import DuckDBPyType
 
-from magnetar.pipelines._model.functions import StepResult, key_text, step_result, to_json
+from magnetar.pipelines._model.functions import StepResult, step_result
+from magnetar.pipelines._model.json_values import from_json, key_text, to_json
 from magnetar.pipelines._model.steps import SqlStep
+from magnetar.pipelines._model.value_types import (
+    BIGINT,
+    DOUBLE,
+    JSON,
+    NULL,
+    TIMESTAMP,
+    VARCHAR,
+    ValueType,
+    arrow_type,
+    struct_of,
+)
 from magnetar.pipelines._state.result_columns import ResultColumns
 
-_CONVERTED = ("DECIMAL", "HUGEINT", "DATE", "TIME", "INTERVAL", "STRUCT", "[", "MAP", "UNION")
-"""Substrings of the column types whose values may need conversion to JSON."""
+_Convert: TypeAlias = Callable[[Any], Any]
+
+_UNSUPPORTED = ("bit", "bignum", "geometry", "time with time zone", "variant")
+"""DuckDB exports these types in an internal form, or without a part of their value."""
+
+_NESTED = ("list", "array", "map", "struct", "tuple", "union")
+
+
+def rows_of(table: pa.Table, types: Mapping[str, str]) -> list[dict[str, Any]]:
+    """Returns the output of a query as Python values. Raises ValueError for a value that Python cannot hold.
+
+    Args:
+        types: The DuckDB column types, needed because Arrow represents JSON as text.
+    """
+    names = table.column_names
+    values = [_column(name, table.column(name), types[name]) for name in names]
+    return [dict(zip(names, row, strict=True)) for row in zip(*values, strict=True)]
 
 
 def results_of(
-    step: SqlStep, table: pa.Table, types: Mapping[str, str], times_us: Sequence[int | None], columns: ResultColumns
+    step: SqlStep, rows: Sequence[Mapping[str, Any]], times_us: Sequence[int | None], columns: ResultColumns
 ) -> list[StepResult]:
     """Returns a result for each row. Raises TypeError or ValueError for a value that a result cannot hold.
 
     Args:
-        types: The DuckDB column types, needed because Arrow represents JSON as text.
         times_us: The event time of each result.
         columns: The columns of the table that receives the results.
     """
-    names = table.column_names
-    values = [_column(table.column(name), types[name]) for name in names]
-    rows = [dict(zip(names, row, strict=True)) for row in zip(*values, strict=True)]
-    columns.check(step.target, rows)
     keys = [key_text(row[step.key]) for row in rows] if step.key else [None] * len(rows)
-    return [step_result(to_json(row), key, time) for row, key, time in zip(rows, keys, times_us, strict=True)]
+    found = [step_result(to_json(row), key, time) for row, key, time in zip(rows, keys, times_us, strict=True)]
+    if rows:
+        columns.check(step.target, rows)
+    return found
 
 
-def target_type(type: str) -> str:
-    """Returns the type of the sink column that stores values of this DuckDB type."""
-    match type:
-        case "BOOLEAN" | "DOUBLE" | "JSON" | "TIMESTAMP":
-            return type
-        case "TIMESTAMP WITH TIME ZONE":
-            return "TIMESTAMP"
-    if type.startswith(("STRUCT", "MAP", "UNION")) or type.endswith("]"):
-        return "JSON"
-    if type.startswith(("DECIMAL", "FLOAT")):
-        return "DOUBLE"
-    return "BIGINT" if type.endswith(("INT", "INTEGER")) else "VARCHAR"
+def target_type(name: str) -> ValueType:
+    """Returns the type of the sink column for values of this DuckDB type. Raises KeyError if results cannot have it."""
+    return NULL if name == '"NULL"' else _target_type(duckdb.type(name))
 
 
-def _column(column: pa.ChunkedArray, type: str) -> list[Any]:
-    values: list[Any] = column.to_pylist()
-    if type == "JSON":
-        return [None if value is None else json.loads(value) for value in values]
-    if type.startswith("MAP("):
-        values = [None if value is None else dict(value) for value in values]
-    return list(map(_plain, values)) if any(word in type for word in _CONVERTED) else values
+def _target_type(type: DuckDBPyType) -> ValueType:
+    if type.id in _UNSUPPORTED:
+        raise KeyError(type.id)
+    parts = {name: _target_type(one) for name, one in _children(type)}
+    match type.id:
+        case "list" | "array":
+            return pa.list_(*parts.values())
+        case "struct":
+            return struct_of(parts) if parts else JSON
+        case "map":
+            key, item = parts.values()
+            return JSON if str(_children(type)[1][1]) == '"NULL"' or key == JSON else pa.map_(key, item)
+        case "null" | "tuple" | "union":
+            return JSON
+        case "float":
+            return DOUBLE
+        case "timestamp_s" | "timestamp_ms" | "timestamp_ns":
+            return TIMESTAMP
+        case "interval" | "enum" | "time_ns":
+            return VARCHAR
+    return BIGINT if type.id != "ubigint" and type.id.endswith(("int", "integer")) else arrow_type(str(type))
 
 
-def _plain(value: Any) -> Any:
-    match value:
-        case Decimal():  # DuckDB also returns a sum of integers as a Decimal.
-            return int(value) if value == value.to_integral_value() else _exact(value)
-        case datetime():
-            return value
-        case date() | time():
-            return value.isoformat()
-        case pa.MonthDayNano():
-            return _duration(*value)
-        case list():
-            return list(map(_plain, value))
-        case dict():
-            return {name: _plain(one) for name, one in value.items()}
+def _children(type: DuckDBPyType) -> list[tuple[str, DuckDBPyType]]:
+    parts: Any = type.children if type.id in _NESTED else []
+    return [(name, one) for name, one in parts if isinstance(one, DuckDBPyType)]
+
+
+def _column(name: str, column: pa.ChunkedArray, type: str) -> list[Any]:
+    try:
+        values: list[Any] = column.to_pylist()
+        convert = _column_converter(type)
+        return values if convert is None else list(map(convert, values))
+    except (ArithmeticError, TypeError, ValueError) as error:
+        raise ValueError(f"column {name} has a value that a result cannot hold; cast it to VARCHAR ({error})") from None
+
+
+@lru_cache(4096)
+def _column_converter(name: str) -> _Convert | None:
+    return _converter(duckdb.type(name))
+
+
+def _converter(type: DuckDBPyType) -> _Convert | None:
+    """Returns the function that completes Arrow's conversion to Python, or None if there is nothing to do."""
+    convert = _value_converter(type)
+    return None if convert is None else lambda value: None if value is None else convert(value)
+
+
+def _value_converter(type: DuckDBPyType) -> _Convert | None:
+    if str(type) == "JSON":
+        return from_json
+    if type.id in ("hugeint", "uhugeint"):
+        return int
+    if type.id == "interval":
+        return lambda value: _duration(*value)
+    found = [_converter(one) for _, one in _children(type)]
+    parts = [one or _unchanged for one in found]
+    if type.id == "map":
+        return lambda pairs: {parts[0](key): parts[1](value) for key, value in pairs}
+    if not any(found) or type.id == "union":
+        return None
+    if type.id in ("list", "array"):
+        return lambda items: list(map(parts[0], items))
+    return lambda fields: {name: one(value) for one, (name, value) in zip(parts, fields.items(), strict=True)}
+
+
+def _unchanged(value: Any) -> Any:
     return value
-
-
-def _exact(value: Decimal) -> float:
-    """Converts a decimal to a float. Raises ValueError if it would be rounded."""
-    if Decimal(repr(float(value))) != value:
-        raise ValueError(f"{value} has more digits than a DOUBLE: cast it, ::VARCHAR keeps them and ::DOUBLE rounds")
-    return float(value)
 
 
 def _duration(months: int, days: int, nanoseconds: int) -> str:

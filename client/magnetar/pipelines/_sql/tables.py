@@ -5,7 +5,7 @@ The rows are in the pipeline's state, since their topic may delete them. DuckDB 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 
 import duckdb
@@ -13,15 +13,15 @@ import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import INDEX, OWN, TIME, TopicColumns, to_rows
-from magnetar.pipelines._model.functions import InputRow, StepFailed, key_text
+from magnetar.pipelines._model.deletions import named_values
+from magnetar.pipelines._model.functions import InputRow, StepFailed
+from magnetar.pipelines._model.json_values import DELETIONS, key_text
 from magnetar.pipelines._model.steps import TableInput
 from magnetar.pipelines._model.value_types import quoted
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.store import PipelineState
 
 KEY = f"{OWN}key"
-NULL = b"null"
-"""Kafka Connect publishes this for a deleted row if its converter writes JSON without schemas."""
 
 LOADED_ROWS = 10_000
 """Number of state rows that are converted to columns at once."""
@@ -30,8 +30,14 @@ LOADED_ROWS = 10_000
 class Table:
     """The newest rows of one topic, in the state and in DuckDB."""
 
-    def __init__(self, of: TableInput, state: PipelineState, connection: duckdb.DuckDBPyConnection) -> None:
-        self._of = of
+    def __init__(
+        self, of: TableInput, state: PipelineState, connection: duckdb.DuckDBPyConnection, report: Callable[[str], None]
+    ) -> None:
+        self._of, self._report = of, report
+        self._unloaded: TopicColumns | None = None
+        """The columns of the table if DuckDB does not have its rows yet."""
+        self._unfit: list[str] = []
+        """The reason for each stored row that does not fit the columns."""
         self._state = state
         self._space = f"table/{of.topic}"
         self._connection = connection
@@ -42,82 +48,106 @@ class Table:
         self.versions = pa.table({})
         """The rows of the last change, with KEY. INDEX is each row's position among the rows passed to `change`."""
 
-    def load(self, columns: TopicColumns) -> None:
-        """Loads the rows of the state into DuckDB. Raises InvalidArgument if the key column is missing."""
+    def use(self, columns: TopicColumns) -> None:
+        """Sets the columns. Call `load` before a query runs. Raises InvalidArgument if the key column is missing."""
         if self._of.key is not None and self._of.key not in columns.types:
             raise InvalidArgument(
                 f"{self._of.name} has no column {self._of.key}, which is its key: columns=`{', '.join(columns.types)}`"
             )
-        self._schema = None
+        self._schema, self._unloaded = None, columns
+        self._insert(to_rows(columns, [])[0], [])
+        if not self._has_keys:
+            self.load()
+
+    def load(self) -> None:
+        """Loads the rows of the state into DuckDB if the columns have changed."""
+        columns, self._unloaded = self._unloaded, None
+        if columns is None:
+            return
+        reported = len(self._unfit)
         for table, keys, _ in self._stored_rows(columns):
             column = None if self._has_keys else self._of.key
-            if column is not None and keys != list(map(key_text, table[column].to_pylist())):
+            if column is not None and keys != list(map(_key_of, table[column].to_pylist())):
                 self._change_keys(column, columns)
                 self._has_keys = True
-                self.load(columns)
+                self.use(columns)
+                self.load()
                 return
             self._insert(table, keys)
         self._has_keys = True
+        if len(self._unfit) > reported:
+            self._report(
+                f"queries do not see {len(self._unfit):,} stored rows of a table: declare a type that fits them, or "
+                f"publish them again ({self._unfit[0]}; table=`{self._of.name}`)"
+            )
+
+    def widened(self, columns: TopicColumns) -> TopicColumns:
+        """Returns the columns with the fields of the stored rows, which earlier releases did not always add."""
+        return columns.with_new(InputRow(row.value) for row in self._state.rows(self._space).values())
 
     def _stored_rows(self, columns: TopicColumns) -> Iterator[tuple[pa.Table, list[str], list[StateRow]]]:
-        """Yields the stored rows with their keys in chunks. There is always at least one chunk."""
-        stored, is_first = iter(self._state.rows(self._space).items()), True
-        while (some := list(islice(stored, LOADED_ROWS))) or is_first:
-            is_first = False
-            table, _ = to_rows(columns, [InputRow(row.value, event_time_us=row.event_time_us) for _, row in some])
+        """Yields the stored rows that fit the columns with their keys, in chunks."""
+        stored, self._unfit = iter(self._state.rows(self._space).items()), []
+        while some := list(islice(stored, LOADED_ROWS)):
+            rows = [InputRow(row.value, event_time_us=row.event_time_us) for _, row in some]
+            table, unfit = to_rows(columns, rows, stored=True)
+            self._unfit += [reason for _, reason in unfit]
             kept = [some[index] for index in table[INDEX].to_pylist()]
             yield table, [key for key, _ in kept], [row for _, row in kept]
 
     def _change_keys(self, column: str, columns: TopicColumns) -> None:
         """Re-keys rows that an earlier run stored under another key. Otherwise, an update would duplicate a row."""
         newest: dict[str, StateRow] = {}
-        for table, _, rows in self._stored_rows(columns):
-            for key, row in zip(map(key_text, table[column].to_pylist()), rows, strict=True):
+        readable: list[str] = []
+        for table, keys, rows in self._stored_rows(columns):
+            readable += keys
+            for key, row in zip(map(_key_of, table[column].to_pylist()), rows, strict=True):
                 if key is not None and (key not in newest or _time(newest[key]) <= _time(row)):
                     newest[key] = row
-        for former in list(self._state.rows(self._space)):
+        for former in readable:
             self._state.put(self._space, former, None)
         for key, row in newest.items():
             self._state.put(self._space, key, row)
 
-    def change(self, columns: TopicColumns, rows: Sequence[InputRow]) -> tuple[TopicColumns, list[tuple[int, str]]]:
-        """Applies new rows, each replacing the row with the same key. An empty payload or `null` deletes its key.
+    def change(self, rows: Sequence[InputRow], table: pa.Table) -> list[tuple[int, str]]:
+        """Applies new rows, each replacing the row with the same key. A deletion removes its key.
+
+        Args:
+            table: The rows that fit the columns, as `to_rows` returns them.
 
         Returns:
-            The columns, which a fraction may have widened, and the index and reason for each row that does not fit.
+            The index and reason for each row that has no key.
         """
-        if any(row.payload == NULL for row in rows):
-            rows = [row._replace(payload=b"") if row.payload == NULL else row for row in rows]
-        full = [index for index, row in enumerate(rows) if row.payload]
-        table, failed = to_rows(columns, [rows[index] for index in full])
-        dead = [(full[index], reason) for index, reason in failed]
-        places = {full[index]: at for at, index in enumerate(table[INDEX].to_pylist())}
+        dead: list[tuple[int, str]] = []
+        places = {index: at for at, index in enumerate(table[INDEX].to_pylist())}
         values = table[self._of.key].to_pylist() if self._of.key else None
         keys: dict[int, str] = {}
         newest: dict[str, int | None] = {}
         """The position of each key's newest row in the table, or None if the key is deleted."""
         for index, row in enumerate(rows):
-            if row.payload and index not in places:
-                continue
             place = places.get(index)
-            key = _text(row.key) if values is None or place is None else key_text(values[place])
+            if place is None and row.payload not in DELETIONS:
+                continue
+            key = self._message_key(row) if values is None or place is None else _key_of(values[place])
             if key is None:
-                dead.append((index, f"it has no {self._of.key or 'key'}, which a row of {self._of.name} needs"))
+                dead.append((index, f"the row has no {self._of.key or 'key'}, which the table {self._of.name} needs"))
                 continue
             newest[key] = place
             if place is not None:
                 keys[place] = key
             time = row.event_time_us if row.event_time_us is not None else row.publish_time_us
-            self._state.put(self._space, key, StateRow(row.payload, event_time_us=time) if row.payload else None)
-        self.versions = _with_keys(table, full, keys)
-        widened = columns.widened_by(table)
-        if widened != columns:
-            self.load(widened)
-        else:
+            self._state.put(self._space, key, None if place is None else StateRow(row.payload, event_time_us=time))
+        self.versions = table.take(pa.array(keys, pa.int64())).append_column(KEY, pa.array(keys.values(), pa.string()))
+        if self._unloaded is None:
             kept = {key: place for key, place in newest.items() if place is not None}
             self._delete(list(newest))
             self._insert(table.take(pa.array(kept.values(), pa.int64())), list(kept))
-        return widened, sorted(dead)
+        return dead
+
+    def _message_key(self, row: InputRow) -> str | None:
+        if self._of.key is not None and (values := named_values(row.key, [self._of.key])):
+            return _key_of(values[self._of.key])
+        return f"\0{row.key.hex()}" if isinstance(row.key, bytes) else row.key
 
     def _insert(self, table: pa.Table, keys: list[str]) -> None:
         new = table.drop_columns([INDEX, TIME]).append_column(KEY, pa.array(keys, pa.string()))
@@ -143,25 +173,15 @@ class Table:
             self._connection.execute(statement)
         except (duckdb.OutOfMemoryException, duckdb.TransactionException) as error:
             reason = str(error).partition("\n")[0]
-            raise StepFailed(f"tables need more room: --memory gives more: {reason}: table=`{self._of.name}`") from None
+            raise StepFailed(
+                f"tables need more memory: increase --memory ({reason}; table=`{self._of.name}`)"
+            ) from None
 
 
-def _with_keys(table: pa.Table, full: Sequence[int], keys: Mapping[int, str]) -> pa.Table:
-    """Adds the column KEY to a table and maps INDEX back to the original rows.
-
-    Args:
-        full: The original position of each row from which the table was built.
-        keys: The key for each position in the table.
-    """
-    kept = table.take(pa.array(keys, pa.int64()))
-    indexes = pa.array([full[index] for index in kept[INDEX].to_pylist()], pa.int64())
-    kept = kept.set_column(kept.column_names.index(INDEX), INDEX, indexes)
-    return kept.append_column(KEY, pa.array(keys.values(), pa.string()))
+def _key_of(value: object) -> str | None:
+    """Returns the key for a value of the key column. The key of an integer stays when its column becomes DOUBLE."""
+    return key_text(int(value) if isinstance(value, float) and value.is_integer() else value)
 
 
 def _time(row: StateRow) -> int:
     return row.event_time_us or 0
-
-
-def _text(key: str | bytes | None) -> str | None:
-    return f"\0{key.hex()}" if isinstance(key, bytes) else key

@@ -8,10 +8,12 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from magnetar.pipelines._model.columns import INDEX, OWN, TIME
+from magnetar.pipelines._model.columns import INDEX, OWN, TIME, TopicColumns
 from magnetar.pipelines._model.event_time import StreamTime, WindowSize
 from magnetar.pipelines._model.functions import StepFailed
+from magnetar.pipelines._model.topic_schema import NO_RULES
 from magnetar.pipelines._model.value_types import quoted
+from magnetar.pipelines._sql.retyping import retyped_rows
 from magnetar.pipelines._sql.watermark import StepWatermarks
 
 WAITING_ROWS_MAX, WAITING_BYTES_MAX = 10_000, 16 << 20
@@ -51,15 +53,18 @@ class OpenRows:
     def has_columns(self) -> bool:
         return self._schema is not None
 
-    def use(self, schema: pa.Schema) -> None:
+    def use(self, schema: pa.Schema, columns: TopicColumns | None = None) -> None:
         """Sets the columns of the stream, which may add columns or widen their types."""
         if schema == self._schema:
             return
         self.store()
-        self._connection.register("_new", schema.empty_table())
-        columns = f"SELECT * EXCLUDE ({INDEX}), 0::BIGINT AS {AFTER}, 0::BIGINT AS {PANE} FROM _new"
-        former = "" if self._schema is None else f"FROM {self._stored} UNION ALL BY NAME "
-        self._connection.execute(f"CREATE OR REPLACE TABLE {self._stored} AS {former}{columns}")
+        self._connection.register("_new", pa.Table.from_batches([], schema))
+        rows = f"SELECT * EXCLUDE ({INDEX}), 0::BIGINT AS {AFTER}, 0::BIGINT AS {PANE} FROM _new"
+        if self._schema is not None:
+            kept = retyped_rows(self._schema, schema, NO_RULES if columns is None else columns.shape, HIDDEN)
+            hidden = [name for name in schema.names if name in HIDDEN - {INDEX}]
+            rows += f" UNION ALL BY NAME SELECT {', '.join([*kept, *hidden, AFTER, PANE])} FROM {self._stored}"
+        self._execute(f"CREATE OR REPLACE TABLE {self._stored} AS {rows}")
         self._schema = schema
         self.show([])
         self._create_views([name for name in schema.names if name not in HIDDEN])
@@ -158,8 +163,8 @@ class OpenRows:
 
 def no_capacity(step: str, error: Exception) -> StepFailed:
     return StepFailed(
-        f"open windows need more room: --memory gives more, and a shorter `every`, `over` or `late` needs less: "
-        f"{first_line(error)}: step=`{step}`"
+        f"open windows need more memory: increase --memory, or shorten `every`, `over` or `late` "
+        f"({first_line(error)}; step=`{step}`)"
     )
 
 

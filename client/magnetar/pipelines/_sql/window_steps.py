@@ -22,7 +22,7 @@ from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._sql.first_windows import Beginnings
-from magnetar.pipelines._sql.query_results import results_of
+from magnetar.pipelines._sql.query_results import results_of, rows_of
 from magnetar.pipelines._sql.watermark import NEVER, NeededRow, StepWatermarks
 from magnetar.pipelines._sql.window_buffer import AFTER, KEY
 from magnetar.pipelines._sql.windows import Windows
@@ -146,12 +146,14 @@ class WindowStep:
         history = self.windows.versions(self._names[topic])
         empty, _ = to_rows(columns, [])
         is_first = not history.has_columns
-        self.windows.use(history.stream, empty.append_column(KEY, pa.array([], pa.string())))
+        self.windows.use(history.stream, empty.append_column(KEY, pa.array([], pa.string())), columns)
         if is_first and not (CLOSED in self._state.rows(self._space) and self._state.rows(self._versions(topic))):
             self._begin_history(topic, columns)
         stored = iter(self._state.rows(self._versions(topic)).items() if is_first else ())
         while some := list(islice(stored, LOADED_ROWS)):
-            table, _ = to_rows(columns, [InputRow(row.value, event_time_us=row.event_time_us) for _, row in some])
+            table, _ = to_rows(
+                columns, [InputRow(row.value, event_time_us=row.event_time_us) for _, row in some], stored=True
+            )
             kept = [some[index] for index in table[INDEX].to_pylist()]
             keys = [id.partition(" ")[2] for id, _ in kept]
             after = [json.loads(row.properties or "0") for _, row in kept]
@@ -162,7 +164,9 @@ class WindowStep:
         """Seeds the history with each key's newest row. The pipeline may have read the table before this step."""
         newest = iter(self._state.rows(f"table/{topic}").items())
         while some := list(islice(newest, LOADED_ROWS)):
-            table, _ = to_rows(columns, [InputRow(row.value, event_time_us=row.event_time_us) for _, row in some])
+            table, _ = to_rows(
+                columns, [InputRow(row.value, event_time_us=row.event_time_us) for _, row in some], stored=True
+            )
             times = table[TIME].cast(pa.int64()).to_pylist()
             for index, time in zip(table[INDEX].to_pylist(), times, strict=True):
                 key, row = some[index]
@@ -216,7 +220,7 @@ class WindowStep:
         for table in self.step.histories:
             self._keep_versions(table.topic)
         try:
-            return results_of(self.step, closed.results, closed.types, closed.starts_us, self._results)
+            return results_of(self.step, rows_of(closed.results, closed.types), closed.starts_us, self._results)
         except (ArithmeticError, TypeError, ValueError) as error:
             raise StepFailed(f"{error}: step=`{self.step.name}`") from None
 

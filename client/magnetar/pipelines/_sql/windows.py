@@ -24,7 +24,7 @@ import duckdb
 import pyarrow as pa
 
 from magnetar.client.message import from_microseconds
-from magnetar.pipelines._model.columns import INDEX, TIME
+from magnetar.pipelines._model.columns import INDEX, TIME, TopicColumns
 from magnetar.pipelines._model.event_time import AHEAD_US_MAX
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._model.value_types import quoted
@@ -78,9 +78,13 @@ class Windows:
         self._together: str | None = None
         """A statement for several windows."""
 
-    def use(self, stream: str, columns: pa.Table) -> None:
-        """Sets the columns of a stream. Call it for each stream before the first rows, and then only on changes."""
-        self._streams[stream].use(columns.schema)
+    def use(self, stream: str, empty: pa.Table, columns: TopicColumns | None = None) -> None:
+        """Sets the columns of a stream. Call it for each stream before the first rows, and then only on changes.
+
+        Args:
+            columns: Supplies the defaults and aliases with which the rows of open windows get new columns.
+        """
+        self._streams[stream].use(empty.schema, columns)
         self._together = None
 
     def versions(self, stream: str) -> TableVersions:

@@ -1,7 +1,7 @@
-"""The columns of sink tables, which are inferred from the results and kept in the state.
+"""The columns and keys of results. The columns of sink tables are inferred from the results and kept in the state.
 
 A value that does not fit its column is detected before its result is committed. The failure is then attributed to the
-function's input row, and the step's `errors` setting decides what happens to that row.
+step's input row, and the step's `errors` setting decides what happens to that row.
 
 Pure: this module does no I/O.
 """
@@ -10,33 +10,47 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from datetime import UTC, datetime
+from contextlib import suppress
 from typing import Any
 
 import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
+from magnetar.pipelines._model.converters import to_array
+from magnetar.pipelines._model.deletions import has_key, named_values
+from magnetar.pipelines._model.functions import InputRow, StepResult, step_result
+from magnetar.pipelines._model.json_values import from_json, key_text, shown, to_json
+from magnetar.pipelines._model.result_types import declared_type, has_nul, holding
+from magnetar.pipelines._model.steps import EachStep, SqlStep
+from magnetar.pipelines._model.value_types import BOOLEAN, JSON, NULL, ValueType, arrow_type, is_number, type_name
 from magnetar.pipelines._state.checkpoint import StateRow
-from magnetar.pipelines._state.store import RESULT_COLUMNS, PipelineState
-from magnetar.pipelines.sinks import JSON_TYPE, Sink, key_columns
+from magnetar.pipelines._state.store import RESULT_COLUMNS, RESULT_KEYS, PipelineState
+from magnetar.pipelines.sinks import JSON_TYPE, Sink, can_delete, key_columns
 
-_BIGINT, _DOUBLE, _VARCHAR, _BOOLEAN, _TIMESTAMP = "BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "TIMESTAMP"
-_INTEGERS = range(-(1 << 63), 1 << 63)
-_EXACT_INTEGERS = range(-(1 << 53), (1 << 53) + 1)
-"""A DOUBLE represents each integer in this range exactly."""
+_SAME, _OTHER = b"same", b"other"
+"""Whether all results of a step have had the keys of their input messages."""
 
 
 class ResultColumns:
-    """Names and types of the columns of each sink: {name of the sink: {column: DuckDB's type}}."""
+    """Checks results against their targets, and builds deletions.
 
-    def __init__(self, state: PipelineState, sinks: Mapping[str, Sink]) -> None:
+    Args:
+        report: Receives a line of text for each event that the operator should know about.
+    """
+
+    def __init__(
+        self, state: PipelineState, sinks: Mapping[str, Sink], report: Callable[[str], None] = lambda _: None
+    ) -> None:
+        self.report = report
         self._state, self._sinks = state, sinks
         self._types: dict[str, dict[str, str]] = {
             name: json.loads(row.value) for name, row in state.rows(RESULT_COLUMNS).items()
         }
         self._fixed: set[str] = set()
+        self._reported: set[str] = set()
 
     def types(self, target: str) -> Mapping[str, str]:
+        """Returns the DuckDB name of the type of each column of a sink."""
         return self._types.get(target, {})
 
     def fix(self, target: str) -> None:
@@ -44,8 +58,11 @@ class ResultColumns:
         if not self._sinks[target].widens:
             self._fixed.add(target)
 
-    def declare(self, target: str, columns: Mapping[str, str | None]) -> None:
-        """Declares the columns of a query's results. A type of None is inferred from the first value.
+    def declare(self, target: str, columns: Mapping[str, ValueType], *, strict: bool = True) -> None:
+        """Declares the columns of a query's results. The type of a NULL column is inferred from its first value.
+
+        Args:
+            strict: Whether a column whose values could never fit the table's column is an error.
 
         Raises:
             InvalidArgument: The columns do not match the table's columns, or lack its key.
@@ -56,18 +73,21 @@ class ResultColumns:
         for key in key_columns(sink.key):
             if key not in columns:
                 raise InvalidArgument(f"the results have no column {key}, which is the key of {target}")
-        known = self.types(target)
-        types = {name: type for name, type in columns.items() if type is not None}
-        for name, type in types.items():
-            if known.get(name, type) != type and (type, known[name]) != (_BIGINT, _DOUBLE):
+        types = dict(self.types(target))
+        for name, type in columns.items():
+            known = arrow_type(types[name]) if name in types else NULL
+            found = declared_type(known, type, widens=target not in self._fixed)
+            if found is None and strict:
                 raise InvalidArgument(
-                    f"column {name} has type {known[name]} there, and the query returns {type}: "
-                    f"cast it, or write to another table: target=`{target}`"
+                    f"column {name} has type {types[name]} in the target, but the query returns {type_name(type)}: "
+                    f"cast it, or write to another table (target=`{target}`)"
                 )
-        self._keep(target, {**types, **known})
+            if found is not None and found != known:
+                types[name] = type_name(found)
+        self._keep(target, types)
 
     def check(self, target: str, results: Sequence[Mapping[str, Any]]) -> None:
-        """Infers new columns from a function's results. If a result does not fit, raises ValueError and adds none."""
+        """Adds and widens columns for these results. If a result does not fit, raises ValueError and changes none."""
         sink = self._sinks.get(target)
         if sink is None:
             return
@@ -80,116 +100,130 @@ class ResultColumns:
             for name, value in result.items():
                 type = types.get(name)
                 if value is not None and not _is_plain(type, value):
-                    types[name] = _type_of(name, value) if type is None else self._fitting(target, name, type, value)
+                    types[name] = self._holding(target, name, type, value)
         if len(types) > len(known):
             _check_names(types)
         if not types:
-            raise ValueError(f"a result for {target} has at least one column with a value")
-        if types != known:
-            self._keep(target, types)
+            raise ValueError(f"a result for {target} needs at least one column with a value")
+        self._keep(target, types)
 
-    def _fitting(self, target: str, name: str, type: str, value: object) -> str:
+    def _holding(self, target: str, name: str, type: str | None, value: object) -> str:
         """Returns the type that the column needs to also hold this value. Raises ValueError if there is none."""
-        found = _type_of(name, value)
-        if found == type or type == "JSON" or (found, type) == (_TIMESTAMP, _VARCHAR):
-            return type
-        match type, value:
-            case "DOUBLE", int() if value in _EXACT_INTEGERS and found == _BIGINT:
-                return type
-            case "BIGINT", float() if value.is_integer() and int(value) in _EXACT_INTEGERS:
-                return type
-            case "BIGINT", float() if target not in self._fixed:
-                return _DOUBLE
-        raise ValueError(f"column {name} of {target} has type {type}, and this value does not fit: {_shown(value)}")
+        if has_nul(value):
+            raise ValueError(f"column {name} has text with a NUL character, which databases reject: {shown(value)}")
+        known = NULL if type is None else arrow_type(type)
+        found = holding(known, value, widens=target not in self._fixed)
+        if found is None:
+            has = (
+                "has no type that can hold this value"
+                if type is None
+                else f"has type {type}, and this value does not fit"
+            )
+            raise ValueError(f"column {name} of {target} {has}: {shown(value)}")
+        return type if type is not None and found == known else type_name(found)
 
     def _keep(self, target: str, types: dict[str, str]) -> None:
         if types != self._types.get(target):
             self._types[target] = types
             self._state.put(RESULT_COLUMNS, target, StateRow(json.dumps(types).encode()))
 
+    # --- keys and deletions ---
+
+    def _key_columns(self, step: EachStep | SqlStep) -> tuple[str, ...]:
+        sink = self._sinks.get(step.target or "")
+        return key_columns(step.key if sink is None else sink.key)
+
+    def _keys_of(self, step: EachStep | SqlStep) -> bytes | None:
+        """Returns _SAME or _OTHER, or None if the step has had no results with its current target and key."""
+        row = self._state.rows(RESULT_KEYS).get(step.name)
+        return row.value if row is not None and row.properties == self._key_name(step) else None
+
+    def _key_name(self, step: EachStep | SqlStep) -> str:
+        return f"{step.target} {self._key_columns(step)}"
+
+    def compares_keys(self, step: EachStep | SqlStep) -> bool:
+        """Returns whether `note_keys` needs to see the results of the step."""
+        return bool(self._key_columns(step)) and self._keys_of(step) != _OTHER
+
+    def note_keys(self, step: EachStep | SqlStep, key: str | bytes | None, results: Sequence[Any]) -> None:
+        """Records whether the results of a row have the key of its message."""
+        if key is not None and (columns := self._key_columns(step)) and (known := self._keys_of(step)) != _OTHER:
+            found = _SAME if all(has_key(result, columns, key) for result in results) else _OTHER
+            if found != known:
+                self._state.put(RESULT_KEYS, step.name, StateRow(found, properties=self._key_name(step)))
+
+    def passed_on(self, step: EachStep | SqlStep, row: InputRow) -> list[StepResult]:
+        """Returns the deletion that a step passes on for a deletion in its input, if there is one."""
+        columns, sink = self._key_columns(step), self._sinks.get(step.target or "")
+        if row.key is None or step.target is None:
+            return []
+        if not columns:  # Only the results of a function keep the key of their row.
+            return [StepResult(b"", row.key, row.event_time_us)] if sink is None and isinstance(step, EachStep) else []
+        values, keys = named_values(row.key, columns), self._keys_of(step)
+        if keys == _SAME or (keys is None and values is not None):
+            with suppress(TypeError, ValueError):
+                return [self.deletion(step, values or self._key_value(step, columns[0], row.key), row)]
+        if step.name not in self._reported:
+            self._reported.add(step.name)
+            self.report(
+                f"a deletion was not passed on, because the step's results are not known to have the keys of their "
+                f"messages, or the target cannot delete that key (step=`{step.name}` {row.described})"
+            )
+        return []
+
+    def _key_value(self, step: EachStep | SqlStep, column: str, key: str | bytes) -> Any:
+        """Converts a message key to a value of the key column. Raises ValueError."""
+        type = arrow_type(self.types(step.target or "").get(column, "VARCHAR"))
+        return from_json(key) if isinstance(key, str) and (is_number(type) or type == BOOLEAN) else key
+
+    def deletion(self, step: EachStep | SqlStep, key: Any, row: InputRow) -> StepResult:
+        """Builds the result that deletes a key. For `key`, see `Deletion`. Raises TypeError or ValueError."""
+        target, columns = step.target or "", self._key_columns(step)
+        sink = self._sinks.get(target)
+        if sink is None:
+            value = key[columns[0]] if isinstance(key, dict) and key.keys() == {*columns} != set() else key
+            found = row.key if value is None else key_text(value)
+            if found is None:
+                raise ValueError("a deletion needs a key, and the row has none: pass the key to Deletion()")
+            return step_result(b"", found, row.event_time_us)
+        if not can_delete(sink):
+            raise ValueError(f"the target cannot delete rows: use a table with key= (target=`{target}`)")
+        values = key if isinstance(key, dict) else {columns[0]: key}
+        if values.keys() != {*columns}:
+            raise ValueError(f"a deletion needs a value for each key column of {target} (key=`{', '.join(columns)}`)")
+        self.check(target, [values])
+        return step_result(b"", to_json(values), row.event_time_us)
+
 
 def to_table(types: Mapping[str, str], payloads: Sequence[bytes]) -> pa.Table:
-    """Converts results to a table with these columns. Times are in UTC."""
-    rows = [json.loads(payload) for payload in payloads]
+    """Converts results to a table with these columns. Times without a zone are in UTC."""
+    rows = [from_json(payload.decode()) for payload in payloads]
     fields, columns = [], []
     for name, type in types.items():
-        arrow, convert = _ARROW[type]
         values = [row.get(name) for row in rows]
-        if convert is not None:
-            values = [None if value is None else convert(value) for value in values]
-        columns.append(pa.array(values, arrow))
-        fields.append(pa.field(name, arrow, metadata=JSON_TYPE if type == "JSON" else None))
+        array, failed = to_array(arrow_type(type), values, name)
+        if failed:  # The column was widened after these results were checked. The sink decides whether they fit.
+            array = to_array(JSON, values, name)[0]
+        is_json = array.type == JSON
+        columns.append(array.storage if is_json else array)
+        fields.append(pa.field(name, columns[-1].type, metadata=JSON_TYPE if is_json else None))
     return pa.table(columns, schema=pa.schema(fields))
-
-
-def _time(text: str) -> datetime:
-    time = datetime.fromisoformat(text)
-    return time if time.tzinfo is None else time.astimezone(UTC).replace(tzinfo=None)
-
-
-_ARROW: Mapping[str, tuple[pa.DataType, Callable[[Any], Any] | None]] = {
-    _BIGINT: (pa.int64(), None),
-    _DOUBLE: (pa.float64(), None),
-    _VARCHAR: (pa.string(), None),
-    _BOOLEAN: (pa.bool_(), None),
-    _TIMESTAMP: (pa.timestamp("us"), _time),
-    "JSON": (pa.string(), lambda value: json.dumps(value, ensure_ascii=False)),
-}
-"""Maps a DuckDB type to its Arrow type and, where needed, a converter for JSON values. The values are already
-validated.
-"""
 
 
 def _is_plain(type: str | None, value: Any) -> bool:
     """Fast path: returns whether the value obviously fits the type, as most values do."""
     kind = value.__class__
     if kind is str:
-        return type == _VARCHAR and "\0" not in value
+        return type == "VARCHAR" and "\0" not in value
     if kind is int:
-        return type == _BIGINT and _INTEGERS.start <= value < _INTEGERS.stop
-    return (kind is float and type == _DOUBLE) or (kind is bool and type == _BOOLEAN)
-
-
-def _type_of(name: str, value: object) -> str:
-    """Returns the column type for a value. Raises ValueError if no column can hold the value."""
-    match value:
-        case bool():
-            return _BOOLEAN
-        case int() if value not in _INTEGERS:
-            raise ValueError(f"column {name} has an integer of more than 64 bits: {_shown(value)}")
-        case int():
-            return _BIGINT
-        case float():
-            return _DOUBLE
-        case str() | dict() | list() if _has_nul(value):
-            raise ValueError(f"column {name} has text with a NUL character, which databases refuse: {_shown(value)}")
-        case str():
-            return _VARCHAR
-        case datetime():
-            return _TIMESTAMP
-    return "JSON"
-
-
-def _has_nul(value: object) -> bool:
-    match value:
-        case str():
-            return "\0" in value
-        case dict():
-            return any(_has_nul(one) for pair in value.items() for one in pair)
-        case list():
-            return any(map(_has_nul, value))
-    return False
+        return type == "BIGINT" and -(1 << 63) <= value < 1 << 63
+    return (kind is float and type == "DOUBLE") or (kind is bool and type == "BOOLEAN")
 
 
 def _check_names(types: Mapping[str, str]) -> None:
     known: dict[str, str] = {}
     for name in types:
-        if not name or "\0" in name:
-            raise ValueError(f"a column of a table has a name: {name!r}")
+        if not isinstance(name, str) or not name or "\0" in name:
+            raise ValueError(f"the name of a column must be non-empty text without NUL characters: {name!r}")
         if known.setdefault(name.lower(), name) != name:
-            raise ValueError(f"two columns differ in upper and lower case alone: {known[name.lower()]}, {name}")
-
-
-def _shown(value: object) -> str:
-    text = repr(value)
-    return text if len(text) <= 60 else f"{text[:60]}..."
+            raise ValueError(f"the names of two columns differ only in case: {known[name.lower()]}, {name}")

@@ -5,9 +5,10 @@ The state is divided into these spaces:
 - `pipeline`: `life` and `generation`, which name the producers and subscriptions; the input topics and tables; the
   host.
 - `position/<topic>`: The next offset, by shard id.
-- `state/<step>`: The function's `state` dict, with keys and values as JSON.
+- `state/<step>`: The function's `state` dict, with keys as JSON. For the values, see `_model/state_values.py`.
 - `columns`: The columns that queries see, by topic.
 - `result-columns`: The columns of the results, by sink.
+- `result-keys`: Whether the results of a step have had the keys of their input messages, by step.
 - `table/<topic>`: The newest row, by key.
 - `windows/<step>`: The first row that an open window contains, by shard. The key `closed` holds the end of the last
   closed window. For the key `begins`, see `_sql/first_windows.py`.
@@ -32,7 +33,11 @@ from magnetar.pipelines._state.spill_file import RowsInFile, StateFile, StateFul
 PIPELINE, POSITIONS, WINDOWS = "pipeline", "position/", "windows/"
 TABLES, VERSIONS = "table/", "versions/"
 COUNTS, RESULTS = "counts", "result/"
-COLUMNS, RESULT_COLUMNS = "columns", "result-columns"
+COLUMNS, RESULT_COLUMNS, RESULT_KEYS = "columns", "result-columns", "result-keys"
+
+TYPED = "typed"
+"""Key in the `pipeline` space. It is missing if the state was created when functions received dates and times as
+text."""
 
 CLOSED = "closed"
 """Key of the end of the last closed window. The same space holds the first needed row of each shard."""

@@ -5,19 +5,15 @@ Pure: this module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from types import MappingProxyType
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call
 from magnetar.pipelines._model.steps import EachStep
+from magnetar.pipelines._model.topic_schema import NO_SCHEMA, TopicSchema
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.pipeline import Pipeline
-
-if TYPE_CHECKING:
-    from magnetar.pipelines._model.value_types import ValueType
 
 LATER_S = 1e9
 """After this time all windows have closed."""
@@ -30,6 +26,7 @@ class DryRun:
         self._pipeline = pipeline
         self._columns = ResultColumns(PipelineState(), pipeline.sinks)
         self._states: dict[str, dict[str, bytes]] = {step.name: {} for step in pipeline.functions}
+        self._schemas: dict[str, TopicSchema] = {}
         self._queries = None
         self._shards: dict[str, dict[int, tuple[int, ...]]] = {}
         if pipeline.queries:
@@ -47,13 +44,15 @@ class DryRun:
         """Topics whose first rows `learn` needs."""
         return self._queries.without_columns if self._queries else []
 
-    def learn(
-        self, topic: str, sample: Sequence[InputRow], registered: Mapping[str, ValueType] = MappingProxyType({})
-    ) -> None:
+    def learn(self, topic: str, sample: Sequence[InputRow], registered: TopicSchema = NO_SCHEMA) -> None:
         """Infers a topic's columns from its schema and first rows. Raises InvalidArgument."""
         assert self._queries is not None
         if not self._queries.learn(topic, sample, registered):
             raise InvalidArgument(f"a query needs rows of each topic, or columns= in its declaration: topic=`{topic}`")
+
+    def use_schema(self, topic: str, schema: TopicSchema) -> None:
+        """Applies the defaults, aliases and types of a topic's schema to the rows that functions receive."""
+        self._schemas[topic] = schema
 
     def handle(self, topic: str, rows: Sequence[InputRow]) -> list[tuple[str, StepResult]]:
         """Returns the results of these rows, including dead letters, each with its target. Raises StepFailed."""
@@ -64,9 +63,9 @@ class DryRun:
                     found += self._call(step, row)
         if self._queries and topic in self._queries.topics:
             self._layout(topic, {row.shard for row in rows})
-            responses = self._queries.handle(topic, rows)
-            found += [(target, result) for target, results in responses.results for result in results]
-            found += [(self._pipeline.dead_letters_of(topic), _letter(rows[index])) for index, _ in responses.dead]
+            outcome = self._queries.handle(topic, rows)
+            found += [(target, result) for target, results in outcome.results for result in results]
+            found += [(self._pipeline.dead_letters_of(topic), _letter(rows[index])) for index, _ in outcome.dead]
         return found
 
     def close_windows(self) -> list[tuple[str, StepResult]]:
@@ -92,7 +91,9 @@ class DryRun:
     def _call(self, step: EachStep, row: InputRow) -> list[tuple[str, StepResult]]:
         stored = self._states[step.name]
         try:
-            results, changes = call(step, row, FunctionState(stored), self._columns.check)
+            results, changes = call(
+                step, row, FunctionState(stored), self._columns, self._schemas.get(step.topic, NO_SCHEMA).shape
+            )
         except StepFailed:
             if step.errors == "stop":
                 raise

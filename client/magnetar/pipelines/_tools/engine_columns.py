@@ -42,6 +42,8 @@ class TypeNames(NamedTuple):
                 return "DECIMAL({}, {})".format(*(value for _, value in parts))
             case "list":
                 return f"ARRAY<{self._type(parts[0][1])}>"
+            case "map":  # Only a field that has held nothing but empty objects is inferred as a map.
+                return self.names["varchar"]
             case "struct":
                 fields = (f"{quoted(name)}{self.separator}{self._type(one)}" for name, one in parts)
                 return f"{self.struct}<{', '.join(fields)}>"

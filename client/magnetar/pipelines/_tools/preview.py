@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from magnetar.client import Client, TopicNotFound
 from magnetar.pipelines._model.columns import find_columns
+from magnetar.pipelines._model.topic_schema import NO_SCHEMA
 from magnetar.pipelines._runtime.samples import TopicSample, sample_of
 from magnetar.pipelines._state.changelog_tail import read_columns
 from magnetar.pipelines._state.result_columns import ResultColumns
@@ -38,10 +39,7 @@ async def find_pipeline_columns(client: Client, pipeline: Pipeline) -> PipelineC
     except TopicNotFound:
         state = PipelineState()
     samples = {topic: await _sample_of(client, topic) for topic in pipeline.topics}
-    topics = {
-        topic: find_columns((row.payload for row in sample.rows), registered=sample.registered).types
-        for topic, sample in samples.items()
-    }
+    topics = {topic: find_columns(sample.rows, registered=sample.registered).types for topic, sample in samples.items()}
     if not pipeline.queries:
         return PipelineColumns(topics, {})
     from magnetar.pipelines._sql.queries import Queries
@@ -58,4 +56,4 @@ async def _sample_of(client: Client, topic: str) -> TopicSample:
     try:
         return await sample_of(client, topic)
     except TopicNotFound:
-        return TopicSample([], {})
+        return TopicSample([], NO_SCHEMA)

@@ -1,0 +1,294 @@
+"""Converts values from their JSON form to Arrow arrays. A value is either converted exactly or reported as a misfit.
+
+The same converters build the columns that queries read and the columns that sinks receive.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Mapping, Sequence
+from datetime import date, time
+from decimal import Context, Decimal, Inexact, InvalidOperation
+from typing import Any, NamedTuple, TypeAlias
+from uuid import UUID as PythonUUID
+
+import pyarrow as pa
+
+from magnetar.pipelines._model.event_time import SECOND_US, time_of
+from magnetar.pipelines._model.json_values import NOT_FINITE, LongNumber, from_json, json_text
+from magnetar.pipelines._model.value_types import (
+    BIGINT,
+    BLOB,
+    BOOLEAN,
+    DATE,
+    DOUBLE,
+    JSON,
+    NULL,
+    TIME_OF_DAY,
+    UUID,
+    VARCHAR,
+    ValueType,
+    type_name,
+)
+
+Convert: TypeAlias = Callable[[Any], Any]
+
+_ERRORS = (ArithmeticError, TypeError, ValueError, RecursionError)
+_BELOW_MICROSECOND = re.compile(r"[.,]\d{6}0*[1-9]")
+_class_of: Callable[[object], type] = type
+
+
+class Misfit(Exception):
+    """A value does not fit the type of its field. The message names both."""
+
+
+class Rules(NamedTuple):
+    """How the values of one column are converted.
+
+    Attributes:
+        units: The microseconds per unit of the Unix times in each timestamp field, by path. None allows any unit.
+        skips_fields: Whether a struct ignores the fields that its type lacks.
+        is_event_time: Whether digits below a microsecond are cut off.
+        numbers_as_text: Whether a text field accepts numbers and booleans.
+    """
+
+    units: Mapping[str, int] | None = None
+    skips_fields: bool = False
+    is_event_time: bool = False
+    numbers_as_text: bool = False
+
+
+EXACT = Rules()
+
+
+def to_array(
+    type: ValueType, values: Sequence[Any], path: str, rules: Rules = EXACT
+) -> tuple[pa.Array, list[tuple[int, str]]]:
+    """Returns the values as an array, and the index and reason for each value that does not fit and was left NULL."""
+    if (classes := _PLAIN.get(type.id)) and {*map(_class_of, values)} <= classes:
+        try:
+            return pa.array(values, type), []
+        except (pa.ArrowException, OverflowError, UnicodeError):
+            pass  # An oversized integer or a lone surrogate. The loop below finds the value.
+    convert = converter(type, path, rules)
+    converted: list[Any] = []
+    failed: list[tuple[int, str]] = []
+    for index, value in enumerate(values):
+        try:
+            converted.append(convert(value))
+        except Misfit as error:
+            converted.append(None)
+            failed.append((index, str(error)))
+    storage = storage_of(type)
+    array = pa.array(converted, storage)
+    return array if storage == type else array.view(type), failed
+
+
+_PLAIN: Mapping[int, set[type]] = {
+    BIGINT.id: {int, type(None)},
+    DOUBLE.id: {int, float, type(None)},
+    VARCHAR.id: {str, type(None)},
+    BOOLEAN.id: {bool, type(None)},
+}
+"""The Python types that Arrow converts exactly by itself, by the id of the Arrow type."""
+
+
+def fits(type: ValueType, value: Any, path: str, rules: Rules = EXACT) -> bool:
+    """Returns whether a value in its JSON form can be converted to the type."""
+    try:
+        converter(type, path, rules)(value)
+    except Misfit:
+        return False
+    return True
+
+
+def converter(type: ValueType, path: str, rules: Rules = EXACT) -> Convert:
+    """Returns a function that converts a value for `pa.array`, or raises Misfit. `path` names the field."""
+    convert = _nested(type, path, rules) if pa.types.is_nested(type) else _scalar(type, path, rules)
+
+    def checked(value: Any) -> Any:
+        try:
+            return None if value is None else convert(value)
+        except _ERRORS as error:
+            remedy = f"; {error}" if isinstance(error, _WithRemedy) else ""
+            raise Misfit(
+                f"{path} has type {type_name(type)}, and this value does not fit: {_shown(value)}{remedy}"
+            ) from None
+
+    return checked
+
+
+class _WithRemedy(ValueError):
+    """The reason for a misfit that the type and the value alone do not explain."""
+
+
+def storage_of(type: ValueType) -> ValueType:
+    """Replaces JSON and UUID by their storage types, because `pa.array` cannot build them inside other types."""
+    if pa.types.is_struct(type):
+        return pa.struct([(field.name, storage_of(field.type)) for field in type])
+    if pa.types.is_map(type):
+        return pa.map_(storage_of(type.key_type), storage_of(type.item_type))
+    if pa.types.is_list(type):
+        return pa.list_(storage_of(type.value_type))
+    return getattr(type, "storage_type", type)
+
+
+def _nested(type: ValueType, path: str, rules: Rules) -> Convert:
+    if pa.types.is_map(type):
+        key, item = _key(type.key_type, path), converter(type.item_type, f"{path}[]", rules)
+        if type.item_type == NULL:
+            return lambda value: [] if value == {} else _of(bytes, value)
+        return lambda value: [(key(name), item(one)) for name, one in _of(dict, value).items()]
+    if pa.types.is_list(type):
+        item = converter(type.value_type, f"{path}[]", rules)
+        return lambda value: list(map(item, _of(list, value)))
+    fields = {field.name: converter(field.type, f"{path}.{field.name}", rules) for field in type}
+
+    def struct(value: Any) -> dict[str, Any]:
+        if not _of(dict, value).keys() <= fields.keys() and not rules.skips_fields:
+            raise Misfit(f"{path} has no field {min(value.keys() - fields.keys())!r}, and the field cannot be added")
+        return {name: convert(value.get(name)) for name, convert in fields.items()}
+
+    return struct
+
+
+def _key(type: ValueType, path: str) -> Convert:
+    """Returns the converter for the keys of a map, which are always text in JSON."""
+    convert = converter(type, f"the key of {path}")
+    if pa.types.is_integer(type) or type in (BOOLEAN, DOUBLE):
+        return lambda text: convert(_not_null(from_json(text)))
+    return convert
+
+
+def _scalar(type: ValueType, path: str, rules: Rules) -> Convert:
+    if pa.types.is_integer(type):
+        first = 0 if pa.types.is_unsigned_integer(type) else -(1 << type.bit_width - 1)
+        return _integer(first, first + (1 << type.bit_width))
+    if pa.types.is_decimal(type):
+        return _decimal(type.precision, type.scale)
+    if pa.types.is_timestamp(type):
+        return _timestamp(type.unit, path, rules)
+    if type == VARCHAR and rules.numbers_as_text:
+        return lambda value: json_text(value) if _class_of(value) in (int, float, bool, LongNumber) else _text(value)
+    return next(convert for one, convert in _SIMPLE if one == type)
+
+
+def _integer(first: int, end: int) -> Convert:
+    def convert(value: Any) -> int:
+        if _class_of(value) is float and value.is_integer() and abs(value) < 1 << 53:
+            value = int(value)
+        if not first <= _of(int, value) < end:
+            raise ValueError
+        return int(value)
+
+    return convert
+
+
+def _decimal(precision: int, scale: int) -> Convert:
+    context, step = Context(prec=precision, traps=[Inexact, InvalidOperation]), Decimal(1).scaleb(-scale)
+
+    def convert(value: Any) -> Decimal:
+        if _class_of(value) not in (int, float, str, LongNumber) or not (number := Decimal(str(value))).is_finite():
+            raise TypeError
+        return number.quantize(step, context=context)
+
+    return convert
+
+
+def _timestamp(unit: str, path: str, rules: Rules) -> Convert:
+    step_us = {"s": SECOND_US, "ms": 1000, "us": 1}[unit]
+    unit_us = None if rules.units is None else rules.units.get(path, 0)
+
+    def convert(value: Any) -> int:
+        if isinstance(value, str):
+            if not rules.is_event_time and _BELOW_MICROSECOND.search(value):
+                raise _WithRemedy("declare the column as VARCHAR to keep digits below a microsecond")
+            time_us = time_of(value)
+        elif step_us > 1:
+            time_us = time_of(_float(value), step_us)
+        else:
+            time_us = time_of(_float(value), _unit(_float(value), unit_us))
+        if time_us % step_us:
+            raise ValueError
+        return time_us // step_us
+
+    return convert
+
+
+def unit_of(number: float) -> int:
+    """Returns the microseconds per unit with which a Unix time is 3 to 316 years from 1970, or 0 if there is none."""
+    return next((unit for unit in (SECOND_US, 1000, 1) if 1e14 <= abs(number) * unit < 1e16), 0)
+
+
+def _unit(number: float, unit_us: int | None) -> int:
+    """Returns the unit of a Unix time in a field whose unit is `unit_us`, is not known yet (0), or is free (None)."""
+    own = unit_of(number)
+    if unit_us and own in (0, unit_us):
+        return unit_us
+    if not unit_us and abs(number) < 1e8:
+        return SECOND_US
+    if unit_us is None and own:
+        return own
+    raise _WithRemedy("the unit of the number is unclear: declare the column as TIMESTAMP_S or TIMESTAMP_MS")
+
+
+def _float(value: Any) -> Any:
+    return float(value) if _class_of(value) is LongNumber else value if _class_of(value) is float else _of(int, value)
+
+
+def _double(value: Any) -> float:
+    kind = _class_of(value)
+    if kind is str and value in NOT_FINITE:
+        return NOT_FINITE[value]
+    number = float(_float(value))
+    if (kind is int and number != value) or (kind is LongNumber and (math.isinf(number) or not number)):
+        raise ValueError
+    return number
+
+
+def _text(value: Any) -> bytes:
+    encoded: bytes = _of(str, value).encode()
+    return encoded
+
+
+def _time_of_day(value: Any) -> time:
+    found = time.fromisoformat(_of(str, value))
+    if found.tzinfo is not None or _BELOW_MICROSECOND.search(value):
+        raise ValueError
+    return found
+
+
+def _of(expected: type, value: Any) -> Any:
+    if _class_of(value) is not expected:
+        raise TypeError
+    return value
+
+
+def _not_null(value: Any) -> Any:
+    if value is None:
+        raise TypeError
+    return value
+
+
+_SIMPLE: Sequence[tuple[ValueType, Convert]] = (
+    (VARCHAR, _text),
+    (DOUBLE, _double),
+    (BOOLEAN, lambda value: _of(bool, value)),
+    (JSON, lambda value: json_text(value, spaces=True).encode()),
+    (DATE, lambda value: date.fromisoformat(_of(str, value))),
+    (TIME_OF_DAY, _time_of_day),
+    (UUID, lambda value: PythonUUID(_of(str, value)).bytes),
+    (BLOB, lambda value: bytes.fromhex(_of(str, value))),
+    (NULL, lambda value: _of(type(None), value)),
+)
+
+
+def _shown(value: object) -> str:
+    try:
+        text = json_text(value, spaces=True).encode(errors="backslashreplace").decode()
+    except RecursionError:
+        return "a value that is nested too deeply"
+    return text if len(text) <= 60 else f"{text[:60]}..."

@@ -1,0 +1,54 @@
+"""Deletions: results that remove a key from their target, and the rule for passing on the deletions of an input topic.
+
+A deletion in an input topic names only its message key. A step passes it on only while the step's results have the keys
+of their input messages. Otherwise the deletion of order 7 could remove customer 7 from the target.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from magnetar.pipelines._model.json_values import key_text, object_of
+
+
+@dataclass(frozen=True, slots=True)
+class Deletion:
+    """A result of a function that deletes a key in the step's target.
+
+    Example:
+        @pipeline.each("orders", to=DuckDB("shop.duckdb", "open_orders", key="id"))
+        def open_orders(order):
+            return Deletion(order["id"]) if order["shipped"] else order
+
+    Attributes:
+        key: The value of the key, or a dict with the values of the key columns. For a topic, the default is the key of
+            the input row.
+    """
+
+    key: Any = None
+
+
+def named_values(key: str | bytes | None, columns: Sequence[str]) -> dict[str, Any] | None:
+    """Returns the values of the columns if a message key is a JSON object that has them all, as Debezium's keys are."""
+    encoded = key.encode() if isinstance(key, str) else key
+    if encoded and encoded.startswith(b"{"):
+        with suppress(ValueError):
+            found = object_of(encoded)
+            if found.keys() == {"schema", "payload"} and isinstance(found["payload"], dict):
+                found = found["payload"]
+            if found.keys() == set(columns) and None not in found.values():
+                return found
+    return None
+
+
+def has_key(result: Mapping[str, Any], columns: Sequence[str], key: str | bytes | None) -> bool:
+    """Returns whether the key columns of a result have the values that a message key names."""
+    if len(columns) == 1 and key_text(result.get(columns[0])) == key:
+        return True
+    values = named_values(key, columns)
+    return values is not None and all(key_text(result.get(name)) == key_text(one) for name, one in values.items())

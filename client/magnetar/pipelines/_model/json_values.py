@@ -1,0 +1,185 @@
+"""The JSON form of values, in which results are published and rows are kept in the state.
+
+A decimal is a number with all its digits. Dates, times and timestamps are ISO 8601 text, a UUID is text, and bytes are
+hexadecimal text. JSON has no NaN or infinity, so they are the strings "NaN", "Infinity" and "-Infinity".
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable
+from datetime import UTC, date, datetime, time
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+from magnetar.client.schema import schema_id_of
+
+VALUE_BYTES_MAX = 4 << 20
+"""Maximum size of a result or a state value. It leaves space for the metadata in a message of 5 MiB."""
+
+DELETIONS = (b"", b"null")
+"""The payloads that delete their key. Kafka Connect publishes `null` if its converter writes JSON without schemas."""
+
+NOT_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
+
+
+class LongNumber(Decimal):
+    """A JSON number whose digits a float would not keep."""
+
+
+class DecimalFromText(Decimal):
+    """A decimal that a row holds as text. If a function passes it on unchanged, the result has the same text."""
+
+    original_text: str
+
+
+class DatetimeFromText(datetime):
+    """A timestamp that a row holds as text. If a function passes it on unchanged, the result has the same text."""
+
+    original_text: str
+
+
+def _number(text: str) -> float | LongNumber:
+    value = float(text)
+    if (len(text) <= 15 and "e" not in text and "E" not in text) or repr(value) == text:
+        return value
+    try:
+        exact = LongNumber(text)
+    except ArithmeticError:
+        raise ValueError("the exponent of a number is too large") from None
+    return value if Decimal(repr(value)) == exact else exact
+
+
+_DECODER = json.JSONDecoder(parse_float=_number)
+_scan: Callable[[str, int], tuple[Any, int]] = _DECODER.scan_once  # type: ignore[attr-defined]
+
+
+def from_json(text: str) -> Any:
+    """Parses JSON without rounding its numbers. Raises ValueError or RecursionError."""
+    try:
+        value, end = _scan(text, 0)
+    except StopIteration:
+        return _DECODER.decode(text)
+    return value if end == len(text) else _DECODER.decode(text)  # Only `decode` handles surrounding whitespace.
+
+
+def object_of(payload: bytes, parse: Callable[[str], Any] = from_json) -> dict[str, Any]:
+    """Parses a payload as a JSON object. Raises ValueError with the reason."""
+    try:
+        row = parse(payload.decode())
+    except (ValueError, RecursionError):
+        if schema_id := schema_id_of(payload):  # A payload that fits its schema has been converted to JSON by now.
+            raise ValueError(f"the payload does not fit schema {schema_id}, or there is no such schema") from None
+        raise ValueError("the payload is not JSON") from None
+    if not isinstance(row, dict):
+        raise ValueError("the payload is JSON, but not an object")
+    return row
+
+
+def to_json(value: Any) -> bytes:
+    """Encodes a result in UTF-8.
+
+    Raises:
+        TypeError: The value contains a type that has no JSON form.
+        ValueError: The value is not valid Unicode, or exceeds VALUE_BYTES_MAX.
+    """
+    return limited(json_text(value).encode())
+
+
+def limited(encoded: bytes) -> bytes:
+    """Returns an encoded value unchanged. Raises ValueError if it exceeds VALUE_BYTES_MAX."""
+    if len(encoded) > VALUE_BYTES_MAX:
+        raise ValueError(f"a result or a value of `state` is larger than 4 MiB as JSON (size=`{len(encoded)}`)")
+    return encoded
+
+
+def json_text(value: Any, *, spaces: bool = False) -> str:
+    """Returns the JSON form of a value, optionally with a space after each separator. Raises TypeError."""
+    encoder = _SPACED if spaces else _COMPACT
+    try:
+        return encoder.encode(value)
+    except (TypeError, ValueError):  # The fast encoder cannot write long decimals, NaN, or keys such as dates.
+        return _written(value, encoder, "")
+
+
+def text_of(value: object) -> str:
+    """Returns the text for a value of a type that JSON lacks. Raises TypeError if the type is not supported."""
+    if (text := getattr(value, "original_text", None)) is not None:
+        return str(text)
+    match value:
+        case datetime():
+            in_utc = value if value.tzinfo is None else value.astimezone(UTC).replace(tzinfo=None)
+            return f"{in_utc.isoformat()}Z"
+        case date() | time():
+            return value.isoformat()
+        case bytes() | bytearray():
+            return value.hex()
+        case UUID():
+            return str(value)
+        case Decimal():
+            return _digits(value)
+    raise TypeError(f"{type(value).__name__} is not a supported type: {shown(value)}")
+
+
+def key_text(value: Any) -> str | None:
+    """Returns the message key for a value of a key column."""
+    if value is None or isinstance(value, str):
+        return value
+    if isinstance(value, date | time | UUID | bytes | DecimalFromText) and type(value) is not datetime:
+        return text_of(value)
+    return to_json(value).decode()
+
+
+def shown(value: object) -> str:
+    """Returns the beginning of a value for an error message."""
+    text = repr(value)
+    return text if len(text) <= 60 else f"{text[:60]}..."
+
+
+def _digits(value: Decimal) -> str:
+    """Returns a decimal without trailing zeros. `normalize` would round it to the precision of the context."""
+    if not value.is_finite() or abs(value.adjusted()) > 100:
+        return str(value)
+    text = f"{value:f}"
+    return text.rstrip("0").removesuffix(".") if "." in text else text
+
+
+def _simple(value: object) -> object:
+    """Converts a value for the fast encoder. Raises TypeError if that is not possible."""
+    if not isinstance(value, Decimal) or isinstance(value, DecimalFromText):
+        return text_of(value)
+    if value.is_finite() and abs(value.adjusted()) <= 100:
+        if value == value.to_integral_value():
+            return int(value)
+        if Decimal(repr(float(value))) == value:
+            return float(value)
+    raise TypeError
+
+
+def _written(value: Any, encoder: json.JSONEncoder, field: str) -> str:
+    if isinstance(value, dict):
+        members = []
+        for key, one in value.items():
+            name = key if isinstance(key, str) else _written(key, encoder, field).strip('"')
+            text = _written(one, encoder, f"{field}.{name}" if field else name)
+            members.append(f"{encoder.encode(name)}{encoder.key_separator}{text}")
+        return f"{{{encoder.item_separator.join(members)}}}"
+    if isinstance(value, list | tuple):
+        return f"[{encoder.item_separator.join(_written(one, encoder, field) for one in value)}]"
+    if isinstance(value, float | Decimal) and not Decimal(value).is_finite():
+        return '"NaN"' if Decimal(value).is_nan() else '"Infinity"' if value > 0 else '"-Infinity"'
+    try:
+        return encoder.encode(value)
+    except TypeError:
+        if isinstance(value, Decimal):
+            return _digits(value)
+        raise TypeError(f"field {field} has the unsupported type {type(value).__name__}: {shown(value)}") from None
+
+
+_COMPACT = json.JSONEncoder(default=_simple, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+_SPACED = json.JSONEncoder(default=_simple, ensure_ascii=False, allow_nan=False)
+"""The encoders are created once, whereas `json.dumps` would create an encoder for each call."""

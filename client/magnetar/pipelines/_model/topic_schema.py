@@ -1,0 +1,95 @@
+"""What the newest schema of a topic says about its rows: their types, and the defaults and aliases of their fields.
+
+Pure: this module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass, field
+from datetime import date, time
+from typing import TYPE_CHECKING, Any, NamedTuple
+from uuid import UUID
+
+from magnetar.pipelines._model.json_values import DatetimeFromText, DecimalFromText
+
+if TYPE_CHECKING:
+    from magnetar.pipelines._model.value_types import ValueType
+
+
+class Shape(NamedTuple):
+    """The rules for one value of a row.
+
+    Attributes:
+        fields: The rules for the fields of a record, by name.
+        items: The rules for the items of a list, or the values of a map.
+        aliases: The former names of the field.
+        default: A tuple with the value that replaces a missing field, or an empty tuple if there is none.
+        text: What a string in JSON stands for: "decimal", "date-time", "date", "time", "uuid", or "" for plain text.
+    """
+
+    fields: Mapping[str, Shape] = {}
+    items: Shape | None = None
+    aliases: tuple[str, ...] = ()
+    default: tuple[Any, ...] = ()
+    text: str = ""
+
+
+NO_RULES = Shape()
+
+
+@dataclass(frozen=True, slots=True)
+class TopicSchema:
+    """The column types and rules of a schema. Both are empty if the schema does not define columns."""
+
+    types: Mapping[str, ValueType] = field(default_factory=dict)
+    shape: Shape = NO_RULES
+
+
+NO_SCHEMA = TopicSchema()
+
+
+def completed(value: Any, shape: Shape) -> Any:
+    """Returns a value with its fields renamed and defaults added. Fields that the schema lacks are kept."""
+    if shape.items is not None:
+        if isinstance(value, list):
+            return [completed(one, shape.items) for one in value]
+        return {key: completed(one, shape.items) for key, one in value.items()} if isinstance(value, dict) else value
+    if not shape.fields or not isinstance(value, dict):
+        return value
+    found = dict(value)
+    for name, rules in shape.fields.items():
+        if name not in found:
+            if former := [alias for alias in rules.aliases if alias in found and alias not in shape.fields]:
+                found[name] = found.pop(former[0])
+            elif rules.default:
+                found[name] = deepcopy(rules.default[0])
+        if name in found:
+            found[name] = completed(found[name], rules)
+    return found
+
+
+def typed(value: Any, shape: Shape) -> Any:
+    """Converts the strings that stand for other types. A string that cannot be converted exactly stays a string."""
+    if isinstance(value, str):
+        return _from_text(value, shape.text) if shape.text else value
+    if isinstance(value, dict) and (shape.fields or shape.items):
+        return {key: typed(one, shape.fields.get(key) or shape.items or NO_RULES) for key, one in value.items()}
+    if isinstance(value, list) and shape.items is not None:
+        return [typed(one, shape.items) for one in value]
+    return value
+
+
+def _from_text(text: str, kind: str) -> Any:
+    with suppress(ValueError, ArithmeticError):
+        if kind in ("decimal", "date-time"):
+            found = DecimalFromText(text) if kind == "decimal" else DatetimeFromText.fromisoformat(text)
+            found.original_text = text
+            return found
+        value = (
+            UUID(text) if kind == "uuid" else date.fromisoformat(text) if kind == "date" else time.fromisoformat(text)
+        )
+        return value if str(value) == text.lower() else text
+    return text

@@ -1,0 +1,43 @@
+"""Follows the schemas of the input topics while a pipeline runs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from magnetar.client import Client, Message
+from magnetar.client.schema import schema_id_of
+from magnetar.pipelines._model.topic_schema import TopicSchema
+from magnetar.pipelines._runtime.rows import of_one_batch
+
+IDS_MAX = 10_000
+"""Number of schema ids that are remembered. A forgotten id only causes another request."""
+
+
+class TopicSchemas:
+    """Fetches the newest schema of a topic whenever its messages show a schema id for the first time."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._seen: set[tuple[str, int]] = set()
+
+    def changed(self, messages: Sequence[Message]) -> list[str]:
+        """Returns the topics in which these messages show a new schema id."""
+        new = set(_schema_ids(messages)) - self._seen
+        self._seen = (self._seen if len(self._seen) < IDS_MAX else set()) | new
+        return sorted({topic for topic, _ in new})
+
+    async def newest(self, topic: str) -> TopicSchema:
+        """Fetches the newest schema of a topic."""
+        from magnetar.pipelines._runtime.samples import registered_columns
+
+        return await registered_columns(self._client, topic)
+
+
+def _schema_ids(messages: Sequence[Message]) -> Iterator[tuple[str, int]]:
+    at = 0
+    while at < len(messages):
+        some = of_one_batch(messages, at)
+        at += len(some)
+        payloads = some[0].batch.payloads[some[0].index : some[0].index + len(some)]
+        if min(payloads) < b"\x01":  # A payload with a schema begins with a zero byte.
+            yield from ((some[0].topic, id) for id in set(map(schema_id_of, payloads)) if id)

@@ -1,0 +1,143 @@
+"""Converts a topic's rows to tables, and lets its columns grow at exactly the row that needs it.
+
+A group of rows is divided at each such row. The columns that a row is read with therefore depend only on the rows
+before it, and not on how the rows were grouped.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import duckdb
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from magnetar.pipelines._model.columns import INDEX, ROWS_MIN, TIME, TopicColumns, to_rows
+from magnetar.pipelines._model.functions import InputRow
+from magnetar.pipelines._model.inference import Inference
+from magnetar.pipelines._model.row_group import RowGroup
+from magnetar.pipelines._model.steps import SqlStep, StreamInput, TableInput
+from magnetar.pipelines._model.value_types import COLUMNS_MAX, ValueType
+from magnetar.pipelines._state.outbox import is_sink
+
+VERDICTS_MAX = 100
+"""Number of candidate columns for which the outcome of planning the queries is remembered."""
+
+
+class Part(NamedTuple):
+    """Consecutive rows that have the same columns.
+
+    Attributes:
+        start: The position of the first row in the whole group. INDEX and `unfit` count from that row.
+        unfit: The index and reason for each row that does not fit.
+    """
+
+    start: int
+    rows: RowGroup
+    columns: TopicColumns
+    table: pa.Table
+    unfit: list[tuple[int, str]]
+
+
+class GrowingColumns:
+    """Decides how the columns of one topic grow.
+
+    Args:
+        steps: The steps that read the topic.
+        columns_of: Returns the columns of a topic, or None if they are not known yet.
+    """
+
+    def __init__(
+        self,
+        of: StreamInput | TableInput,
+        steps: Sequence[SqlStep],
+        connection: duckdb.DuckDBPyConnection,
+        columns_of: Callable[[str], TopicColumns | None],
+    ) -> None:
+        self._topic, self._steps, self._connection, self._columns_of = of.topic, steps, connection, columns_of
+        names = [of.key or ""] if isinstance(of, TableInput) else []
+        self._text = " ".join([*names, *(f"{step.query} {step.key or ''}" for step in steps)]).lower()
+        self._needs_types = any(is_sink(step.target) for step in steps) or any(
+            word in self._text for word in ("columns(", "natural ")
+        )
+        self._verdicts: dict[tuple[tuple[str, str], ...], bool] = {}
+
+    def parts(self, columns: TopicColumns, rows: RowGroup) -> Iterator[Part]:
+        """Converts the rows, starting with these columns."""
+        start, size = 0, len(rows)
+        while start < len(rows):
+            some = rows if size == len(rows) and not start else RowGroup(rows[start : start + size])
+            table, unfit = to_rows(columns, some)
+            for at, (index, _) in enumerate(unfit):
+                if self._widened(columns, some[index]) == columns:
+                    continue
+                before = table.filter(pc.less(table[INDEX], index))
+                columns = columns.with_large(before)
+                if (wider := self._widened(columns, some[index])) != columns:
+                    if index:
+                        yield Part(start, RowGroup(some[:index]), columns, before, unfit[:at])
+                    start, size, columns = start + index, ROWS_MIN, wider  # More growth may follow soon.
+                    break
+            else:
+                columns = columns.with_large(table)
+                yield Part(start, some, columns, table, unfit)
+                start, size = start + len(some), 4 * size
+
+    def _widened(self, columns: TopicColumns, row: InputRow) -> TopicColumns:
+        """Returns the columns that the row needs. A row that still would not fit changes nothing."""
+        wider = columns.widened([row], Inference(columns.large, columns.units, self._may_be_json))
+        if wider == columns or len(wider.types) > COLUMNS_MAX:
+            return columns
+        wider = self.accepted(columns, wider)
+        return columns if to_rows(wider, [row])[1] else wider
+
+    def _may_be_json(self, path: str, _: ValueType) -> bool:
+        """Returns whether the queries only pass a field on. An expression would change its meaning with JSON."""
+        name = re.split(r"[.\[]", path)[0].lower()
+        return not self._needs_types and not re.search(rf"(?<!\w){re.escape(name)}(?!\w)", self._text)
+
+    def accepted(self, columns: TopicColumns, wider: TopicColumns) -> TopicColumns:
+        """Returns the wider columns without the changes that would make a query invalid. Such new fields are hidden."""
+        if wider.types == columns.types or self._is_valid(wider):
+            return wider
+        found = replace(wider, types=columns.types)
+        for name, type in wider.types.items():
+            if columns.types.get(name) != type:
+                if self._is_valid(one_more := replace(found, types={**found.types, name: type})):
+                    found = one_more
+                elif name not in columns.types:
+                    found = replace(found, hidden=found.hidden | {name})
+        return found
+
+    def _is_valid(self, columns: TopicColumns) -> bool:
+        key = tuple(columns.types.items())
+        if key not in self._verdicts:
+            if len(self._verdicts) >= VERDICTS_MAX:
+                self._verdicts.clear()
+            self._verdicts[key] = all(self._can_plan(step, columns) for step in self._steps)
+        return self._verdicts[key]
+
+    def _can_plan(self, step: SqlStep, columns: TopicColumns) -> bool:
+        """Returns whether DuckDB accepts a query with these columns. Empty tables stand in for the real ones."""
+        with self._connection.cursor() as cursor:
+            for one in step.inputs:
+                known = columns if one.topic == self._topic else self._columns_of(one.topic)
+                if known is None:
+                    return True
+                empty = to_rows(known, [])[0]
+                table = empty.drop_columns([INDEX, TIME])
+                if step.every_us is not None and one in step.streams and one.name not in step.within_us:
+                    bounds = ("window_start", "window_end")
+                    table = table.drop_columns([name for name in table.column_names if name.lower() in bounds])
+                    table = table.append_column(bounds[0], empty[TIME]).append_column(bounds[1], empty[TIME])
+                cursor.register(one.name, table)
+                if isinstance(one, TableInput) and one in step.histories:
+                    cursor.register(one.history, table)
+            try:
+                names = cursor.sql(step.query).columns
+            except duckdb.Error:
+                return False
+        return len(set(names)) == len(names)

@@ -1,0 +1,162 @@
+"""Runs a query without windows, and explains why a query does not fit its columns.
+
+DuckDB processes a group of rows at once, because each statement takes some milliseconds. The INDEX column identifies
+the row behind each result, so results stay in input order and an error can name its row.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from heapq import merge
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+import duckdb
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from magnetar.client.errors import InvalidArgument
+from magnetar.pipelines._model.columns import INDEX, OWN, TIME
+from magnetar.pipelines._model.functions import StepFailed, StepResult
+from magnetar.pipelines._model.plan import row_by_row
+from magnetar.pipelines._model.row_group import RowGroup
+from magnetar.pipelines._model.steps import SqlStep
+from magnetar.pipelines._sql.query_results import results_of, rows_of, target_type
+from magnetar.pipelines._state.result_columns import ResultColumns
+
+_NOT_OF_A_ROW = (duckdb.OperationalError, duckdb.FatalException, duckdb.BinderException)
+"""Errors that no single row causes: memory or disk is full, or the query does not fit the columns. Dead-lettering them
+would affect every row.
+"""
+
+
+class _Output(NamedTuple):
+    """The output for some rows. For each result, it has the index of the input row and the result's values."""
+
+    indexes: pa.ChunkedArray
+    values: list[dict[str, Any]]
+    results: list[StepResult]
+
+
+class RowQuery:
+    """A row-by-row step, with its query rewritten to output INDEX."""
+
+    def __init__(self, step: SqlStep, connection: duckdb.DuckDBPyConnection, results: ResultColumns) -> None:
+        self.step = step
+        self.streams = [one.topic for one in step.streams]
+        self.topics = [one.topic for one in step.inputs]
+        self._text = ""
+        self._columns: Mapping[str, str] = {}
+        self._connection = connection
+        self._results = results
+
+    def use(self, columns: Mapping[str, str]) -> None:
+        """Sets the columns of the topics. Must be called before the other methods, and whenever the columns change."""
+        new, self._columns = columns.keys() - self._columns.keys(), columns
+        if not self._text or any(name.lower() in self.step.query.lower() for name in new):
+            names = {one.name.lower() for one in self.step.streams}
+            self._text = row_by_row(self.step.query, lambda table: table.lower() in names, columns)
+
+    def types(self) -> list[tuple[str, str]]:
+        """Returns the name and type of each column of the results. Raises duckdb.Error."""
+        found = self._connection.sql(self._text)
+        return [(name, str(type)) for name, type in zip(found.columns, found.types, strict=True) if name != INDEX]
+
+    def run(
+        self, name: str, table: pa.Table, rows: RowGroup, deletions: Sequence[int], dead: dict[int, str]
+    ) -> list[StepResult]:
+        """Runs the query on these rows of a stream, and returns the results and deletions in input order.
+
+        Args:
+            deletions: The indexes of the rows that are deletions.
+            dead: Receives the index and reason for each failing row, if the step dead-letters such rows.
+
+        Raises:
+            StepFailed: The query failed. The message names the row.
+        """
+        outputs = list(self._outputs(name, table, rows, dead)) if len(table) else []
+        if not deletions and not self._results.compares_keys(self.step):
+            return [result for output in outputs for result in output.results]
+        produced = (one for at, *parts in outputs for one in zip(at.to_pylist(), *parts, strict=True))
+        found: list[StepResult] = []
+        for index, values, result in merge(produced, ((at, None, None) for at in deletions), key=itemgetter(0)):
+            if result is None:
+                found += self._results.passed_on(self.step, rows[index])
+            else:
+                self._results.note_keys(self.step, rows.key(index), [values])
+                found.append(result)
+        return found
+
+    def _outputs(self, name: str, table: pa.Table, rows: RowGroup, dead: dict[int, str]) -> Iterator[_Output]:
+        try:
+            output = self._output(name, table)
+        except (duckdb.Error, ArithmeticError, TypeError, ValueError) as error:
+            if len(table) > 1:  # Bisect to find the failing row.
+                yield from self._outputs(name, table.slice(0, len(table) // 2), rows, dead)
+                yield from self._outputs(name, table.slice(len(table) // 2), rows, dead)
+                return
+            index, reason = table[INDEX][0].as_py(), explained(error, self.step, self._columns)
+            if self.step.errors == "stop" or isinstance(error, _NOT_OF_A_ROW):
+                raise StepFailed(f"{reason} {rows[index].described}") from None
+            dead.setdefault(index, reason)
+        else:
+            yield output
+
+    def _output(self, name: str, table: pa.Table) -> _Output:
+        self._connection.register(name, table.drop_columns([TIME]))
+        relation = self._connection.sql(self._text)
+        found = relation.to_arrow_table()
+        types = {column: str(type) for column, type in zip(relation.columns, relation.types, strict=True)}
+        found = found.take(pc.sort_indices(found.column(found.num_columns - 1)))
+        indexes = found.column(found.num_columns - 1)
+        times = table[TIME].take(pc.index_in(indexes, table[INDEX])).cast(pa.int64()).to_pylist()
+        values = rows_of(found.select([at for at, column in enumerate(found.column_names) if column != INDEX]), types)
+        return _Output(indexes, values, results_of(self.step, values, times, self._results))
+
+
+def check_columns(
+    step: SqlStep, columns: Sequence[tuple[str, str]], results: ResultColumns, *, strict: bool = True
+) -> None:
+    """Validates the names and types of a step's result columns. Raises InvalidArgument if the target rejects them."""
+    names, types = [name for name, _ in columns], {}
+    for name, type in columns:
+        if name in types:
+            raise InvalidArgument(
+                f"two columns of the results are named {name}: rename one with AS (step=`{step.name}`)"
+            )
+        try:
+            types[name] = target_type(type)
+        except KeyError:
+            raise InvalidArgument(
+                f"results cannot have this type: cast the column to VARCHAR (step=`{step.name}` column=`{name}` "
+                f"type=`{type}`)"
+            ) from None
+    if step.key is not None and step.key not in names:
+        raise InvalidArgument(f"the results have no column {step.key}, which key= names: columns=`{', '.join(names)}`")
+    results.declare(step.target, types, strict=strict)
+
+
+def explained(error: Exception, step: SqlStep, columns: Mapping[str, str]) -> str:
+    """Returns a one-line error message with a suggested fix. `columns` has the types of the step's input columns."""
+    text = re.sub(r"^[\w ]+ Error: ", "", str(error)).partition("\n")[0]
+    if missing := re.match(r'Referenced column "(.+?)" (?:was )?not found', text):
+        names = [one.name for one in step.inputs]
+        kind = "stream" if step.streams[0].name == names[-1] else "stream or table"
+        text = (
+            f"{' and '.join(names)} has no column {missing[1]}; if rows will have it, declare it in the {kind} with "
+            f'columns={{"{missing[1]}": "VARCHAR"}}'
+        )
+        if candidates := re.search(r"Candidate bindings:[ :]*(.+)", str(error)):
+            similar = [name for name in candidates[1].replace('"', "").split(", ") if OWN not in name]
+            text += f"; similar columns: {', '.join(similar)}" if similar else ""
+    elif "JSON" in text and isinstance(error, duckdb.Error):
+        mixed = [name for name, type in columns.items() if "JSON" in type and name.lower() in step.query.lower()]
+        text += (
+            f" A column of type JSON has values of several kinds{': ' if mixed else ''}{', '.join(mixed)}. Declare the "
+            f'type that you want, such as columns={{"{[*mixed, "price"][0]}": "DOUBLE"}}, and rows with others are '
+            "dead letters"
+        )
+    elif text.startswith("No function matches") and "VARCHAR" in text:
+        text += " Text, such as each value of a CSV file, becomes a number with TRY_CAST(price AS DOUBLE)"
+    return f"{text}: step=`{step.name}`"
