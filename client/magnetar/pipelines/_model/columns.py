@@ -88,6 +88,12 @@ class TopicColumns:
         found = json.loads(stored)
         return cls(found["types"], found["time"], found.get("units", {}), frozenset(found.get("large", ())))
 
+    @property
+    def infers_nested(self) -> bool:
+        """Whether a column that neither a declaration nor the schema defines is nested."""
+        inferred = (type for name, type in self.types.items() if name not in self.fixed | self.shape.fields.keys())
+        return any(pa.types.is_nested(arrow_type(type)) for type in inferred)
+
     def declared(self, columns: Mapping[str, str], time: str | None) -> TopicColumns:
         """Returns the columns with the user's declarations applied. Raises InvalidArgument if `time` is no column."""
         names = {name.lower() for name in columns}  # DuckDB ignores the case of names.

@@ -268,7 +268,8 @@ class Queries:
                     types = one.types() if isinstance(one, RowQuery) else list(one.windows.types().items())
                 except duckdb.Error as error:
                     raise InvalidArgument(explained(error, one.step, self._types_in(one.step))) from None
-                check_columns(one.step, types, self._results, strict=strict)
+                as_json = any(self._columns[topic].infers_nested for topic in one.step.topics)
+                check_columns(one.step, types, self._results, strict=strict, nested_as_json=as_json)
 
     def _types_in(self, step: SqlStep) -> dict[str, str]:
         """Returns the type of each column that the step may read."""

@@ -22,6 +22,7 @@ from magnetar.pipelines._model.functions import StepFailed, StepResult
 from magnetar.pipelines._model.plan import row_by_row
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep
+from magnetar.pipelines._model.value_types import JSON
 from magnetar.pipelines._sql.query_results import results_of, rows_of, target_type
 from magnetar.pipelines._state.result_columns import ResultColumns
 
@@ -116,9 +117,15 @@ class RowQuery:
 
 
 def check_columns(
-    step: SqlStep, columns: Sequence[tuple[str, str]], results: ResultColumns, *, strict: bool = True
+    step: SqlStep, columns: Sequence[tuple[str, str]], results: ResultColumns, *, strict: bool, nested_as_json: bool
 ) -> None:
-    """Validates the names and types of a step's result columns. Raises InvalidArgument if the target rejects them."""
+    """Validates the names and types of a step's result columns. Raises InvalidArgument if the target rejects them.
+
+    Args:
+        strict: See `ResultColumns.declare`.
+        nested_as_json: Whether a sink gets nested values as JSON. Their inferred types can change with any row, and
+            the nested types of a table cannot.
+    """
     names, types = [name for name, _ in columns], {}
     for name, type in columns:
         if name in types:
@@ -126,7 +133,8 @@ def check_columns(
                 f"two columns of the results are named {name}: rename one with AS (step=`{step.name}`)"
             )
         try:
-            types[name] = target_type(type)
+            found = target_type(type)
+            types[name] = JSON if nested_as_json and pa.types.is_nested(found) else found
         except KeyError:
             raise InvalidArgument(
                 f"results cannot have this type: cast the column to VARCHAR (step=`{step.name}` column=`{name}` "
