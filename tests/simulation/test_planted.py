@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import builtins
 import importlib
+import inspect
+import re
 from pathlib import Path
 
 import pytest
@@ -24,3 +26,38 @@ def test_what_planted_bugs_replace_exists(file: Path) -> None:
     ]
     assert replaced
     assert [name for owner, name in replaced if not hasattr(owner, name) and not hasattr(builtins, name)] == []
+
+
+@pytest.mark.parametrize("file", FILES, ids=[file.stem for file in FILES])
+def test_what_planted_bugs_use_exists(file: Path) -> None:
+    """Checks the attributes of imported names, and those of `self` in the functions that replace methods."""
+    module = importlib.import_module(f"simulation.{file.stem}")
+    tree = ast.parse(file.read_text())
+    missing = [
+        f"{name}.{attribute}"
+        for name, attribute in attributes_in(tree)
+        if hasattr(module, name) and not hasattr(getattr(module, name), attribute) and not hasattr(builtins, attribute)
+    ]
+    for function in ast.walk(tree):
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef) and function.args.args:
+            first = function.args.args[0]
+            if first.arg == "self" and isinstance(first.annotation, ast.Name) and first.annotation.id != "Any":
+                owner = getattr(module, first.annotation.id)
+                used = {attribute for name, attribute in attributes_in(function) if name == "self"}
+                missing += [f"{owner.__name__}.{attribute}" for attribute in used - members_of(owner)]
+    assert missing == []
+
+
+def attributes_in(tree: ast.AST) -> set[tuple[str, str]]:
+    found = (node for node in ast.walk(tree) if isinstance(node, ast.Attribute))
+    return {(node.value.id, node.attr) for node in found if isinstance(node.value, ast.Name)}
+
+
+def members_of(owner: type) -> set[str]:
+    """Returns the attributes of the class, its fields, and the attributes that its methods assign."""
+    members = set(dir(owner))
+    for base in owner.__mro__:
+        members.update(getattr(base, "__annotations__", ()))
+        if base.__module__.startswith("magnetar."):
+            members.update(re.findall(r"self\.(\w+)(?=[^\n(]*=)", inspect.getsource(base)))
+    return members
