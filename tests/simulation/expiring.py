@@ -75,14 +75,16 @@ class Expiring:
     def _observe(self) -> None:
         pass_below = Expiry.pass_below
 
-        def observed(expiry: Expiry, offset: int, rules: RetentionRules, *, spares_pending: bool) -> set[str]:
+        def observed(
+            expiry: Expiry, offset: int, rules: RetentionRules, *, spares_pending: bool, **more: Any
+        ) -> set[str]:
             shard_log = expiry._log
             if shard_log.record.topic != TOPIC:
-                return pass_below(expiry, offset, rules, spares_pending=spares_pending)
+                return pass_below(expiry, offset, rules, spares_pending=spares_pending, **more)
             cursor, subscription = shard_log.cursors[SUBSCRIPTION], expiry._subscriptions.get(SUBSCRIPTION)
             had = _unacknowledged(cursor, offset)
             pending = BitMap64() if subscription is None else _pending(subscription._core)
-            result = pass_below(expiry, offset, rules, spares_pending=spares_pending)
+            result = pass_below(expiry, offset, rules, spares_pending=spares_pending, **more)
             lost = had - _unacknowledged(cursor, offset)
             self._taken([(shard_log.shard_id, one) for one in lost], rules, pending)
             return result

@@ -64,8 +64,8 @@ def several_suspects_at_a_time() -> None:
 def ttl_takes_what_consumers_have() -> None:
     pass_below = Expiry.pass_below
 
-    def planted(self: Expiry, offset: int, rules: RetentionRules, *, spares_pending: bool) -> set[str]:
-        return pass_below(self, offset, rules, spares_pending=False)
+    def planted(self: Expiry, offset: int, rules: RetentionRules, *, spares_pending: bool, **more: Any) -> set[str]:
+        return pass_below(self, offset, rules, spares_pending=False, **more)
 
     Expiry.pass_below = planted  # type: ignore[method-assign]
 

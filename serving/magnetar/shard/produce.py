@@ -364,9 +364,8 @@ class ProduceSession:
                 "the batch has slots outside its shard: resolve the topic again and regroup the messages "
                 f"(shard=`{shard.shard_id}` slots=`{header.min_slot}-{header.max_slot}`)",
             )
-        if shard.quota.is_reached:
-            self._broker.metrics.keeping.quota_refusals.inc()
-            return shard.quota.refusal()
+        if (over_quota := shard.quota.admit()) is not None:
+            return over_quota
         if shard.schedule is not None and (problem := shard.schedule.why_full(header.producer_id)):
             return RpcError(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, problem, retry_after_ms=QUOTA_RETRY_MS)
         limit = self._broker.max_message_bytes

@@ -162,9 +162,8 @@ class ServedShard(SubscribedShard):
         self.check_served()
         if self.is_sealed:
             raise shard_sealed(self.shard_id)
-        if self.quota.is_reached:
-            self._metrics.keeping.quota_refusals.inc()
-            raise self.quota.refusal()
+        if (over_quota := self.quota.admit()) is not None:
+            raise over_quota
         if self.log.record.parents and producer.older_client:
             # The older client would resend batches that the parent shards have already stored.
             raise RpcError(

@@ -398,7 +398,7 @@ async def test_no_subscription_is_deleted_that_is_used_or_kept_again_while_the_r
         await client.admin.topics.policy("x", expire_subscriptions=timedelta(days=2))
         shard = await followed(broker, "x")
         unused, records, now_us = shard._unused, broker.topics.subscriptions, shard.log.age_time_us()
-        await unused.look((), 2 * DAY_US, now_us)
+        await unused.check((), 2 * DAY_US, now_us)
         every = records.all
 
         async def look(meanwhile: Any) -> list[str]:
@@ -410,7 +410,7 @@ async def test_no_subscription_is_deleted_that_is_used_or_kept_again_while_the_r
             unused._check_at = 0.0
             with monkeypatch.context() as slow:
                 slow.setattr(records, "all", slowly)
-                await unused.look((), 2 * DAY_US, now_us + 9 * DAY_US)
+                await unused.check((), 2 * DAY_US, now_us + 9 * DAY_US)
             return [record.name for record in await every("public/default/x")]
 
         async def take_back() -> None:

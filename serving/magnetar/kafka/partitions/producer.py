@@ -271,11 +271,12 @@ class PartitionProducer:
         has_capacity: bool,
         append_time_ms: int | None,
     ) -> None:
-        problem = opening.shard.quota.problem if has_capacity else "the shard cannot store messages: try again later"
         if batch.problem is not None:
             self.refuse(batch, *batch.problem)
-        elif problem:
-            self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, problem)
+        elif not has_capacity:
+            self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, "the shard cannot store messages: try again later")
+        elif (over_quota := opening.shard.quota.admit()) is not None:
+            self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, over_quota.message)
         elif self.retries is not None and not self.retries.admit(batch.checksum):
             self.must_reconnect = True
             self.refuse(batch, ErrorCode.NOT_ENOUGH_REPLICAS, "an earlier batch failed: resend the batches in order")

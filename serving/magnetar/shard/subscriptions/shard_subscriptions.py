@@ -101,7 +101,7 @@ class SubscribedShard:
         self._seek_marks = deque[bytes](maxlen=MARKS_KEPT)
         self._drained = DrainedRecorder(self.shard_id, self._record_drained)
         self.expiry = Expiry(shard_log, self.subscriptions, metrics.keeping)
-        self.quota = Quota(shard_log, self.expiry)
+        self.quota = Quota(shard_log, self.expiry, metrics.keeping)
         self._unused = UnusedSubscriptions(record.topic, shard_log.shard_id, topics)
 
     def check_served(self) -> None:

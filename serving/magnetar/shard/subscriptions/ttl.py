@@ -11,6 +11,7 @@ import math
 from collections.abc import Mapping
 from contextlib import suppress
 
+from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.managed_log.errors import ReadFailed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.retention import RetentionRules
@@ -50,15 +51,19 @@ class Expiry:
             return self.pass_below(await self._log.offset_at(before_us), rules, spares_pending=True)
         return set()
 
-    def pass_below(self, offset: int, rules: RetentionRules, *, spares_pending: bool) -> set[str]:
+    def pass_below(
+        self, offset: int, rules: RetentionRules, *, spares_pending: bool, only: Cursor | None = None
+    ) -> set[str]:
         """Acknowledges everything below the offset for every subscription. Returns the ones that lost messages.
 
         Args:
             rules: The rules from which the offset was computed. If the policy has changed since, nothing is dropped.
+            only: If given, only the subscription with this cursor loses messages.
         """
         if rules != self._log.keeping:
             return set()
-        late = {name: cursor for name, cursor in self._log.cursors.items() if cursor.floor < offset}
+        cursors = self._log.cursors.values() if only is None else [only]
+        late = {one.name: one for one in cursors if one.floor < offset and self._log.cursors.get(one.name) is one}
         lost = {}
         for name, cursor in late.items():
             before = cursor.backlog(offset)
