@@ -265,7 +265,7 @@ class ConsumeRequest(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., open: _Optional[_Iterable[_Union[OpenSubscription, _Mapping]]] = ..., open_readers: _Optional[_Iterable[_Union[OpenReader, _Mapping]]] = ..., credits: _Optional[_Iterable[_Union[Credit, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., nacks: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ..., seeks: _Optional[_Iterable[_Union[Seek, _Mapping]]] = ..., close: _Optional[_Iterable[_Union[CloseConsumer, _Mapping]]] = ...) -> None: ...
 
 class OpenSubscription(_message.Message):
-    __slots__ = ("handle", "topic", "shard_id", "subscription", "type", "key_ordered", "start", "consumer", "held", "followed", "nacked", "stands_by", "subscription_id", "positions")
+    __slots__ = ("handle", "topic", "shard_id", "subscription", "type", "key_ordered", "start", "consumer", "held", "followed", "nacked", "stands_by", "subscription_id", "positions", "release_timeout_ms", "started_us")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -280,6 +280,8 @@ class OpenSubscription(_message.Message):
     STANDS_BY_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_ID_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    STARTED_US_FIELD_NUMBER: _ClassVar[int]
     handle: int
     topic: str
     shard_id: int
@@ -294,17 +296,21 @@ class OpenSubscription(_message.Message):
     stands_by: bool
     subscription_id: int
     positions: int
-    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., key_ordered: bool = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., consumer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., followed: _Optional[int] = ..., nacked: _Optional[_Iterable[_Union[ReturnedMessages, _Mapping]]] = ..., stands_by: bool = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ...) -> None: ...
+    release_timeout_ms: int
+    started_us: int
+    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., key_ordered: bool = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., consumer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., followed: _Optional[int] = ..., nacked: _Optional[_Iterable[_Union[ReturnedMessages, _Mapping]]] = ..., stands_by: bool = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., release_timeout_ms: _Optional[int] = ..., started_us: _Optional[int] = ...) -> None: ...
 
 class ReturnedMessages(_message.Message):
-    __slots__ = ("ranges", "delay_ms", "uncounted")
+    __slots__ = ("ranges", "delay_ms", "uncounted", "keyless")
     RANGES_FIELD_NUMBER: _ClassVar[int]
     DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
+    KEYLESS_FIELD_NUMBER: _ClassVar[int]
     ranges: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
     delay_ms: int
     uncounted: bool
-    def __init__(self, ranges: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., delay_ms: _Optional[int] = ..., uncounted: bool = ...) -> None: ...
+    keyless: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
+    def __init__(self, ranges: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., delay_ms: _Optional[int] = ..., uncounted: bool = ..., keyless: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
 
 class OpenReader(_message.Message):
     __slots__ = ("handle", "topic", "shard_id", "start")
@@ -319,16 +325,18 @@ class OpenReader(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ...) -> None: ...
 
 class Credit(_message.Message):
-    __slots__ = ("handle", "messages", "bytes", "stop")
+    __slots__ = ("handle", "messages", "bytes", "stop", "slot_messages_max")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
+    SLOT_MESSAGES_MAX_FIELD_NUMBER: _ClassVar[int]
     handle: int
     messages: int
     bytes: int
     stop: bool
-    def __init__(self, handle: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., stop: bool = ...) -> None: ...
+    slot_messages_max: int
+    def __init__(self, handle: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., stop: bool = ..., slot_messages_max: _Optional[int] = ...) -> None: ...
 
 class Ack(_message.Message):
     __slots__ = ("handle", "request_id", "floor", "ranges", "seeks", "positions")
@@ -347,20 +355,22 @@ class Ack(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., request_id: _Optional[int] = ..., floor: _Optional[int] = ..., ranges: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ...) -> None: ...
 
 class Nack(_message.Message):
-    __slots__ = ("handle", "ranges", "request_id", "delay_ms", "uncounted", "positions")
+    __slots__ = ("handle", "ranges", "request_id", "delay_ms", "uncounted", "positions", "keyless")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     RANGES_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    KEYLESS_FIELD_NUMBER: _ClassVar[int]
     handle: int
     ranges: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
     request_id: int
     delay_ms: int
     uncounted: bool
     positions: int
-    def __init__(self, handle: _Optional[int] = ..., ranges: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., request_id: _Optional[int] = ..., delay_ms: _Optional[int] = ..., uncounted: bool = ..., positions: _Optional[int] = ...) -> None: ...
+    keyless: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
+    def __init__(self, handle: _Optional[int] = ..., ranges: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., request_id: _Optional[int] = ..., delay_ms: _Optional[int] = ..., uncounted: bool = ..., positions: _Optional[int] = ..., keyless: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
 
 class Seek(_message.Message):
     __slots__ = ("handle", "request_id", "position", "mark")

@@ -67,6 +67,7 @@ RANGES_MAX = 100_000
 """Maximum number of offset ranges per frame."""
 
 NAME_CHARACTERS_MAX = 250
+RELEASE_TIMEOUT_MS_MAX = 86_400_000
 DRAIN_S = 10.0
 """How long a stream that the client has closed stays open while its acknowledgements are being stored."""
 
@@ -114,7 +115,9 @@ class OpenConsumer:
         "opening",
         "reader",
         "reads",
+        "release_timeout_ms",
         "shard",
+        "started_us",
         "state",
         "subscription",
         "waiting",
@@ -126,6 +129,8 @@ class OpenConsumer:
         self.name = name
         self.opening = opening
         self.client = client
+        self.release_timeout_ms = 0
+        self.started_us = 0
         self.state = OpenConsumerState.OPENING
         self.subscription: Subscription | None = None
         self.shard: ServedShard | None = None
@@ -356,6 +361,8 @@ class ConsumeSession:
             raise _violation(f"too many items in one frame: split it (items=`{items}` max=`{ITEMS_MAX}`)")
         ranges = sum(len(ack.ranges) for ack in frame.acks) + sum(len(nack.ranges) for nack in frame.nacks)
         ranges += sum(len(one.held) + sum(len(given.ranges) for given in one.nacked) for one in frame.open)
+        ranges += sum(len(nack.keyless) for nack in frame.nacks)
+        ranges += sum(len(given.keyless) for one in frame.open for given in one.nacked)
         ranges += sum(len(close.taken) for close in frame.close)
         if ranges > RANGES_MAX:
             raise _violation(f"too many ranges in one frame: split it (ranges=`{ranges}` max=`{RANGES_MAX}`)")
@@ -403,6 +410,10 @@ class ConsumeSession:
 
     def _credit(self, consumer: OpenConsumer, credit: broker_pb2.Credit) -> None:
         if not credit.stop:
+            if consumer.subscription is not None and credit.HasField("slot_messages_max"):
+                consumer.subscription.limit_slots(consumer, credit.slot_messages_max)
+                if not credit.messages and not credit.bytes:
+                    return
             consumer.credit(credit.messages, credit.bytes)
         elif consumer.subscription is not None:
             consumer.subscription.stop_delivering(consumer)
@@ -465,6 +476,11 @@ class ConsumeSession:
         topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
         if len(request.consumer) > NAME_CHARACTERS_MAX:
             raise invalid_argument(f"the consumer's name is too long: use at most {NAME_CHARACTERS_MAX} characters")
+        if request.release_timeout_ms > RELEASE_TIMEOUT_MS_MAX:
+            raise invalid_argument(
+                f"the release timeout must be at most 24 hours (release_timeout_ms=`{request.release_timeout_ms}`)"
+            )
+        consumer.release_timeout_ms, consumer.started_us = request.release_timeout_ms, request.started_us
         consumer.reads = Resource(topic, name)
         self._stream.check(Rule.CONSUME, consumer.reads)
         kind = _subscription_type(request.type)
@@ -722,7 +738,7 @@ def _ranges(ranges: Sequence[common_pb2.Range]) -> list[Range]:
 
 
 def _nacked(given: broker_pb2.Nack | broker_pb2.ReturnedMessages) -> GivenBack:
-    return GivenBack(_ranges(given.ranges), 1000 * given.delay_ms, not given.uncounted)
+    return GivenBack(_ranges(given.ranges), 1000 * given.delay_ms, not given.uncounted, _ranges(given.keyless))
 
 
 def _subscription_type(value: int) -> SubscriptionType:

@@ -475,6 +475,7 @@ def test_messages_of_a_lost_consumer_go_before_later_ones() -> None:
 def test_a_slow_consumer_blocks_others_only_at_the_look_ahead_limit() -> None:
     log = Log([[0, 60_000] * 500 for _ in range(30)])
     core = attached(KeyOrderedDispatch(log.cursor), 1, 2)
+    core.slot_waiting_max = log.end  # As if the slow consumer's messages were spread over many slots.
     slow, quick = core.assignment.owner(0), core.assignment.owner(60_000)
     assert slow is not None
     assert {slow, quick} == {1, 2}
@@ -650,3 +651,47 @@ def test_an_acknowledged_message_no_longer_delays_others_of_its_key(monkeypatch:
     monkeypatch.setattr(core, "_find_delayed", None)  # It would go through all delayed messages.
     log.ack(core, 1, (0, 1))
     assert offsets(log.run(core)) == [2]
+
+
+def test_a_consumer_with_a_slot_limit_gets_other_keys_at_once_and_the_busy_key_in_order() -> None:
+    log = Log([[7] * 3000, list(range(100, 120))])
+    core = attached(KeyOrderedDispatch(log.cursor), 1)
+    core.limit_slots(1, 100)
+    effects = log.run(core)
+    assert offsets(effects) == [*range(100), *range(3000, 3020)]
+    assert not any(isinstance(effect, CaughtUp) for effect in effects)
+    assert core.explain(log.end) == [Waiting(WaitReason.DRAINING, 1, 1)]
+    log.ack(core, 1, (0, 49))
+    assert offsets(log.run(core)) == []
+    log.ack(core, 1, (49, 50))
+    assert offsets(log.run(core)) == list(range(100, 150))
+    core.limit_slots(1, 0)
+    assert offsets(log.run(core)) == list(range(150, 3000))
+
+
+def test_the_backlog_of_one_key_does_not_stop_delivery_to_other_consumers() -> None:
+    log = Log([[0] * 1000] * (3 * LOOK_AHEAD_PER_CONSUMER // 1000) + [[60_000]])
+    core = attached(KeyOrderedDispatch(log.cursor), 1, 2)
+    busy = core.assignment.owner(0)
+    assert busy != core.assignment.owner(60_000)
+    core.pause(busy, True)
+    assert offsets(log.run(core, check=False)) == [log.end - 1]
+    assert len(core.waiting) == core.slot_waiting_max
+    core.pause(busy, False)
+    assert offsets(log.run(core, check=False), busy) == list(range(log.end - 1))
+
+
+@pytest.mark.parametrize(("keyless", "delivered"), [([(0, 1)], [1, 2]), ([], [])])
+def test_a_delayed_message_holds_up_its_slot_only_if_it_has_a_key(keyless, delivered) -> None:
+    log = Log([[7]])
+    core = attached(KeyOrderedDispatch(log.cursor), 1)
+    log.run(core)
+    failed = BitMap64([0])
+    log.table.redeliver("s", CursorRedelivery(failed, 1, 50, False, core.slots_of(failed)))
+    core.note_keyless(1, keyless)
+    core.nack(1, 0, 1)
+    log.table.stored(log.table.take())
+    log.store([7, 7])
+    assert offsets(log.run(core)) == delivered
+    core.end_delays(50)
+    assert offsets(log.run(core)) == [offset for offset in range(3) if offset not in delivered]

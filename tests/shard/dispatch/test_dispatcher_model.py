@@ -44,6 +44,7 @@ def a_batch(first_offset: int, slots: list[int]) -> LoadedBatch:
 
 class ShortLookAhead(KeyOrderedDispatch):
     look_ahead_step = 3
+    slot_waiting_max = 4
 
     def look_ahead(self) -> int:
         return LOOK_AHEAD
@@ -76,6 +77,8 @@ class QueueMachine(RuleBasedStateMachine):
         self.paused: set[int] = set()
         self.next_consumer = 0
         self.barred: set[int] = set()
+        self.limits: dict[int, int] = {}
+        self.keyless: set[int] = set()
         self.read: Read | None = None
         self.store([0, 1, 63, 20_000, 0, 65_535])
         self.store([1, 1, 0, 40_000])
@@ -87,6 +90,7 @@ class QueueMachine(RuleBasedStateMachine):
         batch = a_batch(self.end, slots)
         self.batches.append(batch)
         self.slots.update(zip(range(self.end, batch.end_offset), slots, strict=True))
+        self.keyless.update(offset for offset in range(self.end, batch.end_offset) if offset % 3 == 0)
         self.end = batch.end_offset
 
     @precondition(lambda self: len(self.credits) < 4)
@@ -141,6 +145,7 @@ class QueueMachine(RuleBasedStateMachine):
         sent = sorted(offset for offset, holder in self.holder.items() if holder == consumer)
         held = data.draw(st.sets(st.sampled_from(sent))) if sent else set()
         self.core.rejoin(consumer, [(offset, offset + 1) for offset in sorted(held)])
+        self.limits.pop(consumer, None)
         for offset in set(sent) - held:
             del self.holder[offset]
         self.away.discard(consumer)
@@ -224,6 +229,7 @@ class QueueMachine(RuleBasedStateMachine):
             due_us = self.now_us + delay_us if delay_us else 0
             self.table.redeliver("s", CursorRedelivery(offsets, counted, due_us, is_lost, slots))
             self.delayed.update(dict.fromkeys(given, due_us))
+            self.core.note_keyless(consumer, [(offset, offset + 1) for offset in given & self.keyless])
         assert self.core.nack(consumer, start, end) == len(given)
         for offset in given:
             del self.holder[offset]
@@ -325,7 +331,7 @@ class QueueMachine(RuleBasedStateMachine):
         for other, slot in self.slots.items():
             if slot == self.slots[offset] and other != offset:
                 assert self.holder.get(other, consumer) == consumer, "a slot at two consumers"
-                if other < offset:
+                if other < offset and not (other in self.keyless and other in self.delayed):
                     assert self.cursor.is_acked(other) or other in self.holder, "overtaken"
 
     def can_take(self, consumer: int) -> bool:
@@ -339,7 +345,9 @@ class QueueMachine(RuleBasedStateMachine):
 
     def deliverable(self) -> list[int]:
         """Neither acknowledged, nor held, nor delayed, nor behind a delayed message of its slot."""
-        first_delayed = {self.slots[o]: o for o in sorted(self.delayed, reverse=True)} if self.keyed else {}
+        first_delayed = (
+            {self.slots[o]: o for o in sorted(self.delayed.keys() - self.keyless, reverse=True)} if self.keyed else {}
+        )
         left = [o for o in range(BEGIN, self.end) if not self.cursor.is_acked(o) and o not in self.holder]
         return [o for o in left if o not in self.delayed and o < first_delayed.get(self.slots[o], self.end)]
 
@@ -361,7 +369,12 @@ class QueueMachine(RuleBasedStateMachine):
         for offset in undelivered:
             owner = self.core.assignment.owner(self.slots[offset])  # type: ignore[attr-defined]
             elsewhere = {self.holder[o] for o in self.holder if self.slots[o] == self.slots[offset]} - {owner}
-            assert elsewhere or owner not in able or self.has_suspect(owner), "something could be delivered"
+            is_busy = self.limits.get(owner) and self.holds(owner, self.slots[offset]) > self.limits[owner] // 2
+            is_blocked = elsewhere or is_busy or self.has_suspect(owner)
+            assert is_blocked or owner not in able, "something could be delivered"
+
+    def holds(self, consumer: int, slot: int) -> int:
+        return sum(holder == consumer and self.slots[offset] == slot for offset, holder in self.holder.items())
 
     @invariant()
     def invariants_hold(self) -> None:
@@ -387,6 +400,13 @@ class KeyOrderedMachine(QueueMachine):
     def check_order(self, offset: int, consumer: int) -> None:
         super().check_order(offset, consumer)
         assert self.slots[offset] not in self.barred
+        if self.limits.get(consumer):
+            assert self.holds(consumer, self.slots[offset]) < self.limits[consumer], "beyond the consumer's limit"
+
+    @rule(consumer=QueueMachine.consumers, messages_max=st.integers(0, 3))
+    def limit_slots(self, consumer: int, messages_max: int) -> None:
+        self.limits[consumer] = messages_max
+        self.core.limit_slots(consumer, messages_max)
 
     def check_idle(self) -> None:
         super().check_idle()

@@ -5,7 +5,15 @@ from __future__ import annotations
 import random
 from collections import Counter
 
-from magnetar.shard.subscriptions.assignment import BUSY_S, BUSY_SETTLED_S, MOVES_MAX, SETTLED_S, Settling, assigned
+from magnetar.shard.subscriptions.assignment import (
+    BUSY_S,
+    BUSY_SETTLED_S,
+    MOVES_MAX,
+    SETTLED_S,
+    Settling,
+    assigned,
+    longest_running,
+)
 
 
 def test_every_shard_has_a_consumer_and_shares_differ_by_at_most_one() -> None:
@@ -61,3 +69,18 @@ def test_a_shard_that_moves_again_and_again_stays_longer() -> None:
     assert settling.settled_at == 105.0 + BUSY_SETTLED_S
     settling.changed(100.0 + BUSY_S)
     assert settling.settled_at == 100.0 + BUSY_S + SETTLED_S
+
+
+def test_a_new_standby_moves_no_shard() -> None:
+    for seed in range(100):
+        shards = range(1 + seed % 5)
+        started_us = {f"{seed}-{number}": 1 + number for number in shards}
+        before = assigned(shards, longest_running(started_us, len(shards)))
+        started_us[f"{seed}-new"] = 100
+        assert assigned(shards, longest_running(started_us, len(shards))) == before
+
+
+def test_consumers_without_a_start_time_get_the_same_shards_as_from_older_brokers() -> None:
+    for seed in range(100):
+        names = [f"{seed}-{number}" for number in range(7)]
+        assert assigned(range(3), longest_running(dict.fromkeys(names, 0), 3)) == assigned(range(3), names)

@@ -101,6 +101,8 @@ class FakeConsumer:
 
     client = "test"
     can_release = True
+    release_timeout_ms = 0
+    started_us = 0
 
     def __init__(self, name: str = "", opening: int = 0) -> None:
         self.name = name

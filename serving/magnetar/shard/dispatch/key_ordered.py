@@ -16,7 +16,11 @@ Rules:
    withheld behind a delay are kept apart from the waiting messages. Otherwise one failing key would soon stop all keys
    because of rule 6.
 5. Slots that are blocked by the shard's ancestors are withheld in the same way, starting with their first message.
-6. Look-ahead stops when `look_ahead()` messages are waiting. Below that limit, no slot blocks another.
+6. Look-ahead stops when `look_ahead()` messages are waiting. Below that limit, no slot blocks another. So that one busy
+   key cannot use up the limit, new messages are withheld if their slot already has `slot_waiting_max` waiting messages.
+7. A consumer may limit how many messages of one slot it holds (see `slot_limit.py`). The excess is withheld too.
+8. A delayed message withholds nothing if its consumer reported that it has no key. The broker cannot tell by itself,
+   because it does not unpack batches. The report is not stored, so a new owner applies rule 4 until the delay ends.
 
 Whole batches are processed with bytes.translate and integer bit sets. Messages are handled individually only when they
 are waiting or their slot is draining.
@@ -45,6 +49,7 @@ from magnetar.shard.dispatch.slot_assignment import (
     bits_of,
     digits_of,
 )
+from magnetar.shard.dispatch.slot_limit import SlotLimit
 from magnetar.wire import batch as wire_batch
 from magnetar.wire.slots import SLOTS
 
@@ -82,8 +87,11 @@ class KeyOrderedDispatch(QueueDispatch):
         parked: The waiting messages of draining slots.
         stuck: For each consumer, its pending messages whose slots are now assigned to another consumer.
         draining: For each slot with stuck messages, the number of stuck messages per consumer.
-        delayed: The delayed messages, by slot.
-        delayed_count: The total number of messages in `delayed`.
+        delayed: The delayed messages, by slot, except those in `keyless`.
+        keyless: The delayed messages that are known to have no key.
+        delayed_count: The number of delayed messages whose slot is known.
+        limits: The per-slot limits of the consumers that have one.
+        busy: The slots whose messages are withheld until a consumer with a limit holds fewer of them.
         withheld: By slot, the messages that are blocked by ancestors, or that follow a delayed or withheld message.
             They do not count as waiting, and some may already be acknowledged.
         withheld_from: A lower bound on the offsets of all withheld messages.
@@ -97,6 +105,7 @@ class KeyOrderedDispatch(QueueDispatch):
     """
 
     look_ahead_step = LOOK_AHEAD_STEP
+    slot_waiting_max = RELEASED_MAX
 
     def __init__(self, cursor: QueueCursor, first_slot: int = 0, last_slot: int = SLOTS - 1) -> None:
         super().__init__(cursor)
@@ -112,7 +121,10 @@ class KeyOrderedDispatch(QueueDispatch):
         self.blocked = bytearray(b"0" * SLOTS)
         self.unknown = OffsetSet()
         self.delayed: dict[int, BitMap64] = {}
+        self.keyless = BitMap64()
         self.delayed_count = 0
+        self.limits: dict[int, SlotLimit] = {}
+        self.busy: set[int] = set()
         self.withheld: dict[int, BitMap64] = {}
         self.withheld_from = 0
         self.freed: set[int] = set()
@@ -134,7 +146,23 @@ class KeyOrderedDispatch(QueueDispatch):
         super().rejoin(consumer, held)
         if consumer not in self.assignment.index:
             self.assignment.join(consumer)
+        self.limit_slots(consumer, 0)  # The consumer's next credit sets the limit again.
         self._rebuild_indices()
+
+    def limit_slots(self, consumer: int, messages_max: int) -> None:
+        old = self.limits.get(consumer)
+        if messages_max == (0 if old is None else old.messages_max):
+            return
+        self.limits.pop(consumer, None)
+        self.freed |= self.busy
+        self.busy.clear()
+        if messages_max:
+            limit = self.limits[consumer] = SlotLimit(messages_max, self.slots)
+            for start, bits in self.consumers[consumer].pending.pieces():
+                limit.add(start, bits & ~self.unknown.window(start, CHUNK))
+
+    def note_keyless(self, consumer: int, ranges: Sequence[tuple[int, int]]) -> None:
+        self.keyless |= self.pending_among(consumer, ranges) & self.cursor.returned.delayed
 
     def credit(self, consumer: int, messages: int, size_bytes: int) -> None:
         super().credit(consumer, messages, size_bytes)
@@ -149,6 +177,7 @@ class KeyOrderedDispatch(QueueDispatch):
 
     def detach(self, consumer: int) -> None:
         super().detach(consumer)
+        self.limits.pop(consumer, None)
         self._leave(consumer)
 
     def _leave(self, consumer: int) -> None:
@@ -173,7 +202,7 @@ class KeyOrderedDispatch(QueueDispatch):
         return min(LOOK_AHEAD_MAX, LOOK_AHEAD_PER_CONSUMER * max(1, len(self.consumers)))
 
     def _at_end(self, end_offset: int) -> bool:
-        return super()._at_end(end_offset) and not self.freed
+        return super()._at_end(end_offset) and not self.freed and not self.busy
 
     def bar(self, slots: int) -> None:
         freed, more = self.barred & ~slots, slots & ~self.barred
@@ -194,7 +223,8 @@ class KeyOrderedDispatch(QueueDispatch):
         if not is_read or self.unknown or self._has_delays_without_slot:
             return None
         left = bytearray(b"0" * SLOTS)
-        for slot in (*self.waiting_slots, *self.delayed, *self.withheld):
+        keyless = (slot for offset, slot in self.cursor.returned.slots.items() if offset in self.keyless)
+        for slot in (*self.waiting_slots, *self.delayed, *self.withheld, *keyless):
             left[slot] = SET
         for consumer in self.consumers.values():
             for offset in consumer.pending:
@@ -212,9 +242,13 @@ class KeyOrderedDispatch(QueueDispatch):
         for slot, holders in self.draining.items():
             if slot in self.waiting_slots:
                 slots.update(holders.keys())
+        for consumer, limit in self.limits.items():
+            slots.update(consumer for slot in self.busy if slot in limit.counts)
         causes += [Waiting(WaitReason.DRAINING, consumer, count) for consumer, count in slots.items()]
         if len(self.waiting) >= self.look_ahead() and self.consumers:
             causes.append(Waiting(WaitReason.LOOK_AHEAD, None, len(self.waiting)))
+        elif self.consumers and self.position < end_offset and self._is_too_far():
+            causes.append(Waiting(WaitReason.LOOK_AHEAD, None, sum(map(len, self.withheld.values()))))
         return causes
 
     def _plan_deliveries(self, end_offset: int, bytes_max: int, effects: list[Effect]) -> None:
@@ -266,7 +300,9 @@ class KeyOrderedDispatch(QueueDispatch):
                 bits = self._within_suspects(consumer, batch, bits)
                 if not bits:
                     has_suspect.add(consumer.id)
-            bits = lowest(bits, self._allowance(consumer))
+            bits, excess = self._admit(consumer, batch.first_offset, bits)
+            if excess:
+                self._remove_waiting(batch.first_offset, excess)
             self.waiting.remove(batch.first_offset, bits | acked)
             self._unindex_waiting([self.ready[consumer.id]], batch.first_offset, bits | acked)
             self._drop_finished(batch)
@@ -274,6 +310,16 @@ class KeyOrderedDispatch(QueueDispatch):
                 effects.append(self._deliver_pending(consumer, batch, bits))
                 bytes_max -= len(batch.data)
         return bytes_max
+
+    def _admit(self, consumer: DispatchConsumer, start: int, bits: int) -> tuple[int, int]:
+        """Returns the messages to deliver to the consumer now, and those that were withheld because of its limit."""
+        limit = self.limits.get(consumer.id)
+        if limit is None:
+            return lowest(bits, self._allowance(consumer)), 0
+        chosen, excess = limit.admit(start, bits, self._allowance(consumer))
+        self._withhold(start, excess)
+        self.busy.update(self.slots[start + index] for index in indices(excess))
+        return chosen, excess
 
     def _may_look_ahead(self) -> bool:
         """Returns whether no limit is reached and some consumer has allowance left but no ready messages."""
@@ -290,21 +336,36 @@ class KeyOrderedDispatch(QueueDispatch):
         looked_at = lowest(bits, max(self.look_ahead() - len(self.waiting), self.look_ahead_step))
         rest = bits ^ looked_at
         self._advance(batch.first_offset + first_bit(rest) if rest else batch.end_offset)
-        withheld = looked_at
+        held_back = looked_at
         deliveries: list[Effect] = []
         free = looked_at & ~self._blocked_bits(batch) if looked_at else 0
         for consumer in self._consumers_of(batch) if free else []:
             mine = free & bits_of(batch.owners.translate(ONLY[self.assignment.index[consumer.id]]))
             if self.cursor.returned.lost:
                 mine = self._within_suspects(consumer, batch, mine)
-            chosen = lowest(mine, self._allowance(consumer))
+            chosen, excess = self._admit(consumer, batch.first_offset, mine)
+            held_back ^= chosen | excess
             if chosen:
                 deliveries.append(self._deliver_pending(consumer, batch, chosen))
-                withheld ^= chosen
-        if withheld:
-            self._add_waiting(batch.first_offset, withheld)
+        if held_back:
+            crowded = self._crowded(batch.first_offset, held_back)
+            self._withhold(batch.first_offset, crowded)
+            self._add_waiting(batch.first_offset, held_back ^ crowded)
         self._drop_finished(batch)
         return deliveries
+
+    def _crowded(self, start: int, bits: int) -> int:
+        """Returns the new messages that would give their slot more than `slot_waiting_max` waiting messages."""
+        if len(self.waiting) + bits.bit_count() <= self.slot_waiting_max:
+            return 0
+        found = 0
+        added: Counter[int] = Counter()
+        for index in indices(bits):
+            slot = self.slots[start + index]
+            added[slot] += 1
+            if self.waiting_slots[slot] + added[slot] > self.slot_waiting_max:
+                found |= 1 << index
+        return found
 
     def _record_slots(self, batch: LoadedBatch) -> None:
         """Records the slots of the batch's messages and looks up their consumers."""
@@ -336,6 +397,8 @@ class KeyOrderedDispatch(QueueDispatch):
             theirs = held & consumer.pending.window(first, batch.count)
             if theirs:
                 self._drain(consumer.id, first, theirs & ~self._assigned_bits(consumer.id, batch.owners))
+                if consumer.id in self.limits:
+                    self.limits[consumer.id].add(first, theirs)
         if any(slot in self.waiting_slots for slot in self.draining):
             self._rebuild_indices()
 
@@ -431,6 +494,7 @@ class KeyOrderedDispatch(QueueDispatch):
     def _find_delayed(self) -> None:
         """Rebuilds the index of delayed messages from the cursor."""
         before, self.delayed, self.delayed_count = self.delayed, {}, 0
+        self.keyless &= self.cursor.returned.delayed
         for offset, slot in self.cursor.returned.slots.items():
             self._add_delayed(offset, slot)
         self._delays_ended(before)
@@ -438,6 +502,7 @@ class KeyOrderedDispatch(QueueDispatch):
     def _forget_delayed(self) -> None:
         """Removes acknowledged messages from the index of delayed messages."""
         left = self.cursor.returned.delayed
+        self.keyless &= left
         freed = [slot for slot, offsets in self.delayed.items() if not offsets.issubset(left)]
         for slot in freed:
             self.delayed[slot] &= left
@@ -447,9 +512,10 @@ class KeyOrderedDispatch(QueueDispatch):
         self._delays_ended(freed)
 
     def _add_delayed(self, offset: int, slot: int) -> None:
-        self.delayed.setdefault(slot, BitMap64()).add(offset)
         self.delayed_count += 1
-        self.blocked[slot] = SET
+        if offset not in self.keyless:
+            self.delayed.setdefault(slot, BitMap64()).add(offset)
+            self.blocked[slot] = SET
 
     def _delays_ended(self, slots: Iterable[int]) -> None:
         """Re-evaluates slots in which some delays have ended."""
@@ -459,9 +525,12 @@ class KeyOrderedDispatch(QueueDispatch):
     def _due(self, offsets: BitMap64, slots: Mapping[int, int]) -> None:
         for offset, slot in slots.items():
             self.slots.put(offset, slot)
+            if offset in self.keyless:
+                continue
             self.delayed[slot].discard(offset)
             if not self.delayed[slot]:
                 del self.delayed[slot]
+        self.keyless -= offsets
         self.delayed_count -= len(slots)
         self._delays_ended(set(slots.values()))
         super()._due(offsets, slots)
@@ -517,7 +586,8 @@ class KeyOrderedDispatch(QueueDispatch):
     def _release_freed(self) -> None:
         """Moves the first withheld messages of each freed slot to the waiting messages.
 
-        Messages stay withheld if their slot already has waiting messages, or if an earlier message is delayed.
+        Messages stay withheld if their slot already has waiting messages, if an earlier message is delayed, or if the
+        slot's consumer is at its limit.
         """
         freed, self.freed = self.freed, set()
         unacked: list[int] = []
@@ -525,7 +595,11 @@ class KeyOrderedDispatch(QueueDispatch):
             offsets = self.withheld.get(slot)
             if offsets is None or slot in self.waiting_slots or self._is_blocked(slot):
                 continue
-            released, delayed = offsets[:RELEASED_MAX], self.delayed.get(slot)
+            capacity = self._capacity_of(slot)
+            if not capacity:
+                self.busy.add(slot)
+                continue
+            released, delayed = offsets[:capacity], self.delayed.get(slot)
             if delayed is not None:
                 released.remove_range(delayed.min(), released.max() + 1)
             found = self._release(slot, released)
@@ -533,6 +607,12 @@ class KeyOrderedDispatch(QueueDispatch):
                 self._unblock(slot)
             unacked += found
         self._let_all_wait(unacked)
+
+    def _capacity_of(self, slot: int) -> int:
+        """Returns how many of the slot's withheld messages may be released at once."""
+        owner = self.assignment.owner(slot)
+        limit = None if owner is None else self.limits.get(owner)
+        return RELEASED_MAX if limit is None else min(RELEASED_MAX, limit.capacity(slot))
 
     def _release_held(self, held: Sequence[tuple[int, int]]) -> None:
         """Stops withholding messages that an attaching consumer already holds."""
@@ -584,6 +664,11 @@ class KeyOrderedDispatch(QueueDispatch):
         if self.unknown:
             for start, bits in pieces:
                 self.unknown.remove(start, bits)
+        if (limit := self.limits.get(state.id)) is not None:
+            for start, bits in pieces:
+                resumed = {slot for slot in limit.remove(start, bits) & self.busy if limit.capacity(slot)}
+                self.busy -= resumed
+                self.freed |= resumed
         stuck, consumer = self.stuck.get(state.id), state.id
         for start, bits in pieces if stuck else ():
             assert stuck is not None
@@ -676,6 +761,8 @@ class KeyOrderedDispatch(QueueDispatch):
         self.unknown.clear()
         self.withheld.clear()
         self.freed.clear()
+        self.busy.clear()
+        self.limits = {one: SlotLimit(limit.messages_max, self.slots) for one, limit in self.limits.items()}
         self._find_delayed()
         self._rebuild_indices()
 
@@ -696,12 +783,18 @@ class KeyOrderedDispatch(QueueDispatch):
             assert all(self.assignment.owner(self.slots[offset]) == consumer for offset in offsets)
             assert not {self.slots[offset] for offset in offsets} & set(self.draining)
         delayed = {offset: slot for slot, offsets in self.delayed.items() for offset in offsets}
-        assert delayed == self.cursor.returned.slots
-        assert len(delayed) == self.delayed_count
+        stored = self.cursor.returned.slots
+        assert delayed == {offset: slot for offset, slot in stored.items() if offset not in self.keyless}
+        assert len(stored) == self.delayed_count
+        for consumer, limit in self.limits.items():
+            known = (offset for offset in self.consumers[consumer].pending if offset not in self.unknown)
+            assert limit.counts == Counter(self.slots[offset] for offset in known)
+        assert all(any(not limit.capacity(slot) for limit in self.limits.values()) for slot in self.busy)
         assert all(self.withheld.values())
-        assert not any(map(self._is_blocked, self.waiting_slots)), "held back, but waiting"
+        assert not any(map(self._is_blocked, self.waiting_slots)), "blocked by ancestors, but waiting"
         barred = {slot for slot in self.withheld if self._is_blocked(slot)}
-        assert self.withheld.keys() <= {*self.delayed, *self.waiting_slots, *self.freed, *barred}, "withheld forever"
+        resumable = {*self.delayed, *self.waiting_slots, *self.freed, *self.busy, *barred}
+        assert self.withheld.keys() <= resumable, "withheld forever"
         assert not self.withheld or self.withheld_from <= min(self._withheld_offsets())
         assert {self.slots[o] for o in self.parked} <= {*self.draining, *self.drained}
         draining: dict[int, dict[int, int]] = {}

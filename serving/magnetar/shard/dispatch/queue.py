@@ -204,6 +204,12 @@ class QueueDispatch(Dispatch):
         """Returns what a new owner must know about these messages to keep key order. See CursorRedelivery."""
         return b""
 
+    def limit_slots(self, consumer: int, messages_max: int) -> None:
+        """Limits the consumer's pending messages per slot; 0 removes the limit. Has an effect only with key order."""
+
+    def note_keyless(self, consumer: int, ranges: Sequence[tuple[int, int]]) -> None:
+        """Records that these pending messages have no key. Call this after the cursor delays them and before `nack`."""
+
     def end_delays(self, now_us: int) -> None:
         """Requeues delayed messages that are due, up to DUE_AT_ONCE_MAX waiting messages."""
         capacity = DUE_AT_ONCE_MAX - self._ready_count()

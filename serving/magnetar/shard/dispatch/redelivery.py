@@ -36,12 +36,15 @@ class ReturnCause(StrEnum):
 class GivenBack:
     """Messages that a consumer nacks or releases.
 
-    `is_counted` is true if the application received them, so that they count as delivered.
+    Attributes:
+        is_counted: Whether the application received the messages, so that they count as delivered.
+        keyless: The messages among them that have no key, and so need not hold up later messages.
     """
 
     ranges: Sequence[tuple[int, int]]
     delay_us: int = 0
     is_counted: bool = True
+    keyless: Sequence[tuple[int, int]] = ()
 
 
 class RedeliveryQueue:
@@ -83,6 +86,8 @@ class RedeliveryQueue:
         Returns a shared future that completes when the change is stored. Errors from the log propagate.
         """
         durable = self._store(core, consumer, given, cause)
+        if given.keyless:
+            core.note_keyless(consumer, given.keyless)
         for start, end in given.ranges:
             core.nack(consumer, start, end)
         return durable

@@ -4,6 +4,10 @@ The owner of each shard decides for that shard alone. All owners see the same op
 same consumers, so together they produce a balanced assignment without coordinating. While owners see different
 consumers, the assignment is briefly uneven. A shard still has only one active consumer, because only its owner decides.
 
+If there are more consumers than shards, only the consumers that started first get a shard, so a new standby changes
+nothing. The start time is the consumer's own, because every owner must see the same value. A wrong clock can cause an
+unnecessary move, but nothing worse.
+
 A shard without an active consumer goes to the chosen consumer immediately. A shard that another consumer holds is moved
 only after the set of consumers has been stable:
 
@@ -28,6 +32,20 @@ BUSY_S = 60.0
 MOVES_MAX = 3
 
 _PRIME = (1 << 61) - 1
+
+
+def longest_running(started_us: Mapping[str, int], count: int) -> Collection[str]:
+    """Returns the `count` consumers that started first.
+
+    Ties are broken in the same way as in `assigned`, so consumers that report no start time get the same shards from
+    brokers of every version.
+    """
+    if len(started_us) <= count:
+        return started_us.keys()
+    latest_us = sorted(started_us.values())[count - 1] if count else -1
+    earlier = [name for name, time_us in started_us.items() if time_us < latest_us]
+    tied = [name for name, time_us in started_us.items() if time_us == latest_us]
+    return earlier + nlargest(count - len(earlier), tied, key=lambda name: _hash(name.encode()))
 
 
 def assigned(shards: Sequence[int], consumers: Collection[str]) -> Mapping[int, str]:

@@ -3,7 +3,8 @@
 1. The shard's owner asks the active consumer to release the shard, and stops sending it messages.
 2. The consumer lets its application finish the messages it holds, closes its handle, and reopens it as a standby.
 3. Once the handle is closed, the chosen consumer becomes active and receives the unacknowledged messages.
-4. If the active consumer does not respond within RELEASE_S, the owner makes another consumer active anyway.
+4. If the active consumer has not closed its handle shortly after its release timeout, the owner makes another consumer
+   active anyway.
 
 Sealed shards and shards that are waiting for their ancestors (see `lineage.py`) are not moved, because another rule
 takes precedence. A shard also stays with a consumer that does not support releasing it, or that has stopped delivery
@@ -25,12 +26,17 @@ from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.model.records import ShardState, TopicRecord
 from magnetar.shard.dispatch.dispatcher import CursorView
 from magnetar.shard.dispatch.stream import StreamDispatch
-from magnetar.shard.subscriptions.assignment import Settling, assigned
+from magnetar.shard.subscriptions.assignment import Settling, assigned, longest_running
 
 FINISH_MS = 10_000
-"""The time that a consumer has to finish its application's messages from a shard that it is releasing."""
+"""The time that a consumer has to finish its application's messages from a shard that it is releasing, unless the
+consumer has set its own release timeout.
+"""
 
 RELEASE_S = 15.0
+"""How long the owner waits for a consumer that was given FINISH_MS. The margin lets its last acknowledgements
+arrive."""
+
 RETRY_S = 1.0
 """Delay before retrying when the metadata store does not respond."""
 
@@ -47,6 +53,14 @@ class SharingPort(Protocol):
     @property
     def can_release(self) -> bool:
         """Whether the consumer's client supports releasing a shard of a stream subscription."""
+
+    @property
+    def release_timeout_ms(self) -> int:
+        """The time that the consumer wants for finishing its messages when it releases a shard, or 0 for FINISH_MS."""
+
+    @property
+    def started_us(self) -> int:
+        """When the consumer was created, by its own clock, or 0 if its client does not say."""
 
     def release(self, within_ms: int) -> None:
         """Asks the consumer to finish its application's messages within this time and then give up the shard."""
@@ -141,16 +155,19 @@ class AssignmentTask:
         active = self.core.active
         if active is None or not self._is_balanced_shard or self.core.consumers[active].credits.is_stopped:
             return
+        if len(open_shards(layout)) == 1:
+            return  # Moving the only shard would balance nothing, whatever the consumers' clocks say.
         port = self._ports[active]
         successor = self._assigned(layout, self._ready(list(self._ports)))
         if successor in ("", port.name) or not port.can_release:
             return
         now_s = self._loop.time()
         self._settling.moved(now_s)
-        self._successor, self._release_ends_s = successor, now_s + RELEASE_S
+        finish_ms = port.release_timeout_ms or FINISH_MS
+        self._successor, self._release_ends_s = successor, now_s + RELEASE_S + (finish_ms - FINISH_MS) / 1000
         self.core.release()
         self.core.refund(active, *port.drop_deliveries())
-        port.release(FINISH_MS)
+        port.release(finish_ms)
         self._set_timer(self._release_ends_s)
         self._on_move()
 
@@ -163,8 +180,9 @@ class AssignmentTask:
 
     def _assigned(self, layout: TopicRecord, consumers: Sequence[int]) -> str:
         """The name of the consumer that should have the shard; "" if that is not known."""
-        names = [self._ports[consumer].name for consumer in consumers]
-        return assigned(open_shards(layout), names).get(self._log.shard_id, "")
+        shards = open_shards(layout)
+        started_us = {self._ports[consumer].name: self._ports[consumer].started_us for consumer in consumers}
+        return assigned(shards, longest_running(started_us, len(shards))).get(self._log.shard_id, "")
 
     def _choose(self, able: Sequence[int]) -> int:
         """Chooses the successor of an active consumer that has left or has released the shard."""

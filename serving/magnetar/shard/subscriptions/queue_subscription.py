@@ -245,5 +245,9 @@ class QueueSubscription(Subscription):
     def has_ordered_keys(self) -> bool:
         return bool(self._ports) and self._keeps_order
 
+    def limit_slots(self, port: ConsumerPort, messages_max: int) -> None:
+        self._core.limit_slots(self._ids[port], messages_max)
+        self._task.wake()
+
     def slots_left(self) -> int | None:
         return self._core.slots_left(self._log.end_offset) if isinstance(self._core, KeyOrderedDispatch) else None

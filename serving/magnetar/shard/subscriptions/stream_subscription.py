@@ -26,7 +26,7 @@ from magnetar.shard.subscriptions.subscription import (
 
 UNITED_AFTER_S = 30.0
 """How long the active consumer of a sealed shard may leave the last messages unacknowledged before the shard passes to
-another consumer that needs all parents of a merge.
+another consumer that needs all parents of a merge. A longer release timeout of the consumer takes precedence.
 """
 
 
@@ -136,7 +136,10 @@ class StreamSubscription(Subscription):
         if port is None or self._ended is None or self._core.is_drained:
             return
         active, since = self._ended
-        if active == self._core.active and asyncio.get_running_loop().time() - since >= UNITED_AFTER_S:
+        if active != self._core.active:
+            return
+        wait_s = max(UNITED_AFTER_S, self._ports[active].release_timeout_ms / 1000)
+        if asyncio.get_running_loop().time() - since >= wait_s:
             self._core.appoint(self._ids[port])
             self._task.wake()
 

@@ -258,6 +258,10 @@ class Subscription(ABC):
             raise invalid_argument(str(error)) from None
         self._task.wake()
 
+    def limit_slots(self, port: ConsumerPort, messages_max: int) -> None:
+        """Limits how many messages of one slot a key-ordered consumer holds; 0 removes the limit."""
+        return
+
     def stop_delivering(self, port: ConsumerPort) -> None:
         """Stops delivering to a consumer. Other consumers receive the messages that it would have received."""
         self._core.stop(self._ids[port])
