@@ -97,9 +97,7 @@ def produce(
 ) -> None:
     """Sends each line, CSV row or JSON object as one message, and waits until all of them are stored."""
     due = _due_time(at, after)
-    _check_usage(file, message, key, key_column, format, sent_as, delimiter, header)
-    if schema and format is Format.csv and sent_as is not SentAs.json:
-        raise CommandFailed("--schema needs JSON: add --as json", EXIT_USAGE)
+    _check_usage(file, message, key, key_column, format, sent_as, delimiter, header, schema)
     reading = Reading(format, key_column, sent_as, _codec(encoding), _separator(delimiter), header)
     stored = 0
 
@@ -118,8 +116,7 @@ def produce(
         producer = client.producer(topic, compression=compression.value, max_pending_bytes=PENDING_BYTES_MAX)
         groups = with_schema(client, topic, messages()) if schema else messages()
         # Read before the producer is opened: input that cannot be read creates no topic.
-        first = await anext(groups, None)
-        if first is not None:
+        if (first := await anext(groups, None)) is not None:
             if not schema:
                 await warn_if_schema_is_unused(client, topic, first[0][0])
             async with producer:
@@ -189,12 +186,15 @@ def _check_usage(
     sent_as: SentAs,
     delimiter: str | None,
     header: int | None,
+    schema: bool,
 ) -> None:
     """Raises CommandFailed for options that make no sense together."""
     if message and file != "-":
         raise CommandFailed("--message cannot be combined with a file: leave out the file", EXIT_USAGE)
     if not message and key is not None:
         raise CommandFailed("--key needs --message: for a file, use --key-column", EXIT_USAGE)
+    if schema and format is Format.csv and sent_as is not SentAs.json:
+        raise CommandFailed("--schema needs JSON: add --as json", EXIT_USAGE)
     if key_column is not None and format is Format.lines:
         raise CommandFailed("--key-column needs --format csv or jsonl", EXIT_USAGE)
     if format is not Format.csv and (sent_as is SentAs.json or delimiter is not None or header is not None):

@@ -49,6 +49,18 @@ MODULE = "magnetar_pipeline"
 """The module name of the user's file. It must be in `sys.modules`, because dataclasses look up their module there."""
 
 
+DropOption = Annotated[
+    list[str] | None,
+    typer.Option(help="Delete the state of a removed step or topic, or the pending results for a table."),
+]
+MemoryOption = Annotated[
+    str | None,
+    typer.Option(
+        help=("Memory limit for the tables and open windows of queries. Default: a quarter of the machine's memory.")
+    ),
+]
+
+
 def run(
     file: Annotated[Path, typer.Argument(help="Python file with a Pipeline.", dir_okay=False)],
     start: Annotated[
@@ -58,22 +70,12 @@ def run(
     no_wait: Annotated[
         bool, typer.Option("--no-wait", "-e", help="Exit after processing the stored messages.")
     ] = False,
-    drop: Annotated[
-        list[str] | None,
-        typer.Option(help="Delete the state of a removed step or topic, or the pending results for a table."),
-    ] = None,
+    drop: DropOption = None,
     http_port: Annotated[
         int | None,
         typer.Option(min=0, max=65535, help=("Serve /metrics on this port of 127.0.0.1. 0 picks a free port.")),
     ] = None,
-    memory: Annotated[
-        str | None,
-        typer.Option(
-            help=(
-                "Memory limit for the tables and open windows of queries. Default: a quarter of the machine's memory."
-            )
-        ),
-    ] = None,
+    memory: MemoryOption = None,
     sample: Annotated[int | None, typer.Option(min=1, help="Print the first results, and store nothing.")] = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,

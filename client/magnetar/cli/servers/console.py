@@ -63,6 +63,22 @@ class EmbeddedConsole:
             self._web.stop()
 
 
+ChangesOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--changes/--read-only",
+        help="Allow changes to the cluster. Default: only if the console has no credentials.",
+    ),
+]
+MessagesOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--messages/--no-messages",
+        help="Show the contents of messages. Default: only if the console has no credentials.",
+    ),
+]
+
+
 def console(
     port: Annotated[int, typer.Option(min=0, max=65535, help="Port to listen on. 0 picks a free port.")] = PORT,
     url: Annotated[
@@ -86,20 +102,8 @@ def console(
             "--data-dir", metavar="DIR", help="Directory for the history of the charts. Default: memory only."
         ),
     ] = None,
-    changes: Annotated[
-        bool | None,
-        typer.Option(
-            "--changes/--read-only",
-            help="Allow changes to the cluster. Default: only if the console has no credentials.",
-        ),
-    ] = None,
-    messages: Annotated[
-        bool | None,
-        typer.Option(
-            "--messages/--no-messages",
-            help="Show the contents of messages. Default: only if the console has no credentials.",
-        ),
-    ] = None,
+    changes: ChangesOption = None,
+    messages: MessagesOption = None,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = RESPONSE_S,

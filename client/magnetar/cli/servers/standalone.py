@@ -48,6 +48,18 @@ def print_ready(where: ReadyStandalone, output: Output) -> None:
         print(f"magnetar standalone: secure; connect with --context {where.context}")
 
 
+RepairBookieOption = Annotated[
+    str | None,
+    typer.Option(metavar="ID", help="Start this bookie with an empty directory and copy its data from other bookies."),
+]
+AdvertiseOption = Annotated[
+    str | None,
+    typer.Option(
+        parser=_address, metavar="HOST:PORT", help="Address for clients on other hosts; default: --host and --port."
+    ),
+]
+
+
 def standalone(
     data_dir: Annotated[Path, typer.Option(parser=directory, metavar="DIR", help="Directory for all data.")] = Path(
         "magnetar-data"
@@ -64,18 +76,8 @@ def standalone(
         int | None,
         typer.Option(min=1, max=9, help=("Number of bookies. Default: as many as the data directory has, or 1.")),
     ] = None,
-    repair_bookie: Annotated[
-        str | None,
-        typer.Option(
-            metavar="ID", help="Start this bookie with an empty directory and copy its data from other bookies."
-        ),
-    ] = None,
-    advertise: Annotated[
-        str | None,
-        typer.Option(
-            parser=_address, metavar="HOST:PORT", help="Address for clients on other hosts; default: --host and --port."
-        ),
-    ] = None,
+    repair_bookie: RepairBookieOption = None,
+    advertise: AdvertiseOption = None,
     secure: Annotated[
         bool, typer.Option("--secure", help="Require TLS and a token. The data directory remembers this setting.")
     ] = False,
