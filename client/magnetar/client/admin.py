@@ -631,7 +631,7 @@ class BrokerServers(AdminCalls):
         """
         request = admin_pb2.DrainBrokerRequest(broker_id=broker, dry_run=dry_run)
         response = await self._ask("DrainBroker", request, admin_pb2.DrainBrokerResponse)
-        return BrokerDrain(broker, response.shards, {share.broker_id: share.shards for share in response.assignment})
+        return BrokerDrain(broker, response.shards, {share.broker_id: share.shards for share in response.shares})
 
     async def undrain(self, broker: str, *, dry_run: bool = False) -> bool:
         """Allows the broker to own shards again.
