@@ -86,7 +86,7 @@ def test_columns_have_no_message_that_another_thread_got_meanwhile(client: Clien
         producer.send_many([b"%d" % number for number in range(6)])
     with client.reader("clicks", stop=LATEST) as reader:
         next(reader)
-        del reader._fetched[1]
+        del reader._queue.fetched[1]
         assert [columns.payloads for columns in reader.batches()] == [[b"1"], [b"3", b"4", b"5"]]
 
 
@@ -209,7 +209,7 @@ def test_a_seek_of_one_shard_keeps_what_was_fetched_of_others(cluster: ScriptedC
         ids = producer.send_many([b"%d" % number for number in range(40)], keys=[str(number) for number in range(40)])
     with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
         first = next(consumer)
-        assert consumer._fetched
+        assert consumer._queue.fetched
         other = next(one for one in ids if one.shard != first.id.shard)
         consumer.seek(other)
         seen = {first.id}
@@ -237,8 +237,8 @@ def test_what_the_loop_takes_back_is_behind_what_the_user_gets_meanwhile(client:
         producer.send_many([b"%d" % number for number in range(10)])
     with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
         next(consumer)
-        consumer._fetched = Fetched(consumer._fetched)
-        taken = consumer._inner._topic_consumer.take_fetched()
+        consumer._queue.fetched = Fetched(consumer._queue.fetched)
+        taken = consumer._queue.take_fetched()
     assert [int(message.payload) for message in (*got, *taken)] == list(range(1, 10))
 
 
@@ -335,7 +335,7 @@ def test_threads_that_wait_share_what_arrives(client: Client, kind: str) -> None
         concurrent.futures.ThreadPoolExecutor(3) as threads,
     ):
         waiting = [threads.submit(next, consumer) for _ in range(3)]
-        while len(consumer._inner._topic_consumer.changed._waiters) < 3:
+        while len(consumer._inner._core.changed._waiters) < 3:
             time.sleep(0.001)
         producer.send_many([b"0", b"1", b"2"])
         assert sorted(one.result(10).payload for one in waiting) == [b"0", b"1", b"2"]
@@ -537,7 +537,7 @@ def test_what_was_only_fetched_does_not_count_at_a_close(cluster: ScriptedCluste
         producer.send_many([b"x"] * 100)
     with client.queue_consumer("jobs", subscription="q", start=EARLIEST, prefetch=100) as queue:
         next(queue)
-        assert queue._fetched
+        assert queue._queue.fetched
         (queue if closed == "consumer" else client).close()
     (shard,) = cluster.topics["public/default/jobs"].shards.values()
     assert {offset for offset, count in shard.subscriptions["q"].counts.items() if count} == {0}

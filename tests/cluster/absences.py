@@ -38,7 +38,7 @@ def watch(
     lost   called with a shard, its broker, the cause, and the client's own words for it
     found  called with a shard that is open, again or for the first time, and its broker
     """
-    topic_consumer: Any = consumer._topic_consumer
+    topic_consumer: Any = consumer._core.topic_consumer
     new_feed, take = topic_consumer._kind, topic_consumer.arrived
     arrivals: dict[tuple[int, int], float] = {}
 

@@ -188,7 +188,7 @@ async def check_shares(client: Client, oracle: Oracle, takeovers: Counter[int]) 
         for message in held:
             first.ack(message)
         taking.append(asyncio.create_task(_take(first, oracle, received, takeovers)))
-        while not _are_even([consumer._topic_consumer.open_fetchers for consumer in sharing]):
+        while not _are_even([consumer._core.topic_consumer.open_fetchers for consumer in sharing]):
             if oracle.now() > deadline:
                 oracle.fail("shares: the shards of a stream are not spread over its consumers")
             await asyncio.sleep(0.1)

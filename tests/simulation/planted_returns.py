@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from magnetar.client._fetcher.nacks import NackGroup, ShardNacks
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
+from magnetar.client._fetcher.queue_fetcher import QueueFetcher
 from magnetar.managed_log.cursors.redeliveries import Redeliveries
 from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.shard.dispatch.queue import QueueDispatch
@@ -37,7 +37,7 @@ def redelivery_before_the_count_is_stored() -> None:
 
 def buffered_messages_behind_a_failed_one() -> None:
     """The user gets them, and then the failed one of the same key again."""
-    SubscriptionFetcher.withhold = lambda self, slots: None  # type: ignore[method-assign]
+    QueueFetcher.withhold = lambda self, slots: None  # type: ignore[method-assign]
 
 
 def nacks_that_are_not_named_again() -> None:

@@ -129,7 +129,7 @@ class Returns:
             for shard, offset in list(failed):
                 if (
                     shard == fetcher.shard_id
-                    and any(fetcher.belongs_to(topic_consumer_of(one)) for one in self._receivers[shard, offset])
+                    and any(fetcher.belongs_to(one._core) for one in self._receivers[shard, offset])
                     and any(start <= offset < end for start, end in fetcher._progress.held())
                     and offset - delivery.first_offset
                     in selection.indices(delivery.selection, parse_header(delivery.batch).count)

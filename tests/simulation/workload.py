@@ -573,10 +573,7 @@ class Consuming:
         await consumer.seek(position)
         world = self._actor.world
         was_cut = position is EARLIEST and world.boundaries.lineages.was_cut(self._topic)
-        heard = {
-            fetcher.shard_id: fetcher._progress.times_sought
-            for fetcher in topic_consumer_of(consumer).subscription_fetchers
-        }
+        heard = {fetcher.shard_id: fetcher._progress.times_sought for fetcher in consumer._core.subscription_fetchers}
         number = max(heard.values(), default=0)
         for shard, offset in targets.items():
             cursor = world.cursor(shard, self._subscription)

@@ -6,7 +6,6 @@ Messages are ordered within a shard, but not across shards.
 from __future__ import annotations
 
 import asyncio
-import logging
 import secrets
 import signal
 import time
@@ -15,13 +14,14 @@ from datetime import timedelta
 from functools import partial
 from threading import get_ident
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
+from magnetar.client._consumer.core import ConsumerCore, SingleTopic
 from magnetar.client._consumer.multi_topic import consumer_of_topics
-from magnetar.client._consumer.publish_order_task import OrderedTopicConsumer
+from magnetar.client._consumer.publish_order_task import OrderedTopic
 from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
 from magnetar.client._consumer.start_offsets import check_message, check_offsets, first_in_each
-from magnetar.client._consumer.topic_consumer import FIRST_EPOCH, TopicConsumer
+from magnetar.client._consumer.topic_consumer import FIRST_EPOCH, TopicConsumer, TopicSettings
 from magnetar.client._consumer.worker_task import STOP_SIGNALS, Handler, WorkerTask, calling_on
 from magnetar.client._consumer.yield_budget import YieldBudget
 from magnetar.client._core.completion import Completion
@@ -32,8 +32,10 @@ from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.assignment_task import OnShards
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
 from magnetar.client._fetcher.nacks import Backoff, delay_in_s
-from magnetar.client._fetcher.progress import QueueHoldings, Seek, StreamPosition
+from magnetar.client._fetcher.progress import Seek
+from magnetar.client._fetcher.queue_fetcher import QueueFetcher
 from magnetar.client._fetcher.shard_fetcher import ReaderFetcher
+from magnetar.client._fetcher.stream_fetcher import StreamFetcher
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher, nothing_to_do
 from magnetar.client._producer.receipts import Acknowledgement, EndOf
 from magnetar.client._schema.deserializer import SchemaReader
@@ -47,7 +49,6 @@ from magnetar.client.errors import (
     EndOfTopic,
     InvalidArgument,
     MagnetarError,
-    RetriableError,
 )
 from magnetar.client.message import Message, MessageBatch, time_in_s
 from magnetar.client.message_id import MessageId
@@ -75,33 +76,26 @@ ADAPTIVE_PREFETCH_MAX = 1000
 RECEIVE_MESSAGES_MAX = 1_000_000
 
 
-T = TypeVar("T")
-
-log = logging.getLogger("magnetar.client")
-
-
 class Receiver(OnlyAsync):
     """Base class of consumers and readers. Receives single messages, lists of messages, or columnar batches."""
 
     _has_strides = True
 
-    def __init__(self, lifetime: Lifetime, topic_consumer: TopicConsumer, timeout_s: float, start: Start) -> None:
-        self.topic = topic_consumer.topic
+    def __init__(self, lifetime: Lifetime, core: ConsumerCore, timeout_s: float, start: Start) -> None:
+        self.topic = core.topic
         self._start = start
         self._lifetime = lifetime
         self._time_slice = lifetime.time_slice
         self._yield_budget: YieldBudget[Message] = YieldBudget(lifetime.time_slice.strides)
-        self._topic_consumer = topic_consumer
-        self._receive_queue = topic_consumer.receive_queue
+        self._core = core
+        self._receive_queue = core.receive_queue
         self._timeout_s = timeout_s
         self._schemas: SchemaReader | None = None
 
     def _decode_with(self, schema: SchemaLike, schemas: Schemas) -> None:
         """Sets the schema used to decode message values. Must be called before opening. May raise InvalidArgument."""
-        topic_consumer = self._topic_consumer
-        self._schemas = SchemaReader(
-            schema, schemas, lambda: topic_consumer.changed.set(), topic_consumer.request_failed
-        )
+        core = self._core
+        self._schemas = SchemaReader(schema, schemas, lambda: core.changed.set(), core.request_failed)
         self._receive_queue.has_schemas = self._schemas.has_schemas
 
     # --- lifecycle ---
@@ -114,10 +108,10 @@ class Receiver(OnlyAsync):
         """
         self._lifetime.begin()
         try:
-            await self._topic_consumer.open(self._check_layout)
+            await self._core.open(self._check_layout)
         except BaseException:
             self._lifetime.end()
-            await self._topic_consumer.stop()
+            await self._core.stop()
             raise
         self._lifetime.opened()
         return self
@@ -144,27 +138,27 @@ class Receiver(OnlyAsync):
         """
         if not self._lifetime.close():
             return
-        self._topic_consumer.changed.set()
+        self._core.changed.set()
         try:
             async with asyncio.timeout(self._timeout_s):
-                await self._topic_consumer.letters_ended(self._timeout_s / 2)
-                for finish in [fetcher.finish() for fetcher in self._topic_consumer.subscription_fetchers]:
+                await self._core.letters_ended(self._timeout_s / 2)
+                for finish in [fetcher.finish() for fetcher in self._core.subscription_fetchers]:
                     await EndOf(finish)
                     if finish.error is not None:
-                        self._topic_consumer.request_failed(finish.error)
+                        self._core.request_failed(finish.error)
         except TimeoutError:
-            self._topic_consumer.request_failed(
+            self._core.request_failed(
                 ClusterUnavailable(
                     "the consumer was closed before all acknowledgements were confirmed, so messages may be "
-                    f"delivered again (topic=`{self.topic}` subscription=`{self._topic_consumer.subscription}`)"
+                    f"delivered again (topic=`{self.topic}` subscription=`{self._core.subscription}`)"
                 )
             )
         finally:
             self._lifetime.end()
             if self._schemas is not None:
                 self._schemas.stop()
-            await self._topic_consumer.stop()
-        self._topic_consumer.raise_failure()
+            await self._core.stop()
+        self._core.raise_failure()
 
     def _check_layout(self, layout: Layout) -> None:
         """Raises InvalidArgument if the start position is not valid for the topic's shards."""
@@ -196,8 +190,8 @@ class Receiver(OnlyAsync):
             for message in self._receive_queue.messages:
                 return message
         await self._yield_if_due()
-        following = await _within(timeout, self._next_message())
-        if following is None and self._topic_consumer.stopped.is_set():
+        following = await _within(timeout, self._core.next_message())
+        if following is None and self._core.stopped.is_set():
             raise ConsumerStopped(f"this consumer was stopped (topic=`{self.topic}`)")
         if following is None:
             raise EndOfTopic(f"the reader has delivered everything up to its stop position (topic=`{self.topic}`)")
@@ -219,14 +213,14 @@ class Receiver(OnlyAsync):
         """
         if not 1 <= max_messages <= RECEIVE_MESSAGES_MAX:
             raise InvalidArgument(f"max_messages must be 1 to {RECEIVE_MESSAGES_MAX} (max_messages=`{max_messages}`)")
-        self._topic_consumer.taken_at_once = max_messages
+        self._core.taken_at_once = max_messages
         await self._yield_if_due()
-        self._raise_failure()
-        assignment = self._topic_consumer.assignment
+        self._core.check_usable()
+        assignment = self._core.assignment
         if (assignment is None or not assignment.is_due) and (taken := self._receive_queue.take(max_messages)):
             return taken
         try:
-            first = await _within(timeout, self._next_message())
+            first = await _within(timeout, self._core.next_message())
         except TimeoutError:
             return []
         if first is None:
@@ -244,65 +238,40 @@ class Receiver(OnlyAsync):
             for message in self._receive_queue.messages:
                 return message
         await self._yield_if_due()
-        following = await self._through_outages(self._next_message)
+        following = await self._core.through_outages(self._core.next_message)
         if following is None:
             raise StopAsyncIteration
         return following
 
-    async def _through_outages(self, receive: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Calls `receive`, logging and retrying cluster outages. Raises only errors that are fatal to the consumer."""
-        while True:
-            try:
-                return await receive()
-            except RetriableError as error:
-                assignment = self._topic_consumer.assignment
-                if self._lifetime.over is not None or (assignment is not None and error is assignment.raised):
-                    raise
-                log.warning("waiting for the cluster: %s", error)
-
     def batches(self) -> AsyncIterator[MessageBatch]:
         """Iterates over columnar batches, each from one shard. This is faster than receiving single messages."""
-        self._topic_consumer.taken_at_once = RECEIVE_MESSAGES_MAX
+        self._core.taken_at_once = RECEIVE_MESSAGES_MAX
         return _Batches(self._next_batch)
-
-    async def _next_message(self) -> Message | None:
-        """Returns the next message, or None if the stop position was reached or `stop` was called."""
-        while True:
-            self._raise_failure()
-            if (assignment := self._topic_consumer.assignment) is not None and assignment.is_due:
-                await assignment.announce()
-                continue  # The consumer may have failed meanwhile.
-            for message in self._receive_queue.messages:
-                return message
-            if not self._receive_queue.load():
-                if self._topic_consumer.at_end and not self._receive_queue.is_waiting:
-                    return None
-                await self._topic_consumer.next_arrival()
 
     async def _next_batch(self) -> MessageBatch | None:
         await self._yield_if_due()
         while True:
-            self._raise_failure()
-            if (assignment := self._topic_consumer.assignment) is not None and assignment.is_due:
+            self._core.check_usable()
+            if (assignment := self._core.assignment) is not None and assignment.is_due:
                 await assignment.announce()
                 continue  # The consumer may have failed meanwhile.
             batch = self._receive_queue.take_batch()
             if batch is not None:
                 return batch
-            if self._topic_consumer.at_end and not self._receive_queue.is_waiting:
+            if self._core.at_end and not self._receive_queue.is_waiting:
                 return None
-            await self._topic_consumer.next_arrival()
+            await self._core.next_arrival()
 
     def _can_take_at_once(self) -> bool:
         """Returns whether the caller may take a message now, with no error to raise and nothing to wait for.
 
         If so, a new yield budget starts.
         """
-        topic_consumer = self._topic_consumer
-        if topic_consumer.failure is not None or self._lifetime.over is not None:
+        core = self._core
+        if core.failure is not None or self._lifetime.over is not None:
             return False
         if (now := time.monotonic()) >= self._time_slice.ends or (
-            topic_consumer.assignment is not None and topic_consumer.assignment.is_due
+            core.assignment is not None and core.assignment.is_due
         ):
             return False
         if self._has_strides:
@@ -317,24 +286,13 @@ class Receiver(OnlyAsync):
         if 0.0 < self._time_slice.ends <= time.monotonic() and self._receive_queue:
             await asyncio.sleep(0)
 
-    def _raise_failure(self, *, outages: bool = True) -> None:
-        """Raises the failure of a request that was not awaited (once), or the reason why this object is unusable.
-
-        Args:
-            outages: Whether to raise for an unreachable shard too. Requests that need no immediate response are sent
-                later instead.
-        """
-        self._lifetime.check_loop()
-        self._topic_consumer.raise_failure(outages=outages)
-        self._lifetime.check_open()
-
 
 class Consumer(Receiver):
     """Base class of stream and queue consumers, which both belong to a subscription."""
 
-    def __init__(self, lifetime: Lifetime, topic_consumer: TopicConsumer, timeout_s: float, start: Start) -> None:
-        super().__init__(lifetime, topic_consumer, timeout_s, start)
-        self.subscription = topic_consumer.subscription
+    def __init__(self, lifetime: Lifetime, core: ConsumerCore, timeout_s: float, start: Start) -> None:
+        super().__init__(lifetime, core, timeout_s, start)
+        self.subscription = core.subscription
 
     def ack(self, messages: Message | MessageBatch | MessageId) -> Acknowledgement:
         """Acknowledges messages, so that they are not redelivered.
@@ -356,12 +314,8 @@ class Consumer(Receiver):
         Raises:
             InvalidArgument: The argument has the wrong type, or belongs to another consumer or topic.
         """
-        if (
-            self._topic_consumer.failure is not None
-            or self._lifetime.over is not None
-            or get_ident() != self._time_slice.thread
-        ):
-            self._raise_failure(outages=False)
+        if self._core.failure is not None or self._lifetime.over is not None or get_ident() != self._time_slice.thread:
+            self._core.check_usable(outages=False)
         if isinstance(messages, Message):
             batch = messages.batch
             return Acknowledgement(self._source(batch).ack(batch, messages.index))
@@ -374,14 +328,14 @@ class Consumer(Receiver):
         )
 
     def _ack_up_to(self, id: MessageId) -> Completion:
-        fetcher = self._topic_consumer.fetcher_of(id.shard)
-        if id.offset is None or (fetcher is None and not self._topic_consumer.may_have_had(id.shard)):
+        fetcher = self._core.fetcher_of(id.shard)
+        if id.offset is None or (fetcher is None and not self._core.may_have_had(id.shard)):
             raise InvalidArgument(f"this is not the id of a message of this topic (topic=`{self.topic}` id=`{id}`)")
         if fetcher is None:
             return nothing_to_do()  # The shard was fully acknowledged and then deleted.
         if fetcher.generation and any(
             message.batch.source is fetcher and message.batch.offsets[message.index] <= id.offset
-            for message in self._topic_consumer.created_messages()
+            for message in self._core.created_messages()
         ):
             return nothing_to_do()  # The message was received before a seek and will be redelivered.
         return fetcher.ack_up_to(id.offset)
@@ -394,7 +348,7 @@ class Consumer(Receiver):
         """
         if self._lifetime.is_open:
             self._lifetime.check_loop()
-            self._topic_consumer.stop_delivery()
+            self._core.stop_delivery()
 
     async def seek(self, position: Position) -> None:
         """Moves the subscription to a position. The move is durable when the call returns.
@@ -410,15 +364,15 @@ class Consumer(Receiver):
             RetriableError: The seek was not confirmed in time. After this error, or if the call is cancelled, the
                 subscription may or may not move, so seek again.
         """
-        self._raise_failure()
+        self._core.check_usable()
         where = start_position(position)
         shard_id = shard_of(position)
         if shard_id is None:
-            for topic_consumer in self._topic_consumer.by_topic:
+            for topic_consumer in self._core.by_topic:
                 await self._seek_all(topic_consumer, where)
             return
-        fetchers = [fetcher for fetcher in self._topic_consumer.subscription_fetchers if fetcher.shard_id == shard_id]
-        if not fetchers and not self._topic_consumer.may_have_had(shard_id):
+        fetchers = [fetcher for fetcher in self._core.subscription_fetchers if fetcher.shard_id == shard_id]
+        if not fetchers and not self._core.may_have_had(shard_id):
             raise InvalidArgument(
                 f"the message id refers to a shard that this topic does not have (topic=`{self.topic}` "
                 f"shard=`{shard_id}`)"
@@ -435,18 +389,18 @@ class Consumer(Receiver):
         seeks: dict[SubscriptionFetcher, Seek] = {}
         open_fetchers = set(topic_consumer.open_fetchers)
         sealed = [fetcher for fetcher in topic_consumer.subscription_fetchers if fetcher not in open_fetchers]
-        with topic_consumer.dropping_once():
+        with self._core.dropping_once():
             for fetcher in sealed:
                 fetcher.seek_above()
         try:
             while fetchers := [fetcher for fetcher in topic_consumer.open_fetchers if fetcher not in seeks]:
-                with topic_consumer.dropping_once():
+                with self._core.dropping_once():
                     seeks.update({fetcher: fetcher.seek(where, mark) for fetcher in fetchers})
                 await _all_sought([seeks[fetcher] for fetcher in fetchers])
                 await topic_consumer.learn_layout(max(seek.layout_epoch for seek in seeks.values()))
         finally:
             times_sought = max((seek.times_sought for seek in seeks.values()), default=0)
-            with topic_consumer.dropping_once():
+            with self._core.dropping_once():
                 for fetcher in sealed:
                     if times_sought:
                         fetcher.seek_above(times_sought)
@@ -455,7 +409,7 @@ class Consumer(Receiver):
 
     def _source(self, batch: MessageBatch) -> SubscriptionFetcher:
         source = batch.source
-        if isinstance(source, SubscriptionFetcher) and source.belongs_to(self._topic_consumer):
+        if isinstance(source, SubscriptionFetcher) and source.belongs_to(self._core):
             return source
         raise InvalidArgument(
             "this message came from another consumer: acknowledge it with that consumer, or wait for its redelivery "
@@ -476,7 +430,7 @@ class StreamConsumer(Consumer):
 
     async def close(self) -> None:
         """Calls `on_shards` to release all remaining shards, then closes like any other consumer."""
-        assignment = self._topic_consumer.assignment
+        assignment = self._core.assignment
         try:
             if assignment is not None and self._lifetime.over is None:
                 self.stop()
@@ -540,8 +494,8 @@ class QueueConsumer(Consumer):
             InvalidArgument: An argument is invalid.
             MagnetarError: The consumer is unusable.
         """
-        self._raise_failure()
-        worker = WorkerTask(self, self._topic_consumer, handle, concurrency, grace)
+        self._core.check_usable()
+        worker = WorkerTask(self._core, handle, concurrency, grace)
         loop = asyncio.get_running_loop()
         with calling_on(stop_on, lambda: loop.call_soon_threadsafe(worker.signalled)):
             await worker.run()
@@ -566,17 +520,13 @@ class QueueConsumer(Consumer):
             OrderRefused: The cluster's feature level does not allow delays yet.
         """
         delay_s = None if delay is None else delay_in_s(delay)
-        if (
-            self._topic_consumer.failure is not None
-            or self._lifetime.over is not None
-            or get_ident() != self._time_slice.thread
-        ):
-            self._raise_failure(outages=False)
+        if self._core.failure is not None or self._lifetime.over is not None or get_ident() != self._time_slice.thread:
+            self._core.check_usable(outages=False)
         if not isinstance(messages, Message | MessageBatch):
             raise InvalidArgument(f"nack() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
         if isinstance(messages, Message):
             return Acknowledgement(self._source(messages.batch).nack(messages.batch, messages.index, delay_s))
-        return Acknowledgement(self._source(messages).nack_batch(messages, delay_s))
+        return Acknowledgement(self._queue_source(messages).nack_batch(messages, delay_s))
 
     def dead_letter(self, message: Message, reason: str | BaseException = "") -> Acknowledgement:
         """Moves a message to the consumer's dead letter topic, so that it is not redelivered.
@@ -591,17 +541,22 @@ class QueueConsumer(Consumer):
         Raises:
             InvalidArgument: The consumer was created without `dead_letter`.
         """
-        self._raise_failure(outages=False)
+        self._core.check_usable(outages=False)
         if not isinstance(message, Message):
             raise InvalidArgument(f"dead_letter() takes a Message (type=`{type(message).__name__}`)")
         if not isinstance(reason, str | BaseException):
             raise InvalidArgument(f"the reason must be a str or an exception (type=`{type(reason).__name__}`)")
-        source = self._source(message.batch)
+        source = self._queue_source(message.batch)
         letters = source.letters
         if letters is None:
             raise InvalidArgument("this consumer has no dead letter topic: create it with dead_letter=DeadLetter()")
         text = reason_of(reason) if isinstance(reason, BaseException) else reason
         return Acknowledgement(letters.give_up_one(source, message.batch, message.index, text)[1])
+
+    def _queue_source(self, batch: MessageBatch) -> QueueFetcher:
+        source = self._source(batch)
+        assert isinstance(source, QueueFetcher)
+        return source
 
 
 class Reader(Receiver):
@@ -617,21 +572,21 @@ class Reader(Receiver):
         therefore resume with `start={shard: position.next_offset for shard, position in reader.shards().items()}`. Each
         key belongs to one of these shards, even during splits and merges.
         """
-        self._raise_failure(outages=False)
-        return self._topic_consumer.positions()
+        self._core.check_usable(outages=False)
+        return topic_consumer_of(self).positions()
 
     def _check_layout(self, layout: Layout) -> None:
         super()._check_layout(layout)
-        unknown = sorted((self._topic_consumer.only or frozenset()) - _parents(layout).keys())
+        unknown = sorted((topic_consumer_of(self).only or frozenset()) - _parents(layout).keys())
         if unknown:
             raise InvalidArgument(f"the topic has no such shard (topic=`{self.topic}` shard=`{unknown[0]}`)")
         if self._start is LATEST:
             # Sealed shards get no more messages.
-            self._topic_consumer.starts = {shard.shard_id: None for shard in layout.shards if not shard.open}
+            topic_consumer_of(self).starts = {shard.shard_id: None for shard in layout.shards if not shard.open}
         offsets = first_offsets(self._start)
         if offsets is not None:
             firsts = first_in_each(offsets, _parents(layout))
-            self._topic_consumer.starts = {shard_id: _first(offset) for shard_id, offset in firsts.items()}
+            topic_consumer_of(self).starts = {shard_id: _first(offset) for shard_id, offset in firsts.items()}
 
 
 def _first(offset: int | None) -> metadata_pb2.StartPosition | None:
@@ -644,9 +599,15 @@ def _parents(layout: Layout) -> dict[int, Sequence[int]]:
     return {shard.shard_id: shard.parents for shard in layout.shards}
 
 
-def topic_consumer_of(consumer: Consumer) -> TopicConsumer:
-    """Returns the topic consumer, which `magnetar consume --no-wait` asks whether more messages will arrive."""
-    return consumer._topic_consumer
+def core_of(receiver: Receiver) -> ConsumerCore:
+    """Returns the internal state of a consumer or reader, for the blocking client and the project's own tools."""
+    return receiver._core
+
+
+def topic_consumer_of(receiver: Receiver) -> TopicConsumer:
+    """Returns the topic consumer of a consumer or reader that has a single topic."""
+    [topic_consumer] = receiver._core.by_topic
+    return topic_consumer
 
 
 def stream_consumer(
@@ -661,18 +622,15 @@ def stream_consumer(
     on_shards: OnShards | None,
 ) -> StreamConsumer:
     """Builds a stream consumer. Raises InvalidArgument for invalid options."""
-    topic_consumer = consumer_of_topics(
-        cluster,
+    core = consumer_of_topics(
         lifetime,
         topic,
-        partial(SubscriptionFetcher, progress=StreamPosition),
+        TopicSettings(cluster, StreamFetcher, start_of_subscription(start), create),
         by_priority=by_priority,
-        start=start_of_subscription(start),
-        create=create,
         subscription=checked_name("subscription", subscription),
         on_shards=on_shards,
     )
-    return StreamConsumer(lifetime, topic_consumer, cluster.timeout_s, start)
+    return StreamConsumer(lifetime, core, cluster.timeout_s, start)
 
 
 def queue_consumer(
@@ -702,7 +660,7 @@ def queue_consumer(
     adapts, prefetch = prefetch is None, ADAPTIVE_PREFETCH_MAX if prefetch is None else prefetch
     if not 1 <= prefetch <= PREFETCH_MAX:
         raise InvalidArgument(f"prefetch must be 1 to {PREFETCH_MAX} (prefetch=`{prefetch}`)")
-    kind: Callable[..., SubscriptionFetcher] = SubscriptionFetcher
+    kind: Callable[..., QueueFetcher] = QueueFetcher
     if ack_timeout is not None:
         kind = partial(AckTimeoutFetcher, ack_timeout_s=time_in_s("ack_timeout", ack_timeout))
 
@@ -711,15 +669,12 @@ def queue_consumer(
             return None
         return DeadLetters(producing, dead_letter, topic, subscription, redelivery.last)
 
-    topic_consumer = consumer_of_topics(
-        cluster,
+    core = consumer_of_topics(
         lifetime,
         topic,
-        partial(kind, progress=QueueHoldings, adapts=adapts),
+        TopicSettings(cluster, partial(kind, adapts=adapts), start_of_subscription(start), create, prefetch),
         by_priority=by_priority,
         letters_for=letters_for,
-        start=start_of_subscription(start),
-        create=create,
         # A message's timer starts when the application receives it, so messages are taken one at a time.
         chunk_messages=1 if adapts or ack_timeout is not None else chunk_for(prefetch),
         adapts=adapts,
@@ -727,10 +682,9 @@ def queue_consumer(
         key_ordered=bool(key_ordered),
         redelivery=redelivery,
         has_deadlines=ack_timeout is not None,
-        prefetch=prefetch,
         releases_old=adapts and not key_ordered,
     )
-    return QueueConsumer(lifetime, topic_consumer, cluster.timeout_s, start)
+    return QueueConsumer(lifetime, core, cluster.timeout_s, start)
 
 
 def reader(
@@ -749,21 +703,14 @@ def reader(
         raise InvalidArgument(f"prefetch must be 1 to {PREFETCH_MAX} (prefetch=`{prefetch}`)")
     if stop is not None and stop is not LATEST:
         raise InvalidArgument(f"stop must be None or LATEST (stop=`{stop}`)")
-    kind: Callable[..., TopicConsumer] = (
-        OrderedTopicConsumer if by_time else partial(TopicConsumer, receive_queue=ReceiveQueue())
-    )
-    topic_consumer = kind(
-        cluster,
-        lifetime,
-        full_topic(topic),
-        ReaderFetcher,
-        start=start_position(EARLIEST if isinstance(start, Mapping) else start),
-        create=False,
-        stop_at_end=stop is LATEST,
-        prefetch=prefetch,
-        only=shards,
-    )
-    return Reader(lifetime, topic_consumer, cluster.timeout_s, start)
+    position = start_position(EARLIEST if isinstance(start, Mapping) else start)
+    settings = TopicSettings(cluster, ReaderFetcher, position, create=False, prefetch=prefetch, only=shards)
+    core: SingleTopic
+    if by_time:
+        core = OrderedTopic(lifetime, full_topic(topic), settings, stop_at_end=stop is LATEST)
+    else:
+        core = SingleTopic(lifetime, full_topic(topic), ReceiveQueue(), settings, stop_at_end=stop is LATEST)
+    return Reader(lifetime, core, cluster.timeout_s, start)
 
 
 async def _all_sought(seeks: Sequence[Seek]) -> None:

@@ -13,6 +13,7 @@ import asyncio
 from array import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import groupby
 from threading import get_ident
 from types import TracebackType
@@ -473,23 +474,6 @@ class Producer(OnlyAsync):
         router.pending += cost
         return self._enqueue(message, cost)
 
-    def _send_without_capacity(
-        self,
-        payload: Value,
-        key: str | bytes | None,
-        properties: Mapping[str, str] | None,
-        event_time: datetime | None,
-        sequence: int | None,
-    ) -> Receipt:
-        """Enqueues a message even though the budget is exhausted.
-
-        The blocking producer calls this when it has already accepted a message, but `send_nowait` raises QueueFull
-        because another thread took the capacity first.
-        """
-        message, cost = self._checked(payload, key, properties, event_time, sequence)
-        self._router.pending += cost
-        return self._enqueue(message, cost)
-
     def _checked(
         self,
         payload: Value,
@@ -497,12 +481,23 @@ class Producer(OnlyAsync):
         properties: Mapping[str, str] | None,
         event_time: datetime | None,
         sequence: int | None,
+        *,
+        routes: bool = True,
     ) -> tuple[OutgoingMessage, int]:
-        """Returns the outgoing message and its cost. Raises InvalidArgument or MessageTooLarge."""
+        """Returns the outgoing message and its cost. Raises InvalidArgument or MessageTooLarge.
+
+        Args:
+            routes: Whether to use the route cache, which only the event loop's thread may do.
+        """
         data = payload if type(payload) is bytes and self._schema is None else self._payload_of(payload)
         pairs = None if properties is None else checked_properties(properties)
         time_us = None if event_time is None else to_microseconds(event_time)
-        key_bytes, slot, _ = (None, -1, None) if key is None else self._route(key)
+        if key is None:
+            key_bytes, slot = None, -1
+        elif routes:
+            key_bytes, slot, _ = self._route(key)
+        else:
+            slot = slot_of(key_bytes := key_to_bytes(key))
         extra = properties_size(pairs) if pairs else 0
         size = len(data) + extra + (len(key_bytes) if key_bytes else 0)
         if size > MESSAGE_BYTES_MAX:
@@ -708,6 +703,30 @@ class Producer(OnlyAsync):
         self._lifetime.check()
         if (error := self._router.unseen()) is not None:
             raise error
+
+
+class ThreadHandoff:
+    """Splits `Producer.send_nowait` for the blocking client: any thread validates, and the event loop enqueues."""
+
+    def __init__(self, producer: Producer) -> None:
+        self._producer = producer
+        self._router = producer._router
+        self.checked = partial(producer._checked, routes=False)
+        """Validates a message in any thread, and returns it with its cost."""
+
+    def fits(self, pending: int, cost: int) -> bool:
+        """Returns whether a message may be accepted while `pending` bytes are unconfirmed."""
+        return not pending or (pending + cost <= self._router.max_pending and not self._router.waiting)
+
+    def end_linger(self) -> None:
+        if self._router.batching.linger:
+            self._router.end_linger()
+
+    def enqueue(self, message: OutgoingMessage, cost: int) -> Receipt:
+        """Enqueues an accepted message, even if another thread has taken the capacity in the meantime."""
+        self._producer._raise_failure()
+        self._router.pending += cost
+        return self._producer._enqueue(message, cost)
 
 
 def _check_options(batching: Batching, compression: Compression, access: Access, max_pending_bytes: int) -> None:

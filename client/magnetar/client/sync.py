@@ -32,21 +32,19 @@ from magnetar.client import consumer as aio_consumer
 from magnetar.client import producer as aio_producer
 from magnetar.client._admin import access as aio_access
 from magnetar.client._admin import rebalance
-from magnetar.client._consumer.receive_queue import is_fresh
 from magnetar.client._consumer.worker_task import STOP_SIGNALS, Handler, WorkerTask, calling_on
 from magnetar.client._core import forks
 from magnetar.client._core.dead_letters import DeadLetter
 from magnetar.client._core.portal import Portal, Watched
 from magnetar.client._fetcher.assignment_task import OnShards, in_waiting_thread
 from magnetar.client._fetcher.nacks import Backoff
-from magnetar.client._producer.batching import Batching, cost_of, properties_size
+from magnetar.client._producer.batching import Batching
 from magnetar.client._producer.receipts import Acknowledgement, Receipt
-from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, checked_properties, key_to_bytes, too_large
 from magnetar.client._schema import registry
 from magnetar.client._transport.contexts import PathLike
 from magnetar.client._transport.credentials import TokenLike
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError, QueueFull
-from magnetar.client.message import Message, MessageBatch, to_microseconds
+from magnetar.client.message import Message, MessageBatch
 from magnetar.client.message_id import MessageId
 from magnetar.client.positions import (
     EARLIEST,
@@ -383,6 +381,7 @@ class Producer(_Scoped[aio_producer.Producer]):
 
     def __init__(self, portal: Callable[[], Portal], inner: aio_producer.Producer) -> None:
         super().__init__(portal, inner)
+        self._handoff = aio_producer.ThreadHandoff(inner)
         self._posted_bytes = 0
         self._posting = threading.Lock()
 
@@ -424,20 +423,11 @@ class Producer(_Scoped[aio_producer.Producer]):
         Returns:
             A future that resolves to the message id once the message is durable.
         """
-        data = self._inner._payload_of(payload)
-        key_bytes = None if key is None else key_to_bytes(key)
-        pairs = None if properties is None else checked_properties(properties)
-        time_us = None if event_time is None else to_microseconds(event_time)
-        extra = properties_size(pairs) if pairs else 0
-        size = len(data) + len(key_bytes or b"") + extra
-        if size > MESSAGE_BYTES_MAX:
-            raise too_large(size)
-        cost = cost_of(len(data), key_bytes, extra, time_us)
+        message, cost = self._handoff.checked(payload, key, properties, event_time, sequence)
         pending = self.pending_bytes
-        if pending and (pending + cost > self.max_pending_bytes or self._inner._router.waiting):
+        if not self._handoff.fits(pending, cost):
             self._portal().check()
-            if self._inner._router.batching.linger:
-                self._portal().post(self._inner._router.end_linger)
+            self._portal().post(self._handoff.end_linger)
             raise QueueFull(
                 "too many bytes are unconfirmed: wait for futures, or use send(), which waits for capacity "
                 f"(pending_bytes=`{pending}` max_pending_bytes=`{self.max_pending_bytes}`)"
@@ -446,12 +436,7 @@ class Producer(_Scoped[aio_producer.Producer]):
         def start() -> Receipt:
             with self._posting:
                 self._posted_bytes -= cost
-            try:
-                return self._inner.send_nowait(
-                    data, key=key, properties=pairs, event_time=event_time, sequence=sequence
-                )
-            except QueueFull:
-                return self._inner._send_without_capacity(data, key, pairs, event_time, sequence)
+            return self._handoff.enqueue(message, cost)
 
         future = self._post(start)
         with self._posting:
@@ -469,9 +454,9 @@ class _Receiver(_Scoped[ReceiverT]):
 
     def __init__(self, portal: Callable[[], Portal], inner: ReceiverT) -> None:
         super().__init__(portal, inner)
-        inner._topic_consumer.run_in_loop = portal().post
-        inner._topic_consumer.take_fetched = self._take_fetched
-        inner._topic_consumer.fetched = self._fetched = deque[Message]()
+        self._core = aio_consumer.core_of(inner)
+        self._core.run_in_loop = portal().post
+        self._queue = self._core.receive_queue
         self._receiving = 0
         """The number of threads that are waiting for messages from the client's event loop."""
 
@@ -485,13 +470,13 @@ class _Receiver(_Scoped[ReceiverT]):
             TimeoutError: No message arrived within `timeout`.
         """
         self._raise_unseen()
-        message = self._next_fetched()
+        message = self._queue.next_fetched()
         return self._receive(lambda: self._inner.receive(timeout)) if message is None else message
 
     def _run(self, work: Coroutine[Any, Any, R]) -> R:
         """Runs a coroutine in the client's event loop. Any `on_shards` callback runs in the calling thread."""
         portal = self._portal()
-        return portal.run(work) if self._inner._topic_consumer.assignment is None else portal.run_with_calls(work)
+        return portal.run(work) if self._core.assignment is None else portal.run_with_calls(work)
 
     def receive_batch(self, max_messages: int = 1000, timeout: float | None = None) -> list[Message]:
         """Returns the buffered messages, waiting until there is at least one.
@@ -501,8 +486,8 @@ class _Receiver(_Scoped[ReceiverT]):
             timeout: The maximum wait in seconds, after which an empty list is returned. None waits indefinitely.
         """
         self._raise_unseen()
-        count = min(max_messages, len(self._fetched))
-        if fetched := [message for _ in range(count) if (message := self._next_fetched()) is not None]:
+        count = min(max_messages, len(self._queue.fetched))
+        if fetched := [message for _ in range(count) if (message := self._queue.next_fetched()) is not None]:
             return fetched
         return self._receive(lambda: self._inner.receive_batch(max_messages, timeout))
 
@@ -511,16 +496,16 @@ class _Receiver(_Scoped[ReceiverT]):
 
     def __next__(self) -> Message:
         self._raise_unseen()
-        message = self._next_fetched()
+        message = self._queue.next_fetched()
         while message is None:
             # With key ordering, a prefetched message could overtake an earlier message that fails.
-            size = 1 if self._inner._topic_consumer.key_ordered else self._inner._receive_queue.chunk_messages
-            if not self._receive(partial(self._inner._through_outages, partial(self._fetch, size))):
+            size = 1 if self._core.key_ordered else self._queue.chunk_messages
+            if not self._receive(partial(self._core.through_outages, partial(self._fetch, size))):
                 raise StopIteration
-            if self._inner._topic_consumer.stopped.is_set():
-                self._portal().post(partial(self._inner._topic_consumer.release, self._take_fetched()))
+            if self._core.stopped.is_set():
+                self._portal().post(partial(self._core.release, self._queue.take_fetched()))
                 raise StopIteration
-            message = self._next_fetched()
+            message = self._queue.next_fetched()
         return message
 
     async def _fetch(self, size: int) -> int:
@@ -528,10 +513,10 @@ class _Receiver(_Scoped[ReceiverT]):
         fetched = await self._inner.receive_batch(size)
         if self._receiving > 1 and len(fetched) > 1:
             # Otherwise the other threads would sit idle while this thread processes the first message.
-            self._inner._receive_queue.take_back(fetched[1:])
-            self._inner._topic_consumer.changed.set()
+            self._queue.take_back(fetched[1:])
+            self._core.changed.set()
             del fetched[1:]
-        self._fetched.extend(fetched)
+        self._queue.fetched.extend(fetched)
         return len(fetched)
 
     def batches(self) -> Iterator[MessageBatch]:
@@ -539,7 +524,7 @@ class _Receiver(_Scoped[ReceiverT]):
         batches = self._inner.batches()
         while True:
             self._raise_unseen()
-            batch = self._fetched_batch()
+            batch = self._queue.fetched_batch()
             if batch is None:
                 batch = self._receive(lambda: _next(batches))
             if batch is None:
@@ -566,12 +551,12 @@ class _Receiver(_Scoped[ReceiverT]):
                 task.cancel()  # Ctrl-C may have arrived before `run` could cancel the task.
             for received in arrived:
                 if isinstance(received, Message):
-                    self._fetched.append(received)
+                    self._queue.fetched.append(received)
                 elif isinstance(received, Iterable):  # Otherwise `_fetch` has already stored the messages.
-                    self._fetched.extend(received)
-            if self._inner._topic_consumer.key_ordered:
+                    self._queue.fetched.extend(received)
+            if self._core.key_ordered:
                 # The receive queue releases these messages if an earlier message with the same key fails.
-                self._inner._receive_queue.take_back(self._take_fetched())
+                self._queue.requeue()
 
         try:
             return self._run(take())
@@ -579,33 +564,6 @@ class _Receiver(_Scoped[ReceiverT]):
             with suppress(MagnetarError):
                 self._portal().run(keep())
             raise
-
-    def _next_fetched(self) -> Message | None:
-        """Returns the next fetched message, skipping any that a seek made stale. A seek may affect only one shard."""
-        try:
-            while not is_fresh((message := self._fetched.popleft()).batch):
-                pass
-            return message
-        except IndexError:
-            return None
-
-    def _take_fetched(self) -> list[Message]:
-        """Removes and returns all fetched messages. Pops from the back, as the application may be popping the front."""
-        taken: deque[Message] = deque()
-        with suppress(IndexError):
-            while True:
-                taken.appendleft(self._fetched.pop())
-        return [message for message in taken if is_fresh(message.batch)]
-
-    def _fetched_batch(self) -> MessageBatch | None:
-        """Returns consecutive fetched messages of one delivery as a columnar batch."""
-        first = last = self._next_fetched()
-        while first is not None and last is not None and (following := self._next_fetched()) is not None:
-            if following.batch is not first.batch or following.index != last.index + 1:
-                self._fetched.appendleft(following)  # Another thread may have taken the messages in between.
-                break
-            last = following
-        return None if first is None or last is None else first.batch.part(first.index, last.index + 1)
 
 
 class _Consumer(_Receiver[ConsumerT]):
@@ -626,19 +584,19 @@ class _Consumer(_Receiver[ConsumerT]):
 
     def stop(self) -> None:
         """Stops delivery. Safe to call from a signal handler. See `magnetar.client.StreamConsumer.stop`."""
-        fetched = self._take_fetched()
+        fetched = self._queue.take_fetched()
 
         def stop() -> None:
             with suppress(ClientClosed):
                 self._inner.stop()
-                self._inner._topic_consumer.release(fetched)
+                self._core.release(fetched)
 
         self._portal().post(stop)
 
     def _closing(self) -> None:
         # The application has not received these messages, so they do not count as delivered.
-        fetched = self._take_fetched()
-        self._portal().post(lambda: self._inner._topic_consumer.release(fetched))
+        fetched = self._queue.take_fetched()
+        self._portal().post(lambda: self._core.release(fetched))
 
     def seek(self, position: Position) -> None:
         """Moves the subscription to a position. See `magnetar.client.StreamConsumer.seek`."""
@@ -676,10 +634,10 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer]):
         See `magnetar.client.QueueConsumer.run`.
         """
         self._raise_unseen()
-        portal, inner = self._portal(), self._inner
-        worker = WorkerTask(inner, inner._topic_consumer, handle, concurrency, grace)
-        if fetched := self._take_fetched():
-            portal.post(lambda: inner._topic_consumer.release(fetched))
+        portal = self._portal()
+        worker = WorkerTask(self._core, handle, concurrency, grace)
+        if fetched := self._queue.take_fetched():
+            portal.post(lambda: self._core.release(fetched))
         with calling_on(stop_on, lambda: portal.post(worker.signalled)):
             portal.run(worker.run())
 

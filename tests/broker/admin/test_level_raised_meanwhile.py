@@ -15,7 +15,7 @@ async def test_a_running_consumer_can_delay_messages_once_the_level_is_raised(cl
         await producer.send_many([b"held", b"next"])
         async with client.queue_consumer(TOPIC, subscription="s", start=EARLIEST) as queue:
             held = await queue.receive()
-            [fetcher] = queue._topic_consumer.subscription_fetchers
+            [fetcher] = queue._core.subscription_fetchers
             assert not fetcher.stores_delays
             await client.admin.cluster.raise_level()
             await broker.features.read()

@@ -41,7 +41,7 @@ async def test_an_idle_worker_gets_what_a_slow_one_has_buffered(client: Client) 
         while not buffered(slow):  # Fast at first, it buffers more and more.
             await slow.ack(await slow.receive())
         mine = await slow.receive()
-        await eventually(lambda: slow._topic_consumer.wants_nothing)
+        await eventually(lambda: slow._core.wants_nothing)
         assert not buffered(slow)
         done = {mine.payload}
         while b"39" not in done:
@@ -68,7 +68,7 @@ async def test_a_blocking_consumer_gives_back_what_it_has_fetched(client: Client
         ):
             for message in consumer:
                 consumer.ack(message).result()
-                if consumer._fetched:
+                if consumer._queue.fetched:
                     break
             fetched = next(iter(consumer))
             loop.call_soon_threadsafe(resting.set_result, None)
@@ -92,7 +92,7 @@ async def test_a_consumer_of_several_topics_gives_back_what_waits(client: Client
     async with client.queue_consumer(["jobs", "others"], subscription="s", start=EARLIEST) as slow:
         while not buffered(slow):
             await slow.ack(await slow.receive())
-        await eventually(lambda: slow._topic_consumer.wants_nothing)
+        await eventually(lambda: slow._core.wants_nothing)
         assert not buffered(slow)
         await slow.receive()
 
@@ -105,7 +105,7 @@ async def test_a_closing_is_awaited_although_a_message_arrives_behind_it(
         await queue.receive()
         await eventually(lambda: buffered(queue))
         monkeypatch.setattr(Subscription, "flushed", lambda self: stored)
-        [fetcher] = queue._topic_consumer.subscription_fetchers
+        [fetcher] = queue._core.subscription_fetchers
         finish = fetcher.finish()
         await eventually(lambda: fetcher._finish_id != 0)
         for late in queue._receive_queue.drop_all():

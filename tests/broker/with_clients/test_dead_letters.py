@@ -25,7 +25,7 @@ from magnetar.client import (
 )
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
+from magnetar.client._fetcher.queue_fetcher import QueueFetcher
 from magnetar.client.consumer import topic_consumer_of
 from testing.broker_world import PATIENCE_S, Cluster, eventually
 
@@ -126,12 +126,12 @@ async def test_a_copy_that_was_not_acknowledged_is_stored_once_when_it_is_repeat
     await publish(client, b"bad")
     given_up = asyncio.Event()
 
-    def crash(source: SubscriptionFetcher, batch: MessageBatch, index: int) -> NoReturn:
+    def crash(source: QueueFetcher, batch: MessageBatch, index: int) -> NoReturn:
         given_up.set()
         raise MagnetarError("the process ended")
 
     with monkeypatch.context() as patch:
-        patch.setattr(SubscriptionFetcher, "acknowledge_aside", crash)
+        patch.setattr(QueueFetcher, "acknowledge_aside", crash)
         async with give_up_at_once(client) as queue:
             await queue.nack(await queue.receive(PATIENCE_S))
             await given_up.wait()
@@ -292,7 +292,7 @@ async def test_a_dead_letter_whose_consumer_has_failed_does_not_keep_it_from_clo
     async with client.queue_consumer("jobs", subscription="q", start=EARLIEST, dead_letter=DeadLetter()) as queue:
         given_up = queue.dead_letter(await queue.receive())
         await copying.wait()
-        [fetcher] = queue._topic_consumer.subscription_fetchers
+        [fetcher] = queue._core.subscription_fetchers
         fetcher.abandon()
         failed.set()
         async with asyncio.timeout(5):

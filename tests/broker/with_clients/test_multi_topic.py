@@ -22,7 +22,7 @@ from magnetar.client import (
     connect,
 )
 from magnetar.client._consumer import multi_topic
-from magnetar.client.consumer import Consumer, topic_consumer_of
+from magnetar.client.consumer import Consumer
 from magnetar.client.sync import connect as connect_blocking
 from testing.broker_world import PATIENCE_S, Cluster, eventually
 
@@ -90,7 +90,7 @@ async def test_urgent_messages_come_before_prefetched_ones(client: Client) -> No
     async with queue:
         assert await received(queue, 2) == [("mails", b"0"), ("mails", b"1")]
         await publish(client, "mails.urgent", b"now")
-        await eventually(lambda: topic_consumer_of(queue).receive_queue._rotation.last_rank == 0)  # type: ignore[attr-defined]
+        await eventually(lambda: queue._core.receive_queue._rotation.last_rank == 0)  # type: ignore[attr-defined]
         assert await received(queue, 2) == [("mails.urgent", b"now"), ("mails", b"2")]
         assert len(await received(queue, 17)) == 17
 
@@ -156,7 +156,7 @@ async def test_topics_take_turns(client: Client) -> None:
             await publish(client, topic, b"%d" % number)
     stream = client.stream_consumer(["a", "b"], subscription="s", start=EARLIEST)
     async with stream:
-        await eventually(lambda: len(list(topic_consumer_of(stream).receive_queue._ready)) == 6)
+        await eventually(lambda: len(list(stream._core.receive_queue._ready)) == 6)
         found = await received(stream, 6)
     assert [payload for _, payload in found] == [b"0", b"0", b"1", b"1", b"2", b"2"]
 
@@ -338,11 +338,15 @@ async def test_bad_topics_are_refused_with_the_remedy(client: Client) -> None:
 
 async def test_a_consumer_whose_closing_is_cancelled_leaves_no_topic_open(client: Client) -> None:
     def open_fetchers() -> list[str]:
-        return [name for task in asyncio.all_tasks() if (name := task.get_name()).startswith("SubscriptionFetcher")]
+        return [
+            name
+            for task in asyncio.all_tasks()
+            if (name := task.get_name()).startswith(("StreamFetcher", "QueueFetcher"))
+        ]
 
     consumer = await client.stream_consumer(["clicks", "views"], subscription="s").__aenter__()
     assert len(open_fetchers()) == 2
-    stopping = asyncio.create_task(consumer._topic_consumer.stop())
+    stopping = asyncio.create_task(consumer._core.stop())
     await asyncio.sleep(0)  # It waits for the end of its watch.
     stopping.cancel()
     await asyncio.wait({stopping})

@@ -48,7 +48,7 @@ def owners(cluster: Cluster, subscription: str = "s") -> dict[int, str]:
 
 
 def knows_to_have(consumer: StreamConsumer) -> list[int]:
-    return [fetcher.shard_id for fetcher in consumer._topic_consumer.subscription_fetchers if fetcher.is_active]
+    return [fetcher.shard_id for fetcher in consumer._core.subscription_fetchers if fetcher.is_active]
 
 
 def are_even(cluster: Cluster, consumers: int) -> bool:
@@ -214,7 +214,7 @@ async def test_members_keep_their_shards_when_a_broker_crashes(
         while len(messages) < KEYS:
             for consumer in (first, second):
                 for message in await consumer.receive_batch(timeout=0.05):
-                    assert before[message.id.shard] == consumer._topic_consumer.consumer_name
+                    assert before[message.id.shard] == consumer._core.topic_consumer.consumer_name
                     messages.append(message)
         assert owners(cluster) == before
         assert other.metrics.assignment_moves._value.get() == moves
@@ -351,4 +351,4 @@ async def test_a_child_shard_stays_with_its_consumer_when_it_is_handed_off(
         assert not any(owners(cluster)[child] for child in children)
         attached.set()
         await eventually(lambda: all(owners(cluster)[child] for child in children))
-        assert {owners(cluster)[child] for child in children} == {first._topic_consumer.consumer_name}
+        assert {owners(cluster)[child] for child in children} == {first._core.topic_consumer.consumer_name}

@@ -75,9 +75,9 @@ async def test_a_reader_that_is_emptied_while_it_is_opened_again_gets_more(
 ) -> None:
     """Its room has to be granted, though nothing more is taken from the buffer."""
     async with client.reader("clicks", prefetch=10) as reader:
-        (fetcher,) = reader._topic_consumer.all_fetchers
+        (fetcher,) = reader._core.all_fetchers
         while not reader._receive_queue:
-            await reader._topic_consumer.change()
+            await reader._core.change()
         opened, got = fetcher.opened, list[Message]()
 
         def open_and_take(response: broker_pb2.SubscriptionOpened) -> None:
@@ -87,7 +87,7 @@ async def test_a_reader_that_is_emptied_while_it_is_opened_again_gets_more(
         fetcher.opened = open_and_take  # type: ignore[method-assign]
         broker.cut()
         while not got:
-            await reader._topic_consumer.change()
+            await reader._core.change()
         assert numbers([*got, *await take(reader, 90)]) == list(range(100))
 
 

@@ -110,7 +110,7 @@ async def test_a_handle_whose_opening_was_not_sent_is_not_closed(
 ) -> None:
     """A broker ends the whole stream, also for other consumers, if it is asked to close what it does not know."""
     async with client.stream_consumer("clicks", subscription="s") as consumer:
-        (fetcher,) = consumer._topic_consumer.subscription_fetchers
+        (fetcher,) = consumer._core.subscription_fetchers
         stream = fetcher._stream
         assert stream is not None
         stream.close(fetcher._open(stream), opens_again=True)

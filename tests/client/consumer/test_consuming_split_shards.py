@@ -179,8 +179,8 @@ async def test_an_acknowledgement_outlasts_an_outage_of_an_ancestor(
         with outages_reported_after(0.5, client):
             cluster.brokers[0].cut()
             consumer.ack(messages[-1])
-            while consumer._topic_consumer.failure is None:
-                await consumer._topic_consumer.change()
+            while consumer._core.failure is None:
+                await consumer._core.change()
         cluster.on_open, cluster.on_ack = lambda shard: None, lambda: Fate.STORE
         await cluster.until(lambda: middle.subscriptions["s"].floor == 15)
         assert oldest.subscriptions["s"].floor == 10
@@ -192,7 +192,7 @@ async def test_an_acknowledgement_fails_if_an_ancestor_was_closed_before(
     """A consumer closes its shards one after the other."""
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
         messages = await take(consumer, 25)
-        consumer._topic_consumer.fetchers[generations[0].shard_id].abandon()
+        consumer._core.topic_consumer.fetchers[generations[0].shard_id].abandon()
         with pytest.raises(ClusterUnavailable, match="was closed"):
             await consumer.ack(messages[-1])
         with pytest.raises(ClusterUnavailable, match="was closed"):
@@ -206,7 +206,7 @@ async def test_a_long_outage_of_several_ancestors_does_not_multiply_what_waits_f
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
         messages = await take(consumer, 25)
         consumer.ack(messages[-1])
-        *ancestors, newest = (consumer._topic_consumer.fetchers[shard.shard_id] for shard in generations)
+        *ancestors, newest = (consumer._core.topic_consumer.fetchers[shard.shard_id] for shard in generations)
         for fetcher in ancestors * 10:
             fetcher._timed_out(unavailable("the test lets the timeout pass"))
         assert newest._sent_first == len(ancestors)
@@ -261,7 +261,7 @@ async def test_a_shard_that_passes_to_another_consumer_is_read_there_before_its_
             pass  # It is answered on the same stream, behind the notice that the shard has another consumer.
         assert {message.id.shard for message in await take(first, left.end)} == {left.shard_id}
         merged = cluster.merge(topic, left, right)
-        await first._topic_consumer._cluster.layouts.refresh("public/default/halves")
+        await first._core.topic_consumer._cluster.layouts.refresh("public/default/halves")
         async with client.producer("halves") as producer:
             await producer.send(b"20", key="k0")
         assert await first.receive_batch(timeout=0.05) == []
@@ -400,7 +400,7 @@ async def test_a_message_of_a_retired_shard_is_given_back_without_effect(
 async def test_a_seek_ends_in_a_shard_that_was_retired_before_its_turn(client: Client, topic: Topic) -> None:
     """As when one of several topics is deleted while the others are sought."""
     async with client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer:
-        (fetcher,) = topic_consumer_of(consumer).subscription_fetchers
+        (fetcher,) = consumer._core.subscription_fetchers
         fetcher.retire()
         assert fetcher.seek(start_position(EARLIEST)).ended
 

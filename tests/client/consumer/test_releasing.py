@@ -25,7 +25,7 @@ async def shard(cluster: ScriptedCluster, client: Client) -> Shard:
 async def ask_to_release(shard: Shard, consumer: StreamConsumer, within_ms: int = 1000 * PATIENCE_S) -> None:
     """The only consumer: once it has closed its handle it gets the shard again, from the first message that is not
     acknowledged. Returns when its client knows."""
-    (fetcher,) = consumer._topic_consumer.subscription_fetchers
+    (fetcher,) = consumer._core.subscription_fetchers
     loop, known, noticed = asyncio.get_running_loop(), asyncio.Event(), fetcher.noticed
 
     def notice_it(notice: broker_pb2.ConsumerNotice) -> None:
@@ -81,9 +81,9 @@ async def test_a_blocking_consumer_gets_nothing_more_of_what_it_has_fetched(
             client.stream_consumer("clicks", subscription="s", start=EARLIEST) as consumer,
         ):
             messages = [next(consumer)]
-            assert consumer._fetched
+            assert consumer._queue.fetched
             asyncio.run_coroutine_threadsafe(ask_to_release(shard, consumer._inner), loop).result()
-            assert not consumer._fetched
+            assert not consumer._queue.fetched
             assert consumer.receive_batch(timeout=0.05) == []
             consumer.ack(messages[0])
             for message in consumer:

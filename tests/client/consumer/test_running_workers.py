@@ -155,8 +155,8 @@ async def test_what_is_handled_in_an_outage_is_acknowledged_or_comes_again(
                 cluster.on_open = lambda shard: error("UNAVAILABLE")
                 with outages_reported_after(0.3, client):
                     cluster.brokers[0].cut()
-                    while queue._topic_consumer.failure is None:
-                        await queue._topic_consumer.change()
+                    while queue._core.failure is None:
+                        await queue._core.change()
                 cluster.on_open = lambda shard: None
                 if fails:
                     raise ConnectionError
@@ -240,7 +240,7 @@ async def test_a_signal_lets_handlers_end_and_gives_the_rest_back(
     async def handle(message: Message) -> None:
         if message.payload == b"1":
             os.kill(os.getpid(), signal.SIGTERM)
-        await queue._topic_consumer.stopped.wait()
+        await queue._core.stopped.wait()
         ended.append(message.payload)
 
     await queue.run(handle, concurrency=2)
@@ -273,7 +273,7 @@ async def test_a_second_signal_cancels_at_once(client: Client, queue: QueueConsu
 
     async def handle(message: Message) -> None:
         os.kill(os.getpid(), signal.SIGINT)
-        await queue._topic_consumer.stopped.wait()
+        await queue._core.stopped.wait()
         os.kill(os.getpid(), signal.SIGINT)
         await asyncio.Event().wait()
 
@@ -404,7 +404,7 @@ async def test_what_waits_behind_a_message_is_not_handled_after_a_seek(client: C
 
     async def handle(message: Message) -> None:
         begun.append(message.payload)
-        [fetcher] = queue._topic_consumer.subscription_fetchers
+        [fetcher] = queue._core.subscription_fetchers
         while len(begun) == 1 and not (fetcher._progress.held() == [(0, 3)] and fetcher._credits.all_taken):  # noqa: ASYNC110
             await asyncio.sleep(0)
         await queue.seek(LATEST)

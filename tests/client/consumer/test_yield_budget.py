@@ -8,7 +8,6 @@ import pytest
 
 from magnetar.client import EARLIEST, ClientClosed, ClusterUnavailable, ConsumerStopped
 from magnetar.client._consumer.yield_budget import YIELD_BUDGET_MESSAGES_MAX, YieldBudget
-from magnetar.client.consumer import topic_consumer_of
 from testing.clock import Clock
 
 QUICK_S, SLOW_S = 0.000_001, 1.0
@@ -82,9 +81,7 @@ async def test_another_event_loop_gets_no_message_of_a_stride(client, clicks, cl
 @pytest.mark.parametrize(
     ("change", "error"),
     [
-        pytest.param(
-            lambda one: topic_consumer_of(one).request_failed(ClusterUnavailable("no")), ClusterUnavailable, id="ack"
-        ),
+        pytest.param(lambda one: one._core.request_failed(ClusterUnavailable("no")), ClusterUnavailable, id="ack"),
         pytest.param(lambda one: one._lifetime.fail(ClientClosed("no")), ClientClosed, id="failed"),
         pytest.param(lambda one: one._lifetime.close(), ClientClosed, id="closing"),
         pytest.param(lambda one: one._lifetime.forked(), ClientClosed, id="forked"),
@@ -97,7 +94,7 @@ async def test_a_failure_within_a_stride_is_raised_by_the_next_call(client, clic
         change(consumer)
         with pytest.raises(error):
             await consumer.receive()
-        await topic_consumer_of(consumer).stop()
+        await consumer._core.stop()
         consumer._lifetime.end()
 
 
@@ -114,7 +111,7 @@ async def test_nothing_is_received_while_on_shards_runs(client, clicks, clock, a
         messages = [await consumer.receive() for _ in range(20)]
         may_return.clear()
         try:
-            topic_consumer_of(consumer).assignment.gain(99)
+            consumer._core.assignment.gain(99)
             assert await consumer.receive_batch(timeout=0.01) == []
             if acknowledges:
                 consumer.ack(messages[-1])

@@ -360,7 +360,9 @@ async def test_no_task_is_left_behind(broker: ScriptedBroker) -> None:
         consumer.ack(await consumer.receive(timeout=5))
     left = {task.get_name() for task in asyncio.all_tasks()} - before
     assert not [
-        name for name in left if name.startswith(("/magnetar", "ShardProducer", "SubscriptionFetcher", "resolve"))
+        name
+        for name in left
+        if name.startswith(("/magnetar", "ShardProducer", "StreamFetcher", "QueueFetcher", "resolve"))
     ]
 
 

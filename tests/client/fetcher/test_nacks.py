@@ -11,7 +11,6 @@ import pytest
 
 from magnetar.client import EARLIEST, Backoff, Client, InvalidArgument, NotAuthorized, OrderRefused
 from magnetar.client._fetcher.nacks import ShardNacks, delay_in_s
-from magnetar.client.consumer import topic_consumer_of
 from magnetar.v1 import broker_pb2
 from testing.scripted_broker import Fate, ScriptedCluster, Shard, error
 
@@ -207,14 +206,14 @@ async def test_what_was_only_buffered_does_not_count_after_a_failure(cluster: Sc
         has_messages = (await producer.send(b"x")).shard
     other, full = sorted(shards, key=lambda shard: shard.shard_id == has_messages)
     queue = await client.queue_consumer("jobs", subscription="q", start=EARLIEST).__aenter__()
-    topic_consumer = topic_consumer_of(queue)
-    while not topic_consumer.receive_queue:
-        await topic_consumer.change()
+    core = queue._core
+    while not core.receive_queue:
+        await core.change()
     (session,) = other.subscriptions["q"].sessions
     refusal = broker_pb2.ConsumerError(handle=session.handle, error=error("NOT_AUTHORIZED"))
     session.stream.send(broker_pb2.ConsumeResponse(errors=[refusal]))
-    while topic_consumer.failure is None:
-        await topic_consumer.change()
+    while core.failure is None:
+        await core.change()
     with pytest.raises(NotAuthorized):
         await queue.close()
     assert not any(full.subscriptions["q"].counts.values())

@@ -246,9 +246,9 @@ async def test_a_reader_goes_on_where_it_was_although_a_broker_reports_the_delet
     async with client.producer("clicks") as producer, client.reader("clicks", start=start) as reader:
         await producer.send(b"0")
         assert (await reader.receive(5)).payload == b"0"
-        reader._topic_consumer._adopt(Layout.of(former.layout()))
+        reader._core.topic_consumer._adopt(Layout.of(former.layout()))
         await producer.send(b"1")
-        reader._topic_consumer._adopt(Layout.of(again.layout()))
+        reader._core.topic_consumer._adopt(Layout.of(again.layout()))
         assert (await reader.receive(5)).payload == b"1"
 
 

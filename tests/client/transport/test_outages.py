@@ -48,8 +48,8 @@ async def test_an_outage_does_not_keep_from_acknowledging(cluster: ScriptedClust
         cluster.on_open = lambda shard: error("UNAVAILABLE")
         with outages_reported_after(0.3, client):
             cluster.brokers[0].cut()
-            while queue._topic_consumer.failure is None:
-                await queue._topic_consumer.change()
+            while queue._core.failure is None:
+                await queue._core.change()
         queue.ack(messages[0])
         queue.nack(messages[1])
         with pytest.raises(ClusterUnavailable):
@@ -88,8 +88,8 @@ async def test_a_consumer_that_fails_while_on_shards_is_awaited_reports_that(
         await called.wait()
         cluster.on_open = lambda shard: error("TOPIC_NOT_FOUND")
         cluster.brokers[0].cut()
-        while consumer._topic_consumer.failure is None:
-            await consumer._topic_consumer.change()
+        while consumer._core.failure is None:
+            await consumer._core.change()
         may_end.set()
         with pytest.raises(TopicNotFound):
             await asyncio.wait_for(waiting, 10)

@@ -137,12 +137,12 @@ async def _report_what_exists(client: Client, options: PrintOptions, *, from_giv
 
 
 async def _consume(client: Client, options: PrintOptions) -> None:
-    from magnetar.client.consumer import topic_consumer_of
+    from magnetar.client.consumer import core_of
 
     async with _opened(client, options) as consumer:
         is_several = is_pattern(options.topic)
         printer = Printer(options.shape, partial(_ack, consumer, options.type), name_topics=is_several)
-        topics = [(replace(options, topic=part.topic), part) for part in topic_consumer_of(consumer).by_topic]
+        topics = [(replace(options, topic=part.topic), part) for part in core_of(consumer).by_topic]
         if not topics:
             note(f"no topic matches {options.topic}" + ("" if options.no_wait else " yet: waiting for the first one"))
         unprinted: list[Unprinted] = []

@@ -12,10 +12,10 @@ the same key that are still in flight.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 from magnetar.client._consumer.receive_queue import ReceiveQueue
-from magnetar.client.message import Message, MessageBatch
+from magnetar.client.message import MessageBatch
 
 RETURNED_AFTER_S = 5.0
 
@@ -24,17 +24,12 @@ class BufferWatch:
     """Releases a consumer's buffered messages when the first of them has waited too long.
 
     Args:
-        take_fetched: Removes and returns the messages that a blocking consumer has fetched but the application has not
-            received.
         release: Releases all buffered messages. It does nothing if the brokers cannot be asked to stop delivering.
     """
 
-    def __init__(
-        self, receive_queue: ReceiveQueue, take_fetched: Callable[[], Iterable[Message]], release: Callable[[], bool]
-    ) -> None:
+    def __init__(self, receive_queue: ReceiveQueue, release: Callable[[], bool]) -> None:
         self.is_on_demand = False
         self._receive_queue = receive_queue
-        self._take_fetched = take_fetched
         self._release = release
         self._timer: asyncio.TimerHandle | None = None
 
@@ -52,7 +47,7 @@ class BufferWatch:
 
     def _check(self) -> None:
         self._timer = None
-        self._receive_queue.take_back(self._take_fetched())
+        self._receive_queue.requeue()
         first = self._receive_queue.first
         if first is None or first.hold is None:
             return

@@ -1,4 +1,4 @@
-"""Consumes several topics through the interface of a single `TopicConsumer`, with one `TopicConsumer` per topic.
+"""The core of a consumer of several topics, with one `TopicConsumer` per topic.
 
 All topics share one receive queue, which serves them round-robin. A topic that fails is logged and skipped, and the
 other topics continue. `topic_selection.py` decides which topics are read and where reading starts.
@@ -9,27 +9,26 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import chain
+from collections.abc import Callable, Sequence
 from typing import Any
 
+from magnetar.client._consumer.core import ConsumerCore, SingleTopic
 from magnetar.client._consumer.multi_topic_queue import MultiTopicQueue
 from magnetar.client._consumer.priority_wait import UrgentWait
 from magnetar.client._consumer.receive_queue import CHUNK_MESSAGES, ReceiveQueue
-from magnetar.client._consumer.topic_consumer import BUFFER_BYTES, FetcherFactory, TopicConsumer
+from magnetar.client._consumer.status import ConsumerStatus
+from magnetar.client._consumer.topic_consumer import BUFFER_BYTES, TopicConsumer, TopicSettings
 from magnetar.client._consumer.topic_selection import WantedTopics
 from magnetar.client._consumer.topic_watch import TopicWatch
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import full_topic
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
-from magnetar.client._fetcher.shard_fetcher import ShardFetcher
 from magnetar.client._transport.broker_error import BrokerError
-from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import Layout
-from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client.errors import InvalidArgument, MagnetarError, RetriableError, TopicNotFound
 from magnetar.client.message import MessageBatch
 from magnetar.client.positions import EARLIEST, start_position
+from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire.names import InvalidName
 from magnetar.wire.topic_patterns import TopicPatterns, full_pattern, is_pattern
@@ -58,22 +57,21 @@ log = logging.getLogger("magnetar.client")
 
 
 def consumer_of_topics(
-    cluster: LinkContext[ConsumeStream],
     lifetime: Lifetime,
     topics: str | Sequence[str],
-    kind: FetcherFactory,
+    topic_settings: TopicSettings,
     *,
     by_priority: bool,
     letters_for: LettersFor = lambda topic: None,
     chunk_messages: int = CHUNK_MESSAGES,
     adapts: bool = False,
     **settings: Any,
-) -> TopicConsumer:
+) -> ConsumerCore:
     """Creates the consumer for a single topic, a list of topics or a pattern.
 
     Args:
         adapts: Whether the consumer sizes its buffer by the rate at which it handles messages.
-        settings: Keyword arguments for `TopicConsumer`.
+        settings: Keyword arguments for `ConsumerCore`.
 
     Raises:
         InvalidArgument: The topics or settings are invalid.
@@ -88,11 +86,9 @@ def consumer_of_topics(
     names = [_full(topic) for topic in several]
     if len(names) == 1 and not is_pattern(names[0]):
         receive_queue, letters = ReceiveQueue(chunk_messages), letters_for(names[0])
-        return TopicConsumer(
-            cluster, lifetime, names[0], kind, receive_queue=receive_queue, letters=letters, **settings
-        )
+        return SingleTopic(lifetime, names[0], receive_queue, topic_settings, letters=letters, **settings)
     return SeveralTopics(
-        cluster, lifetime, names, kind, by_priority=by_priority, letters_for=letters_for,
+        lifetime, names, topic_settings, by_priority=by_priority, letters_for=letters_for,
         chunk_messages=chunk_messages, adapts=adapts, **settings,
     )  # fmt: skip
 
@@ -114,29 +110,9 @@ class MultiTopicMember(TopicConsumer):
 
     def __init__(self, whole: SeveralTopics, topic: str, start: metadata_pb2.StartPosition, *, create: bool) -> None:
         """Raises InvalidArgument."""
-        super().__init__(
-            whole._cluster,
-            Lifetime("topic", parent=whole._lifetime),
-            topic,
-            whole._kind,
-            start=start,
-            create=create,
-            receive_queue=whole.receive_queue,
-            subscription=whole.subscription,
-            key_ordered=whole.key_ordered,
-            redelivery=whole.redelivery,
-            letters=whole.letters_for(topic),
-            has_deadlines=whole.has_deadlines,
-            prefetch=whole.prefetch_for_each(),
-        )
-        self.whole = whole
-        self.stopped = whole.stopped
-        self.behind = whole.behind
-        self.on_overdue = whole.on_overdue
-        self.assignment = whole.assignment
-        self.buffer_watch = whole.buffer_watch
-        self.run_in_loop = whole.run_in_loop
-        self.take_fetched = whole.take_fetched
+        settings = whole.topic_settings._replace(start=start, create=create, prefetch=whole.prefetch_for_each())
+        status = ConsumerStatus(Lifetime("topic", parent=whole.lifetime))
+        super().__init__(whole, status, topic, settings, whole.letters_for(topic))
         self._whole = whole
         self._is_open = False
 
@@ -147,31 +123,15 @@ class MultiTopicMember(TopicConsumer):
     def become_open(self) -> None:
         """Marks the member as open. Shards that are unreachable are opened later."""
         self._is_open = True
-        self._lifetime.over = None
-        self.changed = self._whole.changed
-        self.changed.set()
-
-    async def stop(self) -> None:
-        self.buffer_watch = None  # The watch keeps running for the other topics.
-        await super().stop()
-
-    def _report_passed(self) -> None:
-        """Does nothing: the multi-topic consumer reports the skipped messages of all topics."""
+        self.status = self._whole
+        self.status.changed.set()
 
     def _bytes_for_each(self, shards: int) -> int:
         return max(TOPIC_BYTES_MIN, BUFFER_BYTES // (shards * self._whole.number))
 
-    def reached(self, fetcher: ShardFetcher) -> None:
-        super().reached(fetcher)
-        self._whole.reached(fetcher)
-
     def arrived(self, batch: MessageBatch) -> None:
         self._whole.restart_wait(self.topic)
         super().arrived(batch)
-
-    def caught_up(self, fetcher: ShardFetcher) -> None:
-        if self.receive_queue.is_waiting:
-            self.changed.set()
 
     def fetcher_failed(self, error: MagnetarError) -> None:
         if self._is_open:
@@ -185,15 +145,9 @@ class MultiTopicMember(TopicConsumer):
         else:
             log.warning("an acknowledgement failed (topic=`%s` error=`%s`)", self.topic, error)
 
-    def fetcher_unreachable(self, fetcher: ShardFetcher, error: MagnetarError) -> None:
-        super().fetcher_unreachable(fetcher, error)
-        if self._is_open and self._unreachable is fetcher:
-            self.failure = self._unreachable = None
-            self._whole.fetcher_unreachable(fetcher, error)
 
-
-class SeveralTopics(TopicConsumer):
-    """Presents the consumers of several topics as a single `TopicConsumer`.
+class SeveralTopics(ConsumerCore):
+    """Adds and removes topics as they appear, fail or are deleted.
 
     Attributes:
         parts: The members for the topics that are open or being opened, by topic name.
@@ -202,10 +156,9 @@ class SeveralTopics(TopicConsumer):
 
     def __init__(
         self,
-        cluster: LinkContext[ConsumeStream],
         lifetime: Lifetime,
         topics: Sequence[str],
-        kind: FetcherFactory,
+        topic_settings: TopicSettings,
         *,
         by_priority: bool,
         letters_for: LettersFor,
@@ -215,9 +168,11 @@ class SeveralTopics(TopicConsumer):
     ) -> None:
         """Raises InvalidArgument."""
         self._ranks: dict[str, int] = {}
-        receive_queue = MultiTopicQueue(self._ranks, lambda: self.take_fetched(), self._has_to_wait, chunk_messages)
-        super().__init__(cluster, lifetime, _shown(topics), kind, receive_queue=receive_queue, **settings)
-        if self._start.HasField("shards"):
+        receive_queue = MultiTopicQueue(self._ranks, self._has_to_wait, chunk_messages)
+        super().__init__(lifetime, _shown(topics), receive_queue, **settings)
+        self.topic_settings = topic_settings
+        self._tasks = TaskSet()
+        if self.topic_settings.start.HasField("shards"):
             raise InvalidArgument(
                 "a consumer of several topics cannot start at a message id: use EARLIEST, LATEST or a time"
             )
@@ -254,29 +209,27 @@ class SeveralTopics(TopicConsumer):
         Raises:
             MagnetarError: A named topic cannot be read, or no broker reports which topics match.
         """
-        watch = TopicWatch(self._cluster.brokers, self._topics, self.subscription, self._learned)
-        self._in_background(self._watch(watch))
+        watch = TopicWatch(self.topic_settings.cluster.brokers, self._topics, self.subscription, self._learned)
+        self._tasks.spawn(self._watch(watch))
         for name in self._names:
-            self._begin(name, self._start, create=self._create)
+            self._begin(name, self.topic_settings.start, create=self.topic_settings.create)
         named = list(self._openings.values())
         try:
-            async with asyncio.timeout(self._cluster.timeout_s):
+            async with asyncio.timeout(self.topic_settings.cluster.timeout_s):
                 await self._listed.wait()
                 self.raise_failure()
         except TimeoutError:
             raise watch.failure.public() from None
         await _all_done(named)
         while left := len(self._openings):
-            await asyncio.wait(self._openings.values(), timeout=self._cluster.timeout_s)
+            await asyncio.wait(self._openings.values(), timeout=self.topic_settings.cluster.timeout_s)
             if len(self._openings) >= left:
                 break  # The remaining topics are unreachable.
         if not self.parts:
             log.warning("no topic matches yet, waiting for the first one (topics=`%s`)", self.topic)
         self._report_passed()
 
-    async def stop(self) -> None:
-        if self.buffer_watch is not None:
-            self.buffer_watch.stop()
+    async def _stop_topics(self) -> None:
         tasks = [*self._tasks, *self._openings.values()]
         for task in tasks:
             task.cancel()
@@ -316,7 +269,7 @@ class SeveralTopics(TopicConsumer):
                 log.info(
                     "the consumer started to read a new topic (topic=`%s` subscription=`%s`)", topic, self.subscription
                 )
-            self._begin(topic, start_position(EARLIEST) if is_new else self._start, create=False)
+            self._begin(topic, start_position(EARLIEST) if is_new else self.topic_settings.start, create=False)
         if response.left_out:
             log.error(
                 "%d matching topics are not read because a consumer can have at most %d topics: divide the pattern "
@@ -413,7 +366,7 @@ class SeveralTopics(TopicConsumer):
     def _fail_without_topics(self) -> None:
         """Fails the consumer if it has only named topics and all of them have failed. A pattern may still match."""
         has_topics = self.parts or self._openings or len(self._names) < len(self._topics)
-        if self._last_failure is not None and not has_topics and self._lifetime.over is None:
+        if self._last_failure is not None and not has_topics and self.lifetime.over is None:
             self.fetcher_failed(self._last_failure)
 
     def _end(self, topic: str) -> None:
@@ -431,7 +384,7 @@ class SeveralTopics(TopicConsumer):
             fetcher.retire()
             if self.assignment is not None:
                 self.assignment.lose(shard_id)
-        self._in_background(part.stop())
+        self._tasks.spawn(part.stop())
         self.changed.set()
 
     # --- priorities ---
@@ -451,7 +404,7 @@ class SeveralTopics(TopicConsumer):
         for topic, part in self.parts.items():
             if self._ranks[topic] >= rank:
                 continue
-            if any(fetcher.is_open and not fetcher.is_caught_up for fetcher in part.all_fetchers):
+            if any(fetcher.is_open and not fetcher.is_caught_up for fetcher in part.fetchers.values()):
                 until = max(until, self._waits.setdefault(topic, UrgentWait(URGENT_S)).until(now))
             else:
                 self._waits.pop(topic, None)
@@ -463,15 +416,7 @@ class SeveralTopics(TopicConsumer):
     # --- all topics as one ---
 
     @property
-    def passed_messages(self) -> int:
-        return sum(part.passed_messages for part in self.parts.values())
-
-    @property
-    def all_fetchers(self) -> Collection[ShardFetcher]:
-        return list(chain.from_iterable(part.fetchers.values() for part in self.parts.values()))
-
-    @property
-    def by_topic(self) -> Iterable[TopicConsumer]:
+    def by_topic(self) -> list[TopicConsumer]:
         return list(self.parts.values())
 
     def prefetch_for_each(self) -> int | None:
@@ -479,20 +424,9 @@ class SeveralTopics(TopicConsumer):
 
         A fixed limit is divided among the topics. An adaptive consumer buffers as many messages as it can handle.
         """
-        if self._prefetch is None or self._adapts:
-            return self._prefetch
-        return max(1, self._prefetch // self.number)
-
-    def may_have_had(self, shard_id: int) -> bool:
-        return any(part.may_have_had(shard_id) for part in self.parts.values())
-
-    async def letters_ended(self, timeout_s: float) -> None:
-        await asyncio.gather(*(part.letters_ended(timeout_s) for part in self.parts.values()))
-
-    def _shard_released(self, shard_id: int) -> None:
-        for part in self.parts.values():
-            if shard_id in part.fetchers:
-                part._shard_released(shard_id)
+        if self.topic_settings.prefetch is None or self._adapts:
+            return self.topic_settings.prefetch
+        return max(1, self.topic_settings.prefetch // self.number)
 
 
 async def _all_done(tasks: Sequence[asyncio.Task[None]]) -> None:

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from magnetar.client._consumer.receive_queue import CHUNK_MESSAGES, ReceiveQueue
-from magnetar.client.message import Message, MessageBatch
+from magnetar.client.message import MessageBatch
 
 
 class TopicRotation:
@@ -73,28 +73,25 @@ class MultiTopicQueue(ReceiveQueue):
 
     Args:
         ranks: The rank of each topic. Topics that are not listed have rank 0.
-        take_fetched: The same as `TopicConsumer.take_fetched`.
         has_to_wait: Returns whether batches of a rank must stay queued for now, in which case `is_waiting` is set.
     """
 
-    __slots__ = ("_has_to_wait", "_ranks", "_rotation", "_take_fetched")
+    __slots__ = ("_has_to_wait", "_ranks", "_rotation")
 
     def __init__(
         self,
         ranks: Mapping[str, int],
-        take_fetched: Callable[[], Iterable[Message]],
         has_to_wait: Callable[[int], bool],
         chunk_messages: int = CHUNK_MESSAGES,
     ) -> None:
         super().__init__(chunk_messages)
         self._ranks = ranks
-        self._take_fetched = take_fetched
         self._has_to_wait = has_to_wait
         self._ready = self._rotation = TopicRotation(ranks)
 
     def put(self, batch: MessageBatch) -> None:
         if self._ranks.get(batch.topic, 0) < self._rotation.last_rank:
-            self.take_back(self._take_fetched())
+            self.requeue()
             self._rotation.last_rank = 0
         super().put(batch)
 

@@ -1,4 +1,4 @@
-"""The topic consumer of a reader that receives the messages of all shards in publish-time order."""
+"""The core of a reader that receives the messages of all shards in publish-time order."""
 
 from __future__ import annotations
 
@@ -6,28 +6,30 @@ import asyncio
 from collections.abc import Iterator
 from typing import Any
 
+from magnetar.client._consumer.core import SingleTopic
 from magnetar.client._consumer.publish_order import OrderedReceiveQueue
-from magnetar.client._consumer.topic_consumer import TopicConsumer
-from magnetar.client._fetcher.shard_fetcher import ReaderFetcher, ShardFetcher
+from magnetar.client._consumer.topic_consumer import TopicSettings
+from magnetar.client._core.lifetime import Lifetime
+from magnetar.client._fetcher.shard_fetcher import ReaderFetcher
 
 SILENT_S = 1.0
 """How long other shards wait for a shard that may have more messages. Its broker may be unreachable."""
 
 
-class OrderedTopicConsumer(TopicConsumer):
-    """A topic consumer that merges shards by publish time and skips shards that stay silent for SILENT_S."""
+class OrderedTopic(SingleTopic):
+    """Merges shards by publish time and skips shards that stay silent for SILENT_S."""
 
-    def __init__(self, *arguments: Any, **settings: Any) -> None:
+    def __init__(self, lifetime: Lifetime, topic: str, topic_settings: TopicSettings, **settings: Any) -> None:
         self._ordered = OrderedReceiveQueue(self._awaited)
-        super().__init__(*arguments, receive_queue=self._ordered, **settings)
+        super().__init__(lifetime, topic, self._ordered, topic_settings, **settings)
 
     def _awaited(self) -> Iterator[int]:
-        for shard_id, fetcher in self.fetchers.items():
+        for shard_id, fetcher in self.topic_consumer.fetchers.items():
             is_done = fetcher.is_caught_up or (isinstance(fetcher, ReaderFetcher) and fetcher.finished)
-            if not is_done and self.is_next(shard_id) and not self._ancestors.has_end(shard_id):
+            if not is_done and self.topic_consumer.is_current(shard_id):
                 yield shard_id
 
-    def caught_up(self, fetcher: ShardFetcher) -> None:
+    def caught_up(self) -> None:
         self.changed.set()
 
     async def next_arrival(self) -> None:

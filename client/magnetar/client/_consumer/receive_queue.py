@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from contextlib import suppress
 from copy import copy
 from itertools import groupby, islice
 from operator import length_hint
@@ -46,14 +47,27 @@ class ReceiveQueue:
     Attributes:
         messages: The next message objects. Callers take from this iterator and call `load` when it is exhausted. It is
             emptied before it is replaced, so an old reference to it never yields a dropped message.
+        fetched: The messages that a blocking consumer has taken ahead of the application, because thread switches are
+            slow. This is the only part of the queue that the application's threads use.
         has_schemas: Returns whether the values of a batch can be decoded now. If not, the batch stays queued and
             `is_waiting` is set.
     """
 
-    __slots__ = ("_at", "_current", "_failure", "_ready", "chunk_messages", "has_schemas", "is_waiting", "messages")
+    __slots__ = (
+        "_at",
+        "_current",
+        "_failure",
+        "_ready",
+        "chunk_messages",
+        "fetched",
+        "has_schemas",
+        "is_waiting",
+        "messages",
+    )
 
     def __init__(self, chunk_messages: int = CHUNK_MESSAGES) -> None:
         self.messages: Iterator[Message] = iter(())
+        self.fetched = deque[Message]()
         self._ready: BatchQueue = deque()
         self._current: MessageBatch | None = None
         self._at = 0
@@ -147,6 +161,37 @@ class ReceiveQueue:
         for batch in reversed(_parts(made)):
             batch.source.untook(batch)
             self._ready.appendleft(batch)
+
+    def requeue(self) -> None:
+        """Requeues all messages that the application has not received, including the fetched ones."""
+        self.take_back(self.take_fetched())
+
+    def next_fetched(self) -> Message | None:
+        """Returns the next fetched message, skipping any that a seek made stale. A seek may affect only one shard."""
+        try:
+            while not is_fresh((message := self.fetched.popleft()).batch):
+                pass
+            return message
+        except IndexError:
+            return None
+
+    def take_fetched(self) -> list[Message]:
+        """Removes and returns all fetched messages. Pops from the back, as the application may be popping the front."""
+        taken: deque[Message] = deque()
+        with suppress(IndexError):
+            while True:
+                taken.appendleft(self.fetched.pop())
+        return [message for message in taken if is_fresh(message.batch)]
+
+    def fetched_batch(self) -> MessageBatch | None:
+        """Returns consecutive fetched messages of one delivery as a columnar batch."""
+        first = last = self.next_fetched()
+        while first is not None and last is not None and (following := self.next_fetched()) is not None:
+            if following.batch is not first.batch or following.index != last.index + 1:
+                self.fetched.appendleft(following)  # Another thread may have taken the messages in between.
+                break
+            last = following
+        return None if first is None or last is None else first.batch.part(first.index, last.index + 1)
 
     def drop_all(self) -> list[MessageBatch]:
         """Empties the queue and returns its batches, so that a queue consumer can release them."""

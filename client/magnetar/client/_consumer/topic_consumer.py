@@ -1,8 +1,4 @@
-"""The core of a consumer or reader: a fetcher for each shard of the topic, one receive queue, and error handling.
-
-Fetchers reconnect on their own. A permanent failure of any fetcher ends the consumer. Other failures are raised by the
-application's next call: an acknowledgement that failed and was not awaited, or a shard that was unreachable for the
-whole timeout, unless the shard has responded by the time of that call.
+"""The consumer of one topic: a fetcher for each shard. Fetchers reconnect on their own.
 
 Sealed shards have fetchers too, because they may hold messages that the application has not taken.
 `_fetcher/ancestors.py` decides the order in which the application receives parent and child shards.
@@ -16,22 +12,21 @@ import os
 import random
 import secrets
 import socket
-from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Set
-from contextlib import contextmanager, suppress
-from typing import Any, Protocol
+from collections.abc import Callable, Iterable, Mapping, Set
+from contextlib import suppress
+from typing import NamedTuple, Protocol
 
 from magnetar.client._consumer.buffer_watch import BufferWatch
-from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
+from magnetar.client._consumer.receive_queue import ReceiveQueue
+from magnetar.client._consumer.status import ConsumerStatus
 from magnetar.client._consumer.worker import TopicSlot
 from magnetar.client._core.completion import Completion
-from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._fetcher.ancestors import Ancestors, TakenEnd
-from magnetar.client._fetcher.assignment_task import AssignmentTask, OnShards
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
-from magnetar.client._fetcher.nacks import Backoff
-from magnetar.client._fetcher.shard_fetcher import FetcherOwner, ReaderFetcher, ShardFetcher
+from magnetar.client._fetcher.queue_fetcher import QueueFetcher
+from magnetar.client._fetcher.shard_fetcher import FetcherCore, FetcherOwner, ReaderFetcher, ShardFetcher
+from magnetar.client._fetcher.stream_fetcher import StreamFetcher
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
-from magnetar.client._producer.receipts import EndOf
 from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import Layout, ShardLocation
@@ -40,6 +35,7 @@ from magnetar.client.errors import ClusterUnavailable, MagnetarError, OrderRefus
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.positions import EARLIEST, LATEST, ReceivedShard, ShardPosition, position_before, start_position
 from magnetar.runtime.backoff import ExponentialBackoff
+from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import metadata_pb2
 
 BUFFER_BYTES = 32 << 20
@@ -82,90 +78,59 @@ class FetcherFactory(Protocol):
     ) -> ShardFetcher: ...
 
 
-class TopicConsumer:
-    """Owns the fetchers of a topic's shards and collects their batches in one receive queue.
+class TopicCore(FetcherCore, Protocol):
+    """The parts of `ConsumerCore` that its topics use."""
 
-    Args:
-        prefetch: The number of messages to buffer, or None for as many as the byte limit allows.
-        only: The shards that a reader reads, or None for all shards.
-        releases_old: Whether messages that wait long in the buffer are released to other consumers of the queue.
+    receive_queue: ReceiveQueue
+    buffer_watch: BufferWatch | None
+    behind: list[Callable[[TopicSlot], Iterable[Message]]]
+
+    def created_messages(self) -> list[Message]: ...
+    def release(self, messages: Iterable[Message]) -> None: ...
+    def caught_up(self) -> None: ...
+
+
+class TopicSettings(NamedTuple):
+    """How one topic is consumed.
 
     Attributes:
-        stopped: Set by `stop_delivery`. After that the application receives no more messages.
-        changed: Set when a batch arrives, or when a fetcher opens, finishes or fails.
-        failure: The error that the application's next call raises.
+        prefetch: The number of messages to buffer, or None for as many as the byte limit allows.
+        only: The shards that a reader reads, or None for all shards.
+    """
+
+    cluster: LinkContext[ConsumeStream]
+    kind: FetcherFactory
+    start: metadata_pb2.StartPosition
+    create: bool
+    prefetch: int | None = None
+    only: frozenset[int] | None = None
+
+
+class TopicConsumer:
+    """Owns the fetchers of a topic's shards, and puts their batches into the consumer's receive queue.
+
+    Args:
+        status: Receives the topic's failures.
     """
 
     def __init__(
-        self,
-        cluster: LinkContext[ConsumeStream],
-        lifetime: Lifetime,
-        topic: str,
-        kind: FetcherFactory,
-        *,
-        start: metadata_pb2.StartPosition,
-        create: bool,
-        receive_queue: ReceiveQueue,
-        subscription: str = "",
-        key_ordered: bool = False,
-        redelivery: Backoff = Backoff(),
-        letters: DeadLetters | None = None,
-        has_deadlines: bool = False,
-        prefetch: int | None = None,
-        releases_old: bool = False,
-        stop_at_end: bool = False,
-        only: frozenset[int] | None = None,
-        on_shards: OnShards | None = None,
+        self, core: TopicCore, status: ConsumerStatus, topic: str, settings: TopicSettings, letters: DeadLetters | None
     ) -> None:
-        """Raises InvalidArgument."""
+        self.core = core
         self.topic = topic
-        self.subscription = subscription
-        self.key_ordered = key_ordered
-        self.redelivery = redelivery
         self.letters = letters
-        self.has_deadlines = has_deadlines
-        self.on_overdue: list[Callable[[int, int], None]] = []
-        """Worker callbacks, each called with the shard and offset of a message whose ack timeout has expired."""
-        self.stop_at_end = stop_at_end
-        self.only = only
-        self.taken_at_once = 1
         self.consumer_name = ""
-        self.run_in_loop: Callable[[Callable[[], object]], object] | None = None
-        self.receive_queue = receive_queue
-        self.behind: list[Callable[[TopicSlot], Iterable[Message]]] = []
-        """Worker callbacks. Each removes and returns the messages that wait in its worker for the given slot."""
-        self.keyed_worker = asyncio.Lock()
-        """Held by the running worker in key-ordered mode. Two workers could handle the same key concurrently."""
-        self.changed = asyncio.Event()
-        self.stopped = asyncio.Event()
-        self.assignment = None if on_shards is None else AssignmentTask(on_shards, self._shard_released)
-        self.take_fetched: Callable[[], Iterable[Message]] = tuple
-        """Removes and returns the messages that a blocking consumer has fetched but not yet handed out."""
-        self.fetched: Collection[Message] = ()
-        """The messages that `take_fetched` would return, for inspection only."""
-        self.failure: MagnetarError | None = None
+        self.status = status
         self.fetchers: dict[int, ShardFetcher] = {}
-        self.whole: TopicConsumer | None = None
-        """The multi-topic consumer that this topic belongs to, if any."""
         self.starts: Mapping[int, metadata_pb2.StartPosition | None] = {}
         """A reader's start position per shard, or None to skip the shard. Other initial shards use `start`."""
-        self._cluster = cluster
-        self._lifetime = lifetime
-        self._kind = kind
-        self._start = start
-        self._create = create
-        self._prefetch = prefetch
+        self._cluster, self._kind, self._start, self._create, self._prefetch, self.only = settings
         self._layout = Layout(topic, 0, ())
         self._first = self._open = frozenset[int]()
         self._ancestors = Ancestors()
-        self._unreachable: ShardFetcher | None = None
         self._acknowledged_late = False
-        self._drops_once = self._has_void = False
-        self.buffer_watch = (
-            BufferWatch(receive_queue, lambda: self.take_fetched(), self._release_buffered) if releases_old else None
-        )
         self._unlisten: Callable[[], None] | None = None
-        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._tasks = TaskSet()
 
     # --- lifecycle ---
 
@@ -184,7 +149,6 @@ class TopicConsumer:
             async with asyncio.timeout(SEALED_S_MAX):
                 await self._opened(self.fetchers.keys)
         await self._opened(lambda: self._open & self.fetchers.keys())
-        self._report_passed()
         if self.letters is not None and not all(fetcher.names_attempts for fetcher in self.open_fetchers):
             raise OrderRefused("brokers of an older version do not support dead letters: upgrade them first")
 
@@ -194,30 +158,20 @@ class TopicConsumer:
         is_new = self._start == start_position(LATEST) and any(f.created_subscription for f in self.fetchers.values())
         return sum(fetcher.passed_messages for fetcher in self.fetchers.values()) if is_new else 0
 
-    def _report_passed(self) -> None:
-        """Warns if a new subscription skipped messages by starting at the end, which may surprise the user."""
-        if passed := self.passed_messages:
-            log.warning(
-                "the new subscription starts at the end of the topic, so %s not delivered: pass start=EARLIEST to "
-                "start at the beginning (topic=`%s` subscription=`%s`)",
-                "1 earlier message is" if passed == 1 else f"{passed:,} earlier messages are",
-                self.topic, self.subscription,
-            )  # fmt: skip
-
     async def _opened(self, shards: Callable[[], Iterable[int]]) -> None:
         """Waits until these shards are open and the layout lacks none of the subscription's shards.
 
         Raises MagnetarError.
         """
         while True:
-            self.raise_failure()
+            self.status.raise_failure()
             if all(self.fetchers[shard_id].opened_once for shard_id in shards()):
                 epoch = max((fetcher.layout_epoch for fetcher in self.fetchers.values()), default=0)
                 if epoch <= self._layout.epoch:
                     return
                 await self.learn_layout(epoch)
             else:
-                await self.change()
+                await self.status.change()
 
     async def learn_layout(self, epoch: int) -> None:
         """Waits until the layout has at least this epoch. Raises ClusterUnavailable."""
@@ -238,8 +192,6 @@ class TopicConsumer:
             ) from None
 
     async def stop(self) -> None:
-        if self.buffer_watch is not None:
-            self.buffer_watch.stop()
         if self._unlisten is not None:
             self._unlisten()
         for task in self._tasks:
@@ -251,90 +203,18 @@ class TopicConsumer:
             await asyncio.gather(*(fetcher.stop() for fetcher in self.fetchers.values()))
 
     @property
-    def by_topic(self) -> Iterable[TopicConsumer]:
-        """The topic consumer of each topic."""
-        return (self,)
-
-    @property
-    def all_fetchers(self) -> Iterable[ShardFetcher]:
-        return self.fetchers.values()
-
-    @property
     def subscription_fetchers(self) -> list[SubscriptionFetcher]:
-        return [fetcher for fetcher in self.all_fetchers if isinstance(fetcher, SubscriptionFetcher)]
+        return [fetcher for fetcher in self.fetchers.values() if isinstance(fetcher, SubscriptionFetcher)]
 
     @property
     def open_fetchers(self) -> list[SubscriptionFetcher]:
         """The fetchers of the shards that accept new messages, as far as the client knows."""
         return [fetcher for fetcher in self.subscription_fetchers if fetcher.shard_id in self._open]
 
-    def fetcher_of(self, shard_id: int) -> SubscriptionFetcher | None:
-        found = (topic_consumer.fetchers.get(shard_id) for topic_consumer in self.by_topic)
-        return next((fetcher for fetcher in found if isinstance(fetcher, SubscriptionFetcher)), None)
-
-    @property
-    def at_end(self) -> bool:
-        """Whether delivery was stopped, or a reader that stops at the end has finished every shard."""
-        return self.stopped.is_set() or (
-            self.stop_at_end and all(isinstance(f, ReaderFetcher) and f.finished for f in self.fetchers.values())
-        )
-
     def is_caught_up(self, shard_id: int) -> bool:
         """Returns True if the shard's broker has nothing more for this consumer now, or there is no such shard."""
         fetcher = self.fetchers.get(shard_id)
         return fetcher is None or (fetcher.is_caught_up and not self._ancestors.comes_later(shard_id))
-
-    def stop_delivery(self) -> None:
-        """Stops delivering to the application. Messages that it already holds can still be acknowledged."""
-        if not self.stopped.is_set():
-            self.stopped.set()
-            self.release(self.take_fetched())
-            for batch in self.receive_queue.drop_all():
-                batch.source.release(batch)
-            for fetcher in self.all_fetchers:
-                fetcher.wake()
-            self.changed.set()
-
-    def release(self, messages: Iterable[Message]) -> None:
-        """Releases queue messages that no caller has acknowledged or nacked, or has tried to.
-
-        In key-ordered mode, the messages that are buffered behind them are released too.
-        """
-        behind: dict[SubscriptionFetcher, set[int]] = {}
-        for message in messages:
-            batch, index, source = message.batch, message.index, message.batch.source
-            source.release(batch.part(index, index + 1))
-            if self.key_ordered and isinstance(source, SubscriptionFetcher):
-                behind.setdefault(source, set()).add(batch.slots[index])
-        for source, slots in behind.items():
-            source.withhold(slots)
-
-    async def letters_ended(self, timeout_s: float) -> None:
-        """Waits until no dead-letter copy is in flight, for at most `timeout_s`."""
-        if self.letters is not None:
-            await self.letters.ended(timeout_s)
-
-    async def acks_ended(self) -> None:
-        """Waits until every acknowledgement made so far has received its response."""
-        for completion in [one for fetcher in self.subscription_fetchers for one in fetcher.acks_ended()]:
-            await EndOf(completion)
-
-    async def change(self) -> None:
-        """Waits until `changed` is set again."""
-        self.changed.clear()
-        await self.changed.wait()
-
-    def raise_failure(self, *, outages: bool = True) -> None:
-        """Raises `failure`, if any, and clears it.
-
-        Args:
-            outages: Whether to raise a failure that only reports an unreachable shard.
-        """
-        if self._unreachable is not None and not outages:
-            return
-        failure, self.failure, self._unreachable = self.failure, None, None
-        if failure is not None:
-            raise failure.again()
 
     # --- shards ---
 
@@ -360,18 +240,20 @@ class TopicConsumer:
             if may_come_back and isinstance(fetcher, ReaderFetcher):
                 self.starts = {**self.starts, shard_id: fetcher.start_position}
             fetcher.retire(may_come_back=may_come_back)
-            if self.assignment is not None:
-                self.assignment.lose(shard_id)
+            if self.core.assignment is not None:
+                self.core.assignment.lose(shard_id)
         if retired:
             self._continue_with(self.fetchers)
         # A reader may have waited for a shard that was deleted.
-        self.changed.set()
+        self.status.changed.set()
 
     def _is_read(self, shard_id: int) -> bool:
         """Returns whether the shard is read. A reader that stops at the end skips shards that appear later."""
         if self.only is not None and shard_id not in self.only:
             return False
-        return self.starts.get(shard_id, self._start) is not None and (shard_id in self._first or not self.stop_at_end)
+        return self.starts.get(shard_id, self._start) is not None and (
+            shard_id in self._first or not self.core.stop_at_end
+        )
 
     def positions(self) -> dict[int, ShardPosition]:
         """Returns a reader's position in each shard.
@@ -390,13 +272,13 @@ class TopicConsumer:
                 # The shard's children may have messages.
                 at_end = position.at_end and (fetcher.finished or not self._ancestors.has_end(shard_id))
                 found[shard_id] = position._replace(at_end=at_end)
-        for message in reversed(self.created_messages()):
+        for message in reversed(self.core.created_messages()):
             found[message.batch.shard] = position_before(message)
         return found
 
     def received(self) -> dict[int, ReceivedShard]:
         """Returns how far the application of a stream consumer has received each shard."""
-        waiting = {message.batch.shard for message in (self.whole or self).created_messages()}
+        waiting = {message.batch.shard for message in self.core.created_messages()}
         found: dict[int, ReceivedShard] = {}
         for shard in self._layout.shards:
             fetcher, got_all = self.fetchers.get(shard.shard_id), shard.shard_id not in waiting
@@ -404,11 +286,6 @@ class TopicConsumer:
             finished = got_all and self._ancestors.has_end(shard.shard_id)
             found[shard.shard_id] = ReceivedShard(shard.parents, at_end, finished)
         return found
-
-    def created_messages(self) -> list[Message]:
-        """Returns created message objects that the application has not received, at least the first of each shard."""
-        first = self.receive_queue.first_message
-        return [*self.fetched, *(() if first is None else (first,))]
 
     def may_have_had(self, shard_id: int) -> bool:
         """Returns whether the topic has this shard or may have had it. Split or merged shards are eventually
@@ -431,7 +308,7 @@ class TopicConsumer:
 
     def shard_ended(self, fetcher: ShardFetcher) -> None:
         if fetcher.shard_id in self._open:
-            self._in_background(self._discover_children(fetcher.shard_id))
+            self._tasks.spawn(self._discover_children(fetcher.shard_id))
 
     async def _discover_children(self, ended: int) -> None:
         """Refreshes the layout until it contains the children of the shard that ended.
@@ -449,11 +326,6 @@ class TopicConsumer:
                         if refused.final:
                             return
                     await asyncio.sleep(delays.next_s())
-
-    def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
 
     # --- parent and child shards ---
 
@@ -482,12 +354,16 @@ class TopicConsumer:
     def is_next(self, shard_id: int) -> bool:
         return self._ancestors.all_taken(shard_id)
 
+    def is_current(self, shard_id: int) -> bool:
+        """Returns whether the application has taken the shard's ancestors to their ends, but not the shard itself."""
+        return self.is_next(shard_id) and not self._ancestors.has_end(shard_id)
+
     def activity_changed(self, fetcher: ShardFetcher) -> None:
-        if fetcher.individual or not isinstance(fetcher, SubscriptionFetcher):
+        if not isinstance(fetcher, StreamFetcher):
             return  # Only streams have an active consumer.
-        if self.assignment is not None and fetcher.is_active and fetcher.shard_id in self._open:
-            self.assignment.gain(fetcher.shard_id)
-            self.changed.set()
+        if self.core.assignment is not None and fetcher.is_active and fetcher.shard_id in self._open:
+            self.core.assignment.gain(fetcher.shard_id)
+            self.status.changed.set()
         self._ancestors.opened(fetcher.shard_id, delivers=fetcher.is_active)
         if not fetcher.is_active:
             self._unfollow(self._ancestors.withdraw(fetcher.shard_id))
@@ -496,7 +372,7 @@ class TopicConsumer:
     def fetcher_lost(self, fetcher: ShardFetcher) -> None:
         self._ancestors.lost(fetcher.shard_id)
         if self._ancestors.may_lose(fetcher.shard_id):
-            self._in_background(self._withdraw_if_out_of_reach(fetcher))
+            self._tasks.spawn(self._withdraw_if_out_of_reach(fetcher))
 
     async def _withdraw_if_out_of_reach(self, fetcher: ShardFetcher) -> None:
         await asyncio.sleep(OUT_OF_REACH_S)
@@ -504,7 +380,7 @@ class TopicConsumer:
             self._unfollow(self._ancestors.withdraw(fetcher.shard_id))
 
     def caught_up(self, fetcher: ShardFetcher) -> None:
-        """Does nothing. Only readers in publish-time order and consumers with priorities override this."""
+        self.core.caught_up()
 
     def fetcher_moved(self, fetcher: ShardFetcher) -> None:
         self._unfollow(self._ancestors.moved(fetcher.shard_id))
@@ -519,53 +395,24 @@ class TopicConsumer:
 
     # --- called by fetchers ---
 
-    def check_loop(self) -> None:
-        self._lifetime.check_loop()
-
-    def expect(self, messages: int) -> None:
-        if not self.has_deadlines:
-            self.receive_queue.chunk_messages = chunk_for(messages)
-
-    @property
-    def wants_nothing(self) -> bool:
-        return self.stopped.is_set() or (self.buffer_watch is not None and self.buffer_watch.is_on_demand)
-
-    async def next_arrival(self) -> None:
-        """Waits for a change while the application waits for a message, and resumes prefetching if it was paused."""
-        if self.buffer_watch is not None and self.buffer_watch.is_on_demand:
-            self.buffer_watch.is_on_demand = False
-            for fetcher in self.all_fetchers:
-                fetcher.wake()
-        await self.change()
-
-    def _release_buffered(self) -> bool:
-        """Releases all buffered messages. Does nothing and returns False if a broker would continue to deliver."""
-        if not all(fetcher.stores_delays for fetcher in self.subscription_fetchers if fetcher.is_open):
-            return False
-        for batch in self.receive_queue.drop_all():
-            batch.source.release(batch)
-        for fetcher in self.all_fetchers:
-            fetcher.wake()
-        return True
-
     def arrived(self, batch: MessageBatch) -> None:
-        if self.wants_nothing:
+        if self.core.wants_nothing:
             batch.source.dropped(batch, 0)
             batch.source.release(batch)
             return
-        if self.assignment is not None:
-            self.assignment.gain(batch.shard)
+        if self.core.assignment is not None:
+            self.core.assignment.gain(batch.shard)
         kept = batch if self.letters is None else self._without_exhausted(self.letters, batch)
         if kept is not None:
-            if self.buffer_watch is not None:
-                self.buffer_watch.arrived(kept)
-            self.receive_queue.put(kept)
-            self.changed.set()
+            if self.core.buffer_watch is not None:
+                self.core.buffer_watch.arrived(kept)
+            self.core.receive_queue.put(kept)
+            self.status.changed.set()
 
     def _without_exhausted(self, letters: DeadLetters, batch: MessageBatch) -> MessageBatch | None:
         """Returns the messages for the application. Messages that used up their attempts become dead letters."""
         source = batch.source
-        assert isinstance(source, SubscriptionFetcher)
+        assert isinstance(source, QueueFetcher)
         kept = letters.without_exhausted(source, batch)
         if kept is None:
             source.dropped(batch, 0)
@@ -573,36 +420,11 @@ class TopicConsumer:
             source.passed(len(batch) - len(kept))
         return kept
 
-    def overdue(self, shard_id: int, offset: int) -> None:
-        for callback in self.on_overdue:
-            callback(shard_id, offset)
-
-    def drop_buffered(self, fetcher: ShardFetcher) -> None:
-        if self.assignment is None:
-            self.receive_queue.drop_from(fetcher)
-        else:
-            self.withdraw(fetcher)
-
-    def withdraw(self, fetcher: ShardFetcher) -> None:
-        self.receive_queue.take_back(self.take_fetched())
-        self.receive_queue.drop_from(fetcher)
-        if self.assignment is not None:
-            self.assignment.lose(fetcher.shard_id)
-            self.changed.set()
-
-    def may_release(self, shard_id: int) -> bool:
-        return self.assignment is None or not self.assignment.knows_to_have(shard_id)
-
-    def _shard_released(self, shard_id: int) -> None:
-        fetcher = self.fetchers.get(shard_id)
-        if isinstance(fetcher, SubscriptionFetcher):
-            fetcher.release_if_done()
-
     def drop_slots(self, fetcher: ShardFetcher, slots: Set[int]) -> list[MessageBatch]:
-        for behind in self.behind:
+        for behind in self.core.behind:
             for slot in slots:
-                self.release(behind((self.topic, slot)))
-        return self.receive_queue.drop_slots(fetcher, slots)
+                self.core.release(behind((self.topic, slot)))
+        return self.core.receive_queue.drop_slots(fetcher, slots)
 
     def acknowledged_late(self, fetcher: ShardFetcher) -> None:
         if not self._acknowledged_late:
@@ -611,61 +433,26 @@ class TopicConsumer:
                 "a message was acknowledged out of order, after the cumulative acknowledgement of a later message "
                 "had covered it: acknowledge stream messages in order, or use a queue consumer (topic=`%s` "
                 "subscription=`%s`)",
-                self.topic, self.subscription,
+                self.topic, self.core.subscription,
             )  # fmt: skip
 
-    def drop_void(self) -> None:
-        if self._drops_once:
-            self._has_void = True
-        else:
-            self.receive_queue.drop_void()
-
-    @contextmanager
-    def dropping_once(self) -> Iterator[None]:
-        """Defers dropping stale batches until the end of the block, while several fetchers seek.
-
-        Scanning for stale batches takes as long for one shard as for hundreds. Do not await inside the block.
-        """
-        self._drops_once = True
-        try:
-            yield
-        finally:
-            self._drops_once = False
-            if self._has_void:
-                self._has_void = False
-                self.receive_queue.drop_void()
-
-    def reached(self, fetcher: ShardFetcher) -> None:
-        if self._unreachable is fetcher:
-            self._unreachable, self.failure = None, None
-
     def fetcher_opened(self, fetcher: ShardFetcher) -> None:
-        self.reached(fetcher)
+        self.status.reached(fetcher)
         self.activity_changed(fetcher)
-        self.changed.set()
+        self.status.changed.set()
 
     def fetcher_finished(self, fetcher: ShardFetcher) -> None:
         fetcher.abandon()
-        self.changed.set()
-
-    def fetcher_failed(self, error: MagnetarError) -> None:
-        self._lifetime.fail(error)
-        self._keep_failure(error)
-        self.changed.set()
-
-    def request_failed(self, error: MagnetarError) -> None:
-        if self.failure is None or self._unreachable is not None:
-            self._keep_failure(error)
-        self.changed.set()
+        self.status.changed.set()
 
     def fetcher_unreachable(self, fetcher: ShardFetcher, error: MagnetarError) -> None:
-        is_opening = self._lifetime.over is not None
+        is_opening = self.status.lifetime.over is not None
         if self._ancestors.is_drained(fetcher.shard_id) or (is_opening and fetcher.shard_id not in self._open):
             return
-        if self.failure is None:
-            self._keep_failure(error, unreachable=fetcher)
-        self.changed.set()
+        self.status.unreachable(fetcher, error)
 
-    def _keep_failure(self, error: MagnetarError, unreachable: ShardFetcher | None = None) -> None:
-        self.failure, self._unreachable = error, unreachable
-        self._lifetime.time_slice.end_strides()
+    def fetcher_failed(self, error: MagnetarError) -> None:
+        self.status.fetcher_failed(error)
+
+    def request_failed(self, error: MagnetarError) -> None:
+        self.status.request_failed(error)

@@ -22,14 +22,13 @@ from inspect import (
     iscoroutinefunction,
     isgeneratorfunction,
 )
-from typing import Any, Protocol, TypeVar
+from typing import Any
 
+from magnetar.client._consumer.core import ConsumerCore
 from magnetar.client._consumer.receive_queue import is_fresh
-from magnetar.client._consumer.topic_consumer import TopicConsumer
 from magnetar.client._consumer.worker import LEFT_RUNNING, LEFT_RUNNING_MAX, TopicSlot, Workload
-from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
+from magnetar.client._fetcher.queue_fetcher import QueueFetcher
 from magnetar.client.errors import ClientClosed, InvalidArgument
 from magnetar.client.message import Message
 from magnetar.client.message_id import MessageId
@@ -48,26 +47,11 @@ Handler = Callable[[Message], object]
 
 log = logging.getLogger("magnetar.client")
 
-T = TypeVar("T")
-
-
-class WorkerQueue(Protocol):
-    """The parts of `QueueConsumer` that a worker uses."""
-
-    subscription: str
-    _lifetime: Lifetime
-
-    def stop(self) -> None: ...
-    async def _next_message(self) -> Message | None: ...
-    async def _through_outages(self, receive: Callable[[], Coroutine[Any, Any, T]]) -> T: ...
-
 
 class WorkerTask:
     """One call of `QueueConsumer.run`."""
 
-    def __init__(
-        self, queue: WorkerQueue, topic_consumer: TopicConsumer, handle: Handler, concurrency: int, grace_s: float
-    ) -> None:
+    def __init__(self, core: ConsumerCore, handle: Handler, concurrency: int, grace_s: float) -> None:
         """Raises InvalidArgument."""
         if not callable(handle):
             raise InvalidArgument(f"run() takes a function that handles a message (type=`{type(handle).__name__}`)")
@@ -77,8 +61,7 @@ class WorkerTask:
             raise InvalidArgument(f"concurrency must be 1 to {CONCURRENCY_MAX} (concurrency=`{concurrency}`)")
         if not 0.0 <= grace_s <= GRACE_S_MAX:
             raise InvalidArgument(f"grace must be 0 to {GRACE_S_MAX:.0f} seconds (grace=`{grace_s}`)")
-        self._queue = queue
-        self._topic_consumer = topic_consumer
+        self._core = core
         self._handle = handle
         self._is_async = iscoroutinefunction(handle) or iscoroutinefunction(getattr(handle, "__call__", None))  # noqa: B004
         self._grace_s = grace_s
@@ -101,9 +84,10 @@ class WorkerTask:
             log.info(
                 "the worker is stopping; handlers have %g s to finish (subscription=`%s`)",
                 self._grace_s,
-                self._queue.subscription,
+                self._core.subscription,
             )
-            self._queue.stop()
+            if self._core.lifetime.is_open:
+                self._core.stop_delivery()
         else:
             self._cancel()
 
@@ -112,42 +96,42 @@ class WorkerTask:
 
         Raises MagnetarError if the consumer cannot be used.
         """
-        if not self._topic_consumer.key_ordered:
+        if not self._core.key_ordered:
             await self._run()
             return
-        if self._topic_consumer.keyed_worker.locked():
+        if self._core.keyed_worker.locked():
             log.warning(
                 "run() is already running on this key-ordered consumer, so the second call waits for the first: pass "
-                "a higher concurrency instead (subscription=`%s`)", self._queue.subscription,
+                "a higher concurrency instead (subscription=`%s`)", self._core.subscription,
             )  # fmt: skip
-        async with self._topic_consumer.keyed_worker:
+        async with self._core.keyed_worker:
             await self._run()
 
     async def _run(self) -> None:
-        self._topic_consumer.behind.append(self._waiting_behind)
-        self._topic_consumer.on_overdue.append(self._cancel_overdue)
+        self._core.behind.append(self._waiting_behind)
+        self._core.on_overdue.append(self._cancel_overdue)
         try:
             try:
                 await self._take_until_stopped()
             finally:
-                self._topic_consumer.behind.remove(self._waiting_behind)
-                self._topic_consumer.release(self._workload.stop())
+                self._core.behind.remove(self._waiting_behind)
+                self._core.release(self._workload.stop())
             await self._let_end(self._grace_s)
         finally:
-            self._topic_consumer.on_overdue.remove(self._cancel_overdue)
+            self._core.on_overdue.remove(self._cancel_overdue)
             self._cancel()
             await self._let_end(CANCEL_S)
             self._give_up()
-        await self._topic_consumer.acks_ended()
+        await self._core.acks_ended()
 
     # --- taking messages ---
 
     async def _take_until_stopped(self) -> None:
         taking = asyncio.create_task(self._take())
-        stopped = asyncio.create_task(self._topic_consumer.stopped.wait())
+        stopped = asyncio.create_task(self._core.stopped.wait())
         try:
             await asyncio.wait({taking, stopped}, return_when=asyncio.FIRST_COMPLETED)
-            if self._queue._lifetime.is_closed:
+            if self._core.lifetime.is_closed:
                 raise ClientClosed(
                     "the consumer was closed during run(), so its handlers are cancelled: call stop() and wait for "
                     "run() to return before closing"
@@ -164,7 +148,7 @@ class WorkerTask:
             while not self._workload.has_capacity:
                 self._capacity.clear()
                 await self._capacity.wait()
-            message = await self._queue._through_outages(self._queue._next_message)
+            message = await self._core.through_outages(self._core.next_message)
             if message is None:
                 return
             if self._workload.took(message, self._slot_of(message)):
@@ -178,7 +162,7 @@ class WorkerTask:
         return self._workload.release(slot)
 
     def _slot_of(self, message: Message) -> TopicSlot | None:
-        return (message.topic, message.batch.slots[message.index]) if self._topic_consumer.key_ordered else None
+        return (message.topic, message.batch.slots[message.index]) if self._core.key_ordered else None
 
     # --- handling a message ---
 
@@ -246,23 +230,23 @@ class WorkerTask:
 
     def _failed(self, message: Message, error: BaseException) -> None:
         source = message.batch.source
-        letters = source.letters if isinstance(source, SubscriptionFetcher) else None
+        letters = source.letters if isinstance(source, QueueFetcher) else None
         given_up = letters is not None and message.redelivery_count + 1 >= letters.after
         log.exception(
             "a message could not be handled, and %s (topic=`%s` subscription=`%s` message=`%s` redelivery_count=`%d`)",
             "becomes a dead letter" if given_up else "will be delivered again",
-            message.topic, self._queue.subscription, message.id, message.redelivery_count,
+            message.topic, self._core.subscription, message.id, message.redelivery_count,
         )  # fmt: skip
         self._finish(message, error)
-        self._topic_consumer.release(self._workload.failed(self._slot_kept_for(message)))
+        self._core.release(self._workload.failed(self._slot_kept_for(message)))
 
     def _finish(self, message: Message, error: BaseException | None = None) -> None:
         """Acknowledges or nacks the message, bypassing the consumer's methods, which would raise an earlier failure."""
-        if self._queue._lifetime.over is None:  # Otherwise the consumer is closed, and the message is redelivered.
+        if self._core.lifetime.over is None:  # Otherwise the consumer is closed, and the message is redelivered.
             message._finish(error)
 
     def _release_with_rest(self, message: Message, slot: Hashable) -> None:
-        self._topic_consumer.release([message, *self._workload.failed(slot)])
+        self._core.release([message, *self._workload.failed(slot)])
 
     # --- shutdown ---
 
@@ -294,13 +278,13 @@ class WorkerTask:
             else:
                 self._overdue.add(task)
                 self._capacity.set()
-                self._topic_consumer.release(self._workload.leave_running(self._slot_of(message)))
+                self._core.release(self._workload.leave_running(self._slot_of(message)))
                 if self._workload.is_stuck:
                     log.error(
                         "the worker takes no more messages, because %d handlers are still running after their ack "
                         "timeout and threads cannot be cancelled: set timeouts in the handler, and restart the "
                         "worker (subscription=`%s`)",
-                        self._workload.left_running, self._queue.subscription,
+                        self._workload.left_running, self._core.subscription,
                     )  # fmt: skip
 
     def _give_up(self) -> None:
@@ -310,7 +294,7 @@ class WorkerTask:
                 "%d cancelled handlers are still running; their messages are released to other consumers",
                 len(self._tasks),
             )
-            self._topic_consumer.release([message for message, _ in self._tasks.values()])
+            self._core.release([message for message, _ in self._tasks.values()])
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
 

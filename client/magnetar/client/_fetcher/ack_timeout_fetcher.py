@@ -16,7 +16,8 @@ from typing import Any
 from magnetar.client._core.completion import Completion
 from magnetar.client._fetcher.ack_deadlines import AckDeadlines
 from magnetar.client._fetcher.progress import Void
-from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher, nothing_to_do
+from magnetar.client._fetcher.queue_fetcher import QueueFetcher
+from magnetar.client._fetcher.subscription_fetcher import nothing_to_do
 from magnetar.client.message import MessageBatch
 
 LATE_MAX = 10_000
@@ -25,7 +26,7 @@ LATE_MAX = 10_000
 log = logging.getLogger("magnetar.client")
 
 
-class AckTimeoutFetcher(SubscriptionFetcher):
+class AckTimeoutFetcher(QueueFetcher):
     """A queue fetcher that nacks each message that is not acknowledged within the ack timeout."""
 
     def __init__(self, *arguments: Any, ack_timeout_s: float, **settings: Any) -> None:
@@ -62,7 +63,7 @@ class AckTimeoutFetcher(SubscriptionFetcher):
             # The message was nacked on timeout. Acknowledging it anyway finishes it, whichever consumer holds it.
             del self._late[offset]
             self._deadlines.end(offset)
-            self._queue.release_any(batch, index)
+            self._progress.release_any(batch, index)
             return self.acknowledge_aside(batch, index)
         self._end_time(batch, index)
         return super().ack(batch, index)
@@ -154,13 +155,13 @@ class AckTimeoutFetcher(SubscriptionFetcher):
         log.warning(
             "a message was not acknowledged in time, and will be delivered again (topic=`%s` subscription=`%s` "
             "message=`%s:%s` redelivery_count=`%d`)",
-            self.topic, self._consumer.subscription, self.shard_id, offset, batch.redelivery_count(index),
+            self.topic, self._core.subscription, self.shard_id, offset, batch.redelivery_count(index),
         )  # fmt: skip
         self.nack(batch, index, reason="it was not acknowledged in time")
         if len(self._late) >= LATE_MAX:
             del self._late[next(iter(self._late))]
         self._late[offset] = batch.redelivery_count(index)
-        self._consumer.overdue(self.shard_id, offset)
+        self._core.overdue(self.shard_id, offset)
 
     def abandon(self) -> None:
         super().abandon()

@@ -1,12 +1,11 @@
 """Fetches one shard for one consumer: keeps a handle open at the shard's owner, receives batches, and grants credit.
 
 `progress.py` decides which messages of a delivery are new to the application. A `ReaderFetcher` only reads. A
-`SubscriptionFetcher` also acknowledges, nacks and seeks.
+`StreamFetcher` also acknowledges and seeks, and a `QueueFetcher` nacks as well.
 """
 
 from __future__ import annotations
 
-import asyncio
 from abc import abstractmethod
 from collections.abc import Callable, Set
 from typing import Protocol
@@ -30,24 +29,16 @@ from magnetar.wire import selection
 from magnetar.wire.batch import MalformedBatch, parse_header
 
 
-class FetcherOwner(Protocol):
-    """The interface that a consumer provides to its fetchers."""
+class FetcherCore(Protocol):
+    """The settings and state that all topics of a consumer share, as a fetcher sees them."""
 
     subscription: str
-    consumer_name: str
     key_ordered: bool
     redelivery: Backoff
-    letters: DeadLetters | None
     stop_at_end: bool
     taken_at_once: int
     """The maximum number of messages that the application takes in one call."""
 
-    @property
-    def whole(self) -> FetcherOwner | None:
-        """The multi-topic consumer that this consumer belongs to, if any."""
-
-    stopped: asyncio.Event
-    """Set when delivery to the application has stopped."""
     assignment: AssignmentTask | None
     """Present if the application wants to know which shards of a stream are assigned to it."""
     run_in_loop: Callable[[Callable[[], object]], object] | None
@@ -59,10 +50,35 @@ class FetcherOwner(Protocol):
     def check_loop(self) -> None:
         """Raises ClientClosed if called from a different event loop."""
 
-    def start_of(self, fetcher: ShardFetcher) -> metadata_pb2.StartPosition: ...
-    def arrived(self, batch: MessageBatch) -> None: ...
     def expect(self, messages: int) -> None:
         """Reports that a fetcher buffers about this many messages from now on."""
+
+    def overdue(self, shard_id: int, offset: int) -> None:
+        """Reports that the application did not finish this message in time, and that it was nacked."""
+
+    def drop_buffered(self, fetcher: ShardFetcher) -> None:
+        """Drops the fetcher's messages that the application has not received."""
+
+    def withdraw(self, fetcher: ShardFetcher) -> None:
+        """Stops handing out messages of the fetcher's shard, which moves to another consumer of the stream."""
+
+    def may_release(self, shard_id: int) -> bool:
+        """Returns whether the application has been told that the shard moves away, or does not need to be told."""
+
+    def drop_void(self) -> None:
+        """Drops the deliveries of an older generation."""
+
+
+class FetcherOwner(Protocol):
+    """The interface that the consumer of one topic provides to its fetchers."""
+
+    consumer_name: str
+    letters: DeadLetters | None
+
+    @property
+    def core(self) -> FetcherCore: ...
+    def start_of(self, fetcher: ShardFetcher) -> metadata_pb2.StartPosition: ...
+    def arrived(self, batch: MessageBatch) -> None: ...
 
     def fetcher_opened(self, fetcher: ShardFetcher) -> None:
         """Reports that the fetcher was opened or reopened."""
@@ -82,26 +98,11 @@ class FetcherOwner(Protocol):
     def fetcher_finished(self, fetcher: ShardFetcher) -> None:
         """Reports that a reader's fetcher has delivered everything up to its stop offset."""
 
-    def overdue(self, shard_id: int, offset: int) -> None:
-        """Reports that the application did not finish this message in time, and that it was nacked."""
-
-    def drop_buffered(self, fetcher: ShardFetcher) -> None:
-        """Drops the fetcher's messages that the application has not received."""
-
-    def withdraw(self, fetcher: ShardFetcher) -> None:
-        """Stops handing out messages of the fetcher's shard, which moves to another consumer of the stream."""
-
-    def may_release(self, shard_id: int) -> bool:
-        """Returns whether the application has been told that the shard moves away, or does not need to be told."""
-
     def drop_slots(self, fetcher: ShardFetcher, slots: Set[int]) -> list[MessageBatch]:
         """Removes and returns the fetcher's messages in these slots that the application has not received."""
 
     def acknowledged_late(self, fetcher: ShardFetcher) -> None:
         """Reports that a message of a stream was acknowledged after a later message."""
-
-    def drop_void(self) -> None:
-        """Drops the deliveries of an older generation."""
 
     def fetcher_failed(self, error: MagnetarError) -> None:
         """Reports a permanent failure, which ends the consumer."""
@@ -155,6 +156,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         self.passed_messages = 0
         """The number of stored messages before the position where the fetcher started."""
         self._consumer = owner
+        self._core = owner.core
         self._progress = progress
         self._is_open = False
         self._is_active = False
@@ -180,7 +182,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
 
     @property
     def run_in_loop(self) -> Callable[[Callable[[], object]], object] | None:
-        return self._consumer.run_in_loop
+        return self._core.run_in_loop
 
     @property
     def is_open(self) -> bool:
@@ -191,8 +193,8 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         """Whether the broker delivers to this consumer. Only a stream consumer can be open but inactive."""
         return self._is_active
 
-    def belongs_to(self, owner: FetcherOwner) -> bool:
-        return self._consumer is owner or self._consumer.whole is owner
+    def belongs_to(self, core: FetcherCore) -> bool:
+        return self._core is core
 
     @property
     def is_caught_up(self) -> bool:
@@ -300,7 +302,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
 
     def _check_end(self) -> None:
         # Messages that were dropped because delivery stopped do not count as taken.
-        if self._shard_end is not None and self._credits.all_taken and not self._consumer.wants_nothing:
+        if self._shard_end is not None and self._credits.all_taken and not self._core.wants_nothing:
             end, self._shard_end = self._shard_end, None
             self._consumer.took_end(self, end)
 
@@ -310,15 +312,15 @@ class ShardFetcher(ShardLink[ConsumeStream]):
             self._shard_end = None
         match void:
             case Void.BUFFERED:
-                self._consumer.drop_buffered(self)
+                self._core.drop_buffered(self)
             case Void.ALL:
                 self._delivered_all = False
-                self._consumer.drop_void()
+                self._core.drop_void()
 
     # --- calls from the application ---
 
     def check_loop(self) -> None:
-        self._consumer.check_loop()
+        self._core.check_loop()
 
     def took(self, batch: MessageBatch, start: int, stop: int) -> None:
         self._progress.took(batch, stop)
@@ -354,12 +356,12 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         return self._fill_more(request)
 
     def _fill_credit(self, request: broker_pb2.ConsumeRequest) -> None:
-        if self._consumer.wants_nothing:
+        if self._core.wants_nothing:
             if not self._is_stopped and self._understands_stop:
                 self._is_stopped = True
                 request.credits.add(handle=self._number, stop=True)
         elif self._may_read():
-            at_once = (self._consumer.whole or self._consumer).taken_at_once
+            at_once = self._core.taken_at_once
             if self._is_stopped:
                 granted: tuple[int, int] | None = self._credits.start_over(at_once)
             elif self._is_without_credit:
@@ -468,7 +470,7 @@ class ReaderFetcher(ShardFetcher):
         messages: int,
         bytes_: int,
     ) -> None:
-        progress = ReaderPosition(stop_at_end=owner.stop_at_end)
+        progress = ReaderPosition(stop_at_end=owner.core.stop_at_end)
         super().__init__(cluster, topic, location, owner, progress, messages=messages, bytes_=bytes_)
 
     @property

@@ -19,7 +19,7 @@ from magnetar.client import (
 )
 from magnetar.client._admin.results import CursorDescription
 from magnetar.client._consumer.topic_consumer import TopicConsumer
-from magnetar.client.consumer import topic_consumer_of
+from magnetar.client.consumer import core_of
 from magnetar.client.positions import ReceivedShard
 from magnetar.pipelines._runtime.end_offsets import KnownEnds
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
@@ -96,11 +96,7 @@ class PipelineSources:
 
     @property
     def _intakes(self) -> list[TopicConsumer]:
-        return [
-            topic_consumer
-            for source in set(self._sources.values())
-            for topic_consumer in topic_consumer_of(source).by_topic
-        ]
+        return [topic_consumer for source in set(self._sources.values()) for topic_consumer in core_of(source).by_topic]
 
     def _is_reached(self) -> bool:
         """Returns whether all shards are open and the cluster responds to the periodic requests for end offsets."""

@@ -1,0 +1,324 @@
+"""The core of a consumer or reader: its settings, its receive queue and its status, which all its topics share.
+
+The core owns a `TopicConsumer` for each topic. `SingleTopic` has one, and `multi_topic.SeveralTopics` has any number.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+from magnetar.client._consumer.buffer_watch import BufferWatch
+from magnetar.client._consumer.receive_queue import ReceiveQueue, chunk_for
+from magnetar.client._consumer.status import ConsumerStatus
+from magnetar.client._consumer.topic_consumer import TopicConsumer, TopicSettings
+from magnetar.client._consumer.worker import TopicSlot
+from magnetar.client._core.lifetime import Lifetime
+from magnetar.client._fetcher.assignment_task import AssignmentTask, OnShards
+from magnetar.client._fetcher.dead_letter_producer import DeadLetters
+from magnetar.client._fetcher.nacks import Backoff
+from magnetar.client._fetcher.queue_fetcher import QueueFetcher
+from magnetar.client._fetcher.shard_fetcher import ReaderFetcher, ShardFetcher
+from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
+from magnetar.client._producer.receipts import EndOf
+from magnetar.client._transport.lookup import Layout
+from magnetar.client.errors import RetriableError
+from magnetar.client.message import Message
+
+T = TypeVar("T")
+
+log = logging.getLogger("magnetar.client")
+
+
+class ConsumerCore(ConsumerStatus, ABC):
+    """Collects the batches of all topics in one receive queue, and hands their messages to the application.
+
+    Args:
+        topic: The topic, or a description of the topics, for messages.
+        releases_old: Whether messages that wait long in the buffer are released to other consumers of the queue.
+
+    Attributes:
+        stopped: Set by `stop_delivery`. After that the application receives no more messages.
+
+    Raises:
+        InvalidArgument: `on_shards` is not a function.
+    """
+
+    def __init__(
+        self,
+        lifetime: Lifetime,
+        topic: str,
+        receive_queue: ReceiveQueue,
+        *,
+        subscription: str = "",
+        key_ordered: bool = False,
+        redelivery: Backoff = Backoff(),
+        has_deadlines: bool = False,
+        releases_old: bool = False,
+        stop_at_end: bool = False,
+        on_shards: OnShards | None = None,
+    ) -> None:
+        super().__init__(lifetime)
+        self.topic = topic
+        self.subscription = subscription
+        self.key_ordered = key_ordered
+        self.redelivery = redelivery
+        self.has_deadlines = has_deadlines
+        self.on_overdue: list[Callable[[int, int], None]] = []
+        """Worker callbacks, each called with the shard and offset of a message whose ack timeout has expired."""
+        self.stop_at_end = stop_at_end
+        self.taken_at_once = 1
+        self.run_in_loop: Callable[[Callable[[], object]], object] | None = None
+        self.receive_queue = receive_queue
+        self.behind: list[Callable[[TopicSlot], Iterable[Message]]] = []
+        """Worker callbacks. Each removes and returns the messages that wait in its worker for the given slot."""
+        self.keyed_worker = asyncio.Lock()
+        """Held by the running worker in key-ordered mode. Two workers could handle the same key concurrently."""
+        self.stopped = asyncio.Event()
+        self.assignment = None if on_shards is None else AssignmentTask(on_shards, self._shard_released)
+        self.buffer_watch = BufferWatch(receive_queue, self._release_buffered) if releases_old else None
+        self._drops_once = self._has_void = False
+
+    # --- lifecycle ---
+
+    @abstractmethod
+    async def open(self, check: Callable[[Layout], None]) -> None:
+        """Opens the topics. Raises MagnetarError, or whatever `check` raises for the layout of a single topic."""
+
+    async def stop(self) -> None:
+        if self.buffer_watch is not None:
+            self.buffer_watch.stop()
+        await self._stop_topics()
+
+    @abstractmethod
+    async def _stop_topics(self) -> None: ...
+
+    def _report_passed(self) -> None:
+        """Warns if a new subscription skipped messages by starting at the end, which may surprise the user."""
+        if passed := sum(topic.passed_messages for topic in self.by_topic):
+            log.warning(
+                "the new subscription starts at the end of the topic, so %s not delivered: pass start=EARLIEST to "
+                "start at the beginning (topic=`%s` subscription=`%s`)",
+                "1 earlier message is" if passed == 1 else f"{passed:,} earlier messages are",
+                self.topic, self.subscription,
+            )  # fmt: skip
+
+    # --- all topics as one ---
+
+    @property
+    @abstractmethod
+    def by_topic(self) -> list[TopicConsumer]:
+        """The consumer of each topic."""
+
+    @property
+    def all_fetchers(self) -> list[ShardFetcher]:
+        return [fetcher for topic in self.by_topic for fetcher in topic.fetchers.values()]
+
+    @property
+    def subscription_fetchers(self) -> list[SubscriptionFetcher]:
+        return [fetcher for topic in self.by_topic for fetcher in topic.subscription_fetchers]
+
+    def may_have_had(self, shard_id: int) -> bool:
+        return any(topic.may_have_had(shard_id) for topic in self.by_topic)
+
+    async def letters_ended(self, timeout_s: float) -> None:
+        """Waits until no dead-letter copy is in flight, for at most `timeout_s`."""
+        await asyncio.gather(*(topic.letters.ended(timeout_s) for topic in self.by_topic if topic.letters is not None))
+
+    def fetcher_of(self, shard_id: int) -> SubscriptionFetcher | None:
+        found = (topic_consumer.fetchers.get(shard_id) for topic_consumer in self.by_topic)
+        return next((fetcher for fetcher in found if isinstance(fetcher, SubscriptionFetcher)), None)
+
+    @property
+    def at_end(self) -> bool:
+        """Whether delivery was stopped, or a reader that stops at the end has finished every shard."""
+        return self.stopped.is_set() or (
+            self.stop_at_end and all(isinstance(f, ReaderFetcher) and f.finished for f in self.all_fetchers)
+        )
+
+    async def acks_ended(self) -> None:
+        """Waits until every acknowledgement made so far has received its response."""
+        for completion in [one for fetcher in self.subscription_fetchers for one in fetcher.acks_ended()]:
+            await EndOf(completion)
+
+    # --- called by the application ---
+
+    async def through_outages(self, receive: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Calls `receive`, logging and retrying cluster outages. Raises only errors that are fatal to the consumer."""
+        while True:
+            try:
+                return await receive()
+            except RetriableError as error:
+                assignment = self.assignment
+                if self.lifetime.over is not None or (assignment is not None and error is assignment.raised):
+                    raise
+                log.warning("waiting for the cluster: %s", error)
+
+    async def next_message(self) -> Message | None:
+        """Returns the next message, or None if the stop position was reached or `stop` was called."""
+        while True:
+            self.check_usable()
+            if (assignment := self.assignment) is not None and assignment.is_due:
+                await assignment.announce()
+                continue  # The consumer may have failed meanwhile.
+            for message in self.receive_queue.messages:
+                return message
+            if not self.receive_queue.load():
+                if self.at_end and not self.receive_queue.is_waiting:
+                    return None
+                await self.next_arrival()
+
+    def check_usable(self, *, outages: bool = True) -> None:
+        """Raises the failure of a request that was not awaited (once), or the reason why this object is unusable.
+
+        Args:
+            outages: Whether to raise for an unreachable shard too. Requests that need no immediate response are sent
+                later instead.
+        """
+        self.lifetime.check_loop()
+        self.raise_failure(outages=outages)
+        self.lifetime.check_open()
+
+    async def next_arrival(self) -> None:
+        """Waits for a change while the application waits for a message, and resumes prefetching if it was paused."""
+        if self.buffer_watch is not None and self.buffer_watch.is_on_demand:
+            self.buffer_watch.is_on_demand = False
+            for fetcher in self.all_fetchers:
+                fetcher.wake()
+        await self.change()
+
+    def created_messages(self) -> list[Message]:
+        """Returns created message objects that the application has not received, at least the first of each shard."""
+        first = self.receive_queue.first_message
+        return [*self.receive_queue.fetched, *(() if first is None else (first,))]
+
+    def stop_delivery(self) -> None:
+        """Stops delivering to the application. Messages that it already holds can still be acknowledged."""
+        if not self.stopped.is_set():
+            self.stopped.set()
+            self.release(self.receive_queue.take_fetched())
+            for batch in self.receive_queue.drop_all():
+                batch.source.release(batch)
+            for fetcher in self.all_fetchers:
+                fetcher.wake()
+            self.changed.set()
+
+    def release(self, messages: Iterable[Message]) -> None:
+        """Releases queue messages that no caller has acknowledged or nacked, or has tried to.
+
+        In key-ordered mode, the messages that are buffered behind them are released too.
+        """
+        behind: dict[QueueFetcher, set[int]] = {}
+        for message in messages:
+            batch, index, source = message.batch, message.index, message.batch.source
+            source.release(batch.part(index, index + 1))
+            if self.key_ordered and isinstance(source, QueueFetcher):
+                behind.setdefault(source, set()).add(batch.slots[index])
+        for source, slots in behind.items():
+            source.withhold(slots)
+
+    @contextmanager
+    def dropping_once(self) -> Iterator[None]:
+        """Defers dropping stale batches until the end of the block, while several fetchers seek.
+
+        Scanning for stale batches takes as long for one shard as for hundreds. Do not await inside the block.
+        """
+        self._drops_once = True
+        try:
+            yield
+        finally:
+            self._drops_once = False
+            if self._has_void:
+                self._has_void = False
+                self.receive_queue.drop_void()
+
+    # --- called by fetchers ---
+
+    def caught_up(self) -> None:
+        """Wakes the application if its next batch waited for a shard that has nothing more."""
+        if self.receive_queue.is_waiting:
+            self.changed.set()
+
+    def check_loop(self) -> None:
+        self.lifetime.check_loop()
+
+    def expect(self, messages: int) -> None:
+        if not self.has_deadlines:
+            self.receive_queue.chunk_messages = chunk_for(messages)
+
+    @property
+    def wants_nothing(self) -> bool:
+        return self.stopped.is_set() or (self.buffer_watch is not None and self.buffer_watch.is_on_demand)
+
+    def _release_buffered(self) -> bool:
+        """Releases all buffered messages. Does nothing and returns False if a broker would continue to deliver."""
+        if not all(fetcher.stores_delays for fetcher in self.subscription_fetchers if fetcher.is_open):
+            return False
+        for batch in self.receive_queue.drop_all():
+            batch.source.release(batch)
+        for fetcher in self.all_fetchers:
+            fetcher.wake()
+        return True
+
+    def overdue(self, shard_id: int, offset: int) -> None:
+        for callback in self.on_overdue:
+            callback(shard_id, offset)
+
+    def drop_buffered(self, fetcher: ShardFetcher) -> None:
+        if self.assignment is None:
+            self.receive_queue.drop_from(fetcher)
+        else:
+            self.withdraw(fetcher)
+
+    def withdraw(self, fetcher: ShardFetcher) -> None:
+        self.receive_queue.requeue()
+        self.receive_queue.drop_from(fetcher)
+        if self.assignment is not None:
+            self.assignment.lose(fetcher.shard_id)
+            self.changed.set()
+
+    def may_release(self, shard_id: int) -> bool:
+        return self.assignment is None or not self.assignment.knows_to_have(shard_id)
+
+    def _shard_released(self, shard_id: int) -> None:
+        fetcher = self.fetcher_of(shard_id)
+        if fetcher is not None:
+            fetcher.release_if_done()
+
+    def drop_void(self) -> None:
+        if self._drops_once:
+            self._has_void = True
+        else:
+            self.receive_queue.drop_void()
+
+
+class SingleTopic(ConsumerCore):
+    """The core of a consumer or reader of one topic. A failure of that topic is a failure of the consumer."""
+
+    def __init__(
+        self,
+        lifetime: Lifetime,
+        topic: str,
+        receive_queue: ReceiveQueue,
+        topic_settings: TopicSettings,
+        *,
+        letters: DeadLetters | None = None,
+        **settings: Any,
+    ) -> None:
+        super().__init__(lifetime, topic, receive_queue, **settings)
+        self.topic_consumer = TopicConsumer(self, self, topic, topic_settings, letters)
+
+    async def open(self, check: Callable[[Layout], None]) -> None:
+        await self.topic_consumer.open(check)
+        self._report_passed()
+
+    async def _stop_topics(self) -> None:
+        await self.topic_consumer.stop()
+
+    @property
+    def by_topic(self) -> list[TopicConsumer]:
+        return [self.topic_consumer]

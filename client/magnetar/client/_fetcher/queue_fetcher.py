@@ -1,0 +1,298 @@
+"""The fetcher for a queue subscription, whose messages are acknowledged, nacked or released one by one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence, Set
+from functools import partial
+
+from magnetar.client._core.acks import RANGES_PER_GROUP_MAX, AdaptiveBudget, ranges_of
+from magnetar.client._core.completion import Both, Completion
+from magnetar.client._core.dead_letters import Attempt
+from magnetar.client._fetcher.dead_letter_producer import DeadLetters
+from magnetar.client._fetcher.nacks import NackGroup, ShardNacks
+from magnetar.client._fetcher.progress import QueueHoldings, Void
+from magnetar.client._fetcher.shard_fetcher import FetcherOwner
+from magnetar.client._fetcher.subscription_fetcher import (
+    HELD_MESSAGES_MAX,
+    SubscriptionFetcher,
+    add_ranges,
+    nothing_to_do,
+)
+from magnetar.client._transport.broker_error import BrokerError
+from magnetar.client._transport.connection import ConsumeStream
+from magnetar.client._transport.lookup import ShardLocation
+from magnetar.client._transport.reconnect import LinkContext
+from magnetar.client.errors import InvalidArgument, MagnetarError, OrderRefused
+from magnetar.client.message import MessageBatch
+from magnetar.v1 import broker_pb2
+
+KEPT_BACK_MAX = 10_000
+"""Maximum number of `nack` calls whose messages the client delays itself because the broker cannot."""
+
+
+class QueueFetcher(SubscriptionFetcher):
+    """Fetches one shard of a queue.
+
+    Args:
+        adapts: Whether the fetcher sizes its buffer by the rate at which the application handles messages.
+    """
+
+    _progress: QueueHoldings
+
+    def __init__(
+        self,
+        cluster: LinkContext[ConsumeStream],
+        topic: str,
+        location: ShardLocation,
+        owner: FetcherOwner,
+        *,
+        messages: int,
+        bytes_: int,
+        adapts: bool = False,
+    ) -> None:
+        super().__init__(cluster, topic, location, owner, QueueHoldings(), messages=messages, bytes_=bytes_)
+        if adapts:
+            self._credits = AdaptiveBudget(messages, bytes_)
+        self._adapts = adapts
+        self._nacks = ShardNacks()
+        self._named_asked = False
+        self._kept_back = 0
+
+    # --- calls from the application ---
+
+    def ack_up_to(self, offset: int) -> Completion:
+        raise InvalidArgument("a queue consumer cannot acknowledge by id: pass the Message or the MessageBatch")
+
+    def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
+        letters = self._consumer.letters
+        if letters is not None and batch.redelivery_count(index) + 1 >= letters.after:
+            return letters.give_up_one(self, batch, index, reason)[0]
+        if not self._stores_delays:
+            return self.nack_batch(batch.part(index, index + 1), delay_s, reason)
+        if delay_s is None:
+            delay_s = self._core.redelivery.delay_s(batch.redelivery_count(index))
+        return self.set_aside_one(batch, index, delay_s)[0]
+
+    def nack_batch(self, batch: MessageBatch, delay_s: float | None = None, reason: str = "") -> Completion:
+        """Nacks all held messages of a batch. If no delay is given, the consumer's backoff applies.
+
+        Messages whose last attempt failed become dead letters. Raises OrderRefused if the broker cannot delay messages
+        yet.
+        """
+        letters = self._consumer.letters
+        if letters is not None:
+            given_up, rest = batch.delivered_before(letters.after - 1)
+            if given_up is not None:
+                nacked, _ = letters.give_up(self, given_up, reason)
+                return nacked if rest is None else Both(nacked, self.nack_batch(rest, delay_s, reason))
+        if delay_s and not self._stores_delays:
+            raise OrderRefused(
+                "messages cannot be delayed while the cluster can still be downgraded: run `magnetar cluster level "
+                "--raise` first"
+            )
+        if delay_s is None:
+            delay_s = self._core.redelivery.delay_s(max(map(batch.redelivery_count, range(len(batch)))))
+            if delay_s and not self._stores_delays:
+                return self._nack_later(batch, delay_s)
+        return self._return(batch, delay_s, counted=True)
+
+    def _nack_later(self, batch: MessageBatch, delay_s: float) -> Completion:
+        """Keeps the messages in the client for the delay and then nacks them, because the broker cannot delay them.
+
+        In key-ordered mode they are nacked immediately, because later messages of their keys would overtake them.
+        """
+        if self._core.key_ordered or self._kept_back >= KEPT_BACK_MAX:
+            return self._return(batch, 0.0, counted=True)
+
+        kept = self._progress.keep_back(batch)
+
+        def release() -> None:
+            self._kept_back -= 1
+            self._return_released(self._progress.release_kept(batch, kept), {}, 0.0, counted=True)
+
+        self._kept_back += 1
+        self._loop.call_later(delay_s, release)
+        return nothing_to_do()
+
+    def release(self, batch: MessageBatch) -> None:
+        self._return(batch, 0.0, counted=False)
+
+    def interrupted(self, batch: MessageBatch, index: int) -> None:
+        one = batch.part(index, index + 1)
+        _, offsets = self.set_aside(one, 0.0, counted=False)
+        if offsets:
+            self.withhold(self._first_of_slots(one).keys())
+
+    def attempt(self, offset: int) -> Attempt:
+        return Attempt(self._subscription_id, self._positions, self.shard_id, offset)
+
+    def set_aside(self, batch: MessageBatch, delay_s: float, *, counted: bool) -> tuple[Completion, list[int]]:
+        offsets = self._progress.release_batch(batch)
+        return self._return_released(offsets, self._first_of_slots(batch), delay_s, counted=counted), offsets
+
+    def set_aside_one(self, batch: MessageBatch, index: int, delay_s: float) -> tuple[Completion, bool]:
+        if not self._progress.release(batch, index):
+            return nothing_to_do(), False
+        slots = {batch.slots[index]: batch.offsets[index]} if self._core.key_ordered and batch.slots else {}
+        return self._return_released([batch.offsets[index]], slots, delay_s, counted=True), True
+
+    def acknowledge_aside(self, batch: MessageBatch, index: int) -> Completion:
+        if batch.generation != self.generation:
+            return nothing_to_do()
+        self._acks.open.offsets.append(batch.offsets[index])
+        return self._queued()
+
+    def _return(self, batch: MessageBatch, delay_s: float, *, counted: bool) -> Completion:
+        offsets = self._progress.release_batch(batch)
+        return self._return_released(offsets, self._first_of_slots(batch), delay_s, counted=counted)
+
+    def _first_of_slots(self, batch: MessageBatch) -> dict[int, int]:
+        """In key-ordered mode, returns the first offset of each slot. A copy without a key has no slot."""
+        if not self._core.key_ordered or not batch.slots:
+            return {}
+        return dict(zip(reversed(batch.slots), reversed(batch.offsets), strict=True))
+
+    def _return_released(
+        self, offsets: Sequence[int], slots: Mapping[int, int], delay_s: float, *, counted: bool
+    ) -> Completion:
+        if not offsets:
+            return nothing_to_do()
+        group = self._nacks.add(ranges_of(offsets), delay_s, self._loop.time(), counted=counted, slots=slots)
+        if counted or delay_s:
+            self.withhold(slots.keys())
+        if self._dead:
+            self._end_all(self._end_error)
+        self._expect_progress()
+        self.wake()
+        return group
+
+    def withhold(self, slots: Set[int]) -> None:
+        """Releases the unreceived messages of these slots, so that they are redelivered after the failed ones."""
+        for batch in self._consumer.drop_slots(self, slots) if slots else ():
+            self.release(batch)
+
+    @property
+    def letters(self) -> DeadLetters | None:
+        return self._consumer.letters
+
+    # --- requests ---
+
+    def _request_open(self, request: broker_pb2.ConsumeRequest, number: int) -> int:
+        super()._request_open(request, number)
+        opening = request.open[-1]
+        capacity = add_ranges(opening.held, self._progress.held(), HELD_MESSAGES_MAX)
+        now_s = self._loop.time()
+        for group in self._nacks.name_all():
+            given = opening.nacked.add(delay_ms=group.delay_ms(now_s), uncounted=not group.counted)
+            capacity = add_ranges(given.ranges, group.ranges, capacity)
+        return len(opening.held) + sum(len(given.ranges) for given in opening.nacked)
+
+    def _fill_more(self, request: broker_pb2.ConsumeRequest) -> int:
+        if self._adapts:
+            self._core.expect(self._credits.messages)
+        # On close, the broker takes back all unacknowledged messages, including those still in flight.
+        ranges = self._fill_nacks(request) if self._nacks and not self._finish_id else 0
+        return ranges + super()._fill_more(request)
+
+    def _fill_close(self, request: broker_pb2.ConsumeRequest) -> None:
+        if not self._nacks.queued:
+            super()._fill_close(request)
+
+    def _fill_nacks(self, request: broker_pb2.ConsumeRequest) -> int:
+        if self._nacks.named and not self._named_asked:
+            # The response to the open request does not confirm these nacks. The broker responds to an empty
+            # acknowledgement once everything before it is stored.
+            self._named_asked = True
+            stored = partial(self._named_stored, self._nacks.named)
+            request.acks.add(handle=self._number, request_id=self._request(stored), seeks=self._progress.times_sought)
+        ranges = 0
+        while self._nacks.queued and ranges < RANGES_PER_GROUP_MAX:
+            ranges += self._fill_nack(request, self._nacks.next_group())
+        if self._nacks.queued:
+            self.wake()
+        return ranges
+
+    def _fill_nack(self, request: broker_pb2.ConsumeRequest, group: NackGroup) -> int:
+        nack = request.nacks.add(handle=self._number, uncounted=not group.counted, positions=self._positions)
+        for start, end in group.ranges:
+            nack.ranges.add(start=start, end=end)
+        if self._stores_delays:
+            nack.request_id = self._request(self._on_nack_response)
+            nack.delay_ms = group.delay_ms(self._loop.time())
+            self._nacks.sent(nack.request_id, group)
+        else:
+            # No response is needed, because the broker takes back all messages from a consumer that disconnects.
+            group.end()
+        return len(group.ranges)
+
+    # --- responses ---
+
+    def opened(self, opened: broker_pb2.SubscriptionOpened) -> None:
+        generation = self.generation
+        super().opened(opened)
+        if self.generation != generation:
+            self._open_again("the broker would not redeliver the messages that the open request listed")
+
+    def _arrived(self, batch: MessageBatch) -> None:
+        super()._arrived(batch)
+        if self._nacks and self._core.key_ordered:
+            self.withhold(self._nacks.overtaking(batch.offsets, batch.slots))
+
+    def _on_nack_response(self, result: broker_pb2.AckResult) -> None:
+        refused = BrokerError.of(result.error) if result.HasField("error") else None
+        if refused is not None and not refused.final:
+            # The nack group stays unconfirmed, and the next open request lists it.
+            self._reopen(refused)
+        elif (group := self._nacks.answered(result.request_id)) is not None:
+            self._progressed()
+            group.end(None if refused is None else refused.public())
+
+    def _named_stored(self, groups: list[NackGroup], result: broker_pb2.AckResult) -> None:
+        if result.HasField("error"):
+            self._reopen(BrokerError.of(result.error))
+            return
+        self._progressed()
+        self._nacks.end_named(groups)
+        for group in groups:
+            group.end()
+
+    def _end(self, completion: Completion, error: MagnetarError | None) -> None:
+        if isinstance(completion, NackGroup):
+            completion.end(error)  # A failed nack is not reported, because its messages are redelivered in any case.
+        else:
+            super()._end(completion, error)
+
+    def _forget(self, void: Void) -> None:
+        if void is Void.ALL:
+            # If the nacks were sent now, they would apply to messages that are delivered after the seek.
+            self._end_nacks()
+        super()._forget(void)
+
+    # --- the connection ---
+
+    def _open(self, stream: ConsumeStream) -> int:
+        number = super()._open(stream)
+        self._named_asked = False
+        if not self._stores_delays:
+            self._end_nacks()
+        return number
+
+    def _handle_closed(self) -> None:
+        self._end_nacks()
+
+    def _end_nacks(self) -> None:
+        for group in self._nacks.take_all():
+            group.end()
+
+    def _waiting(self) -> bool:
+        return super()._waiting() or bool(self._nacks)
+
+    def _resent_requests(self) -> list[Completion]:
+        return [*super()._resent_requests(), *self._nacks.name_all()]
+
+    def _give_up(self) -> list[Completion]:
+        return [*super()._give_up(), *self._nacks.take_all()]
+
+    def _is_idle(self) -> bool:
+        # Messages that were only buffered are redelivered in any case, so their release need not be confirmed.
+        return super()._is_idle() and not any(group.counted for group in self._nacks.groups())

@@ -1,0 +1,123 @@
+"""The fetcher for a stream subscription, which has one active consumer per shard and cumulative acknowledgements."""
+
+from __future__ import annotations
+
+import asyncio
+
+from magnetar.client._core.completion import Completion
+from magnetar.client._fetcher.ancestors import TakenEnd
+from magnetar.client._fetcher.progress import StreamPosition, Void
+from magnetar.client._fetcher.shard_fetcher import FetcherOwner
+from magnetar.client._fetcher.subscription_fetcher import (
+    SubscriptionFetcher,
+    nothing_to_do,
+)
+from magnetar.client._transport.connection import ConsumeStream
+from magnetar.client._transport.lookup import ShardLocation
+from magnetar.client._transport.reconnect import LinkContext
+from magnetar.client.errors import InvalidArgument
+from magnetar.client.message import MessageBatch
+from magnetar.v1 import broker_pb2
+
+
+class StreamFetcher(SubscriptionFetcher):
+    """Fetches one shard of a stream, and hands the shard over when the broker assigns it to another consumer."""
+
+    _progress: StreamPosition
+
+    def __init__(
+        self,
+        cluster: LinkContext[ConsumeStream],
+        topic: str,
+        location: ShardLocation,
+        owner: FetcherOwner,
+        *,
+        messages: int,
+        bytes_: int,
+    ) -> None:
+        super().__init__(cluster, topic, location, owner, StreamPosition(), messages=messages, bytes_=bytes_)
+        self._release_ends: asyncio.TimerHandle | None = None
+        """The deadline timer for releasing the shard, set while another consumer waits for it."""
+
+    def ack_up_to(self, offset: int) -> Completion:
+        position = self._progress
+        if offset >= position.given_max:
+            raise InvalidArgument(
+                "this consumer has not received the message: use seek(After(id)) to move the subscription past it "
+                f"(topic=`{self.topic}` id=`{self.shard_id}:{offset}`)"
+            )
+        return self._queued() if position.ack_up_to(offset) else nothing_to_do()
+
+    def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
+        raise InvalidArgument("a stream consumer has no nack: seek to the message")
+
+    def noticed(self, notice: broker_pb2.ConsumerNotice) -> None:
+        match notice.WhichOneof("notice"):
+            case "active" if not notice.active:
+                self._end_release()
+            case "release_within_ms":
+                self._asked_to_release(notice.release_within_ms / 1000)
+        super().noticed(notice)
+
+    def _end_of_shard(self, offset: int, seeks: int) -> TakenEnd:
+        """Only a stream's active consumer learns of the shard's end before everything is durably acknowledged."""
+        position = self._progress
+        if offset and self.is_active:
+            return TakenEnd(offset, seeks, drained=False, acknowledged=position.floor >= offset)
+        return TakenEnd(offset, seeks, drained=True)
+
+    def _forget(self, void: Void) -> None:
+        super()._forget(void)
+        if void is Void.BUFFERED and self._core.assignment is not None:
+            self._leave_to_others()
+
+    def _lost(self) -> None:
+        # The application continues with the messages that it has. The shard's next owner requests the release again.
+        self._forget_release()
+        super()._lost()
+
+    # --- handing a shard over to another consumer ---
+
+    def _asked_to_release(self, within_s: float) -> None:
+        """Closes the handle once the application is done with the shard, or after `within_s`, and reopens as
+        standby."""
+        if self._release_ends is None:
+            self._withdraw()
+            self._release_ends = self._loop.call_later(within_s, self._released)
+            self.release_if_done()
+
+    def _withdraw(self) -> None:
+        """Stops giving the application the messages that have arrived from this shard."""
+        self._shard_end = None
+        self._core.withdraw(self)
+        self._progress.withdraw()
+
+    def release_if_done(self) -> None:
+        position = self._progress
+        if self._release_ends is None:
+            return
+        if position.is_acknowledged and self._core.may_release(self.shard_id):
+            self._released()
+
+    def _released(self) -> None:
+        if self._finish is None:
+            self._end_release()
+            self._open_again("another consumer gets the shard")
+
+    def _end_release(self) -> None:
+        """Ends a requested release, because the handle is about to be closed or another consumer is active."""
+        if self._forget_release():
+            self._is_active = False
+            self._leave_to_others()
+
+    def _forget_release(self) -> bool:
+        """Cancels the release timer. Returns whether the consumer had been asked to release the shard."""
+        if self._release_ends is None:
+            return False
+        self._release_ends.cancel()
+        self._release_ends = None
+        return True
+
+    def _leave_to_others(self) -> None:
+        """Leaves unacknowledged messages to be redelivered to whichever consumer gets the shard next."""
+        self._progress.give_up()
